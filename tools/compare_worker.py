@@ -110,7 +110,10 @@ def mutated(number: int, samples: list[dict[str, bytes | None]]) -> dict[str, by
         return files
     files = dict(dice.choice(samples))
     for _ in range(dice.choice([1, 1, 2, 4])):
-        path = dice.choice(sorted(path for path, data in files.items() if data))
+        with_bytes = sorted(path for path, data in files.items() if data)
+        if not with_bytes:
+            break
+        path = dice.choice(with_bytes)
         data = bytearray(files[path] or b"")
         at = dice.randrange(len(data))
         what = dice.choice(["flip", "flip", "cut", "zeros", "insert", "gone"])

@@ -53,11 +53,16 @@ Clock = Callable[[], int]
 
 @dataclass(slots=True)
 class _Latest:
-    """The last accepted offsets of a group for one topic. They may not be durable yet."""
+    """The last accepted offsets of a group for one topic.
+
+    They are durable when ``log`` is durable up to ``end``. The next snapshot can go to another log,
+    because keys move when the internal topic grows.
+    """
 
     writer: SnapshotWriter
     offsets: dict[int, int]
     revision: int
+    log: PartitionLog
     end: int = 0
 
 
@@ -69,9 +74,19 @@ class LiveGroup:
     latest: dict[str, _Latest] = field(default_factory=dict)
 
     def offsets(self, topic: str) -> dict[int, int]:
-        """Return the last accepted offsets. The next commit is checked against these offsets."""
+        """Return the last accepted offsets. The next commit is checked against these offsets.
+
+        Raises :class:`StoreError` if the write of these offsets has failed. A check against them
+        would tell the client that they are committed.
+        """
         held = self.latest.get(topic)
-        return held.offsets if held is not None else self.state.offsets.get(topic, {})
+        if held is None:
+            return self.state.offsets.get(topic, {})
+        if held.log.failure is not None and held.log.hwm < held.end:
+            text = "an earlier commit could not be written, so the broker must be restarted"
+            name = self.state.name
+            raise StoreError("append_failed", text, path=layout.INTERNAL_TOPIC, group=name)
+        return held.offsets
 
 
 class Groups:
@@ -320,11 +335,11 @@ class Groups:
             state = group.state
             writer = SnapshotWriter(state.name, topic, state.epoch)
             held, revision = dict(state.offsets.get(topic, {})), state.revisions.get(topic, 0)
-            latest = _Latest(writer, held, revision)
+            latest = _Latest(writer, held, revision, self._log_of(writer.key_hash))
         log, now = self._log_of(latest.writer.key_hash), latest.offsets
         failed = partial(_failed, "append_failed", "", group.state.name)
-        if all(now.get(partition) == offset for partition, offset in given.items()):
-            return Accepted(log, range(0), latest.end, failed)
+        if given.items() <= now.items():
+            return Accepted(latest.log, range(0), latest.end, failed)
         if latest.revision >= UINT64[1]:
             name = group.state.name
             raise StoreError("offset_revision_overflow", "offset revision overflow", group=name)
@@ -334,9 +349,9 @@ class Groups:
             end = log.add([Record(key=latest.writer.key, payload=payload)], batch=False)
         except (FormatError, StoreError) as error:
             raise failed(error) from error
-        latest.offsets, latest.revision, latest.end = merged, revision, end
+        latest.offsets, latest.revision, latest.log, latest.end = merged, revision, log, end
         group.latest[topic] = latest
-        log.when_durable(end, _Shown(group.state, topic, given, revision))
+        log.when_durable(end, _Shown(group.state, topic, merged, revision))
         return Accepted(log, range(first, end), end, failed)
 
     def _log_of(self, key_hash: int) -> PartitionLog:
@@ -350,16 +365,19 @@ class Groups:
 
 
 class _Shown(msgspec.Struct, frozen=True):
-    """Makes a commit visible to readers when it is durable."""
+    """Makes a commit visible to readers when it is durable.
+
+    After a key has moved, a snapshot can become durable before the previous one.
+    """
 
     state: GroupState
     topic: str
-    given: Mapping[int, int]
+    offsets: dict[int, int]
     revision: int
 
     def __call__(self, error: BaseException | None) -> None:
-        if error is None:
-            self.state.offsets.setdefault(self.topic, {}).update(self.given)
+        if error is None and self.revision > self.state.revisions.get(self.topic, 0):
+            self.state.offsets[self.topic] = self.offsets
             self.state.revisions[self.topic] = self.revision
 
 

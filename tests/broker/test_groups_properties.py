@@ -52,6 +52,7 @@ class Log:
     def __init__(self, topic: Topic, partition: int) -> None:
         self.topic = topic
         self.partition = partition
+        self.failure = None  # :meth:`add` reports failures
 
     @property
     def writable(self) -> bool:

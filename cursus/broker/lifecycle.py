@@ -24,6 +24,7 @@ Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sectio
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -39,6 +40,8 @@ from cursus.storage.door import Door, through
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.journal_log import Journal
 from cursus.storage.manifest_store import ManifestStore, TopicChange, unfinished_truncation
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -126,9 +129,15 @@ class Lifecycle:
         """
         return await self._steps.run(partial(self._delete, name))
 
+    def is_partly_deleted(self, name: str) -> bool:
+        """Does the directory or a group of a deleted topic still exist?"""
+        if name in self._topics.definitions:
+            return False
+        return name in self.manifest.leftover or bool(self._groups.references(name))
+
     async def _delete(self, name: str) -> bool:
         self._topics.refuse_if_marked(name)
-        left = name in self.manifest.leftover and name not in self._topics.definitions
+        left = self.is_partly_deleted(name)
         if not left:
             self._topics.definition(name)
         async with self._without_transactions(name) as groups:
@@ -140,10 +149,13 @@ class Lifecycle:
                     await self._topics.close(name)
                 except (OSError, StoreError):
                     durable = False  # files in the directory may still be open
-            gone = durable and await self._do(partial(self.manifest.remove_leftover, name))
+            # If only groups are left, a directory with this name does not belong to the topic.
+            gone = name not in self.manifest.leftover
+            if durable and not gone:
+                gone = await self._do(partial(self.manifest.remove_leftover, name))
             if self.manifest.durability_warning is None:
                 await self._forget(name, groups)
-        return gone
+        return gone and not self.is_partly_deleted(name)
 
     async def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
@@ -245,12 +257,20 @@ class Lifecycle:
 
     # -- groups ----------------------------------------------------------------------------
 
-    async def register_group(self, group: str, topic: str, partition_count: int) -> bool:
-        """Register a group. Return False if an identical group already exists."""
+    async def register_group(
+        self, group: str, topic: str, partition_count: int | None = None
+    ) -> bool:
+        """Register a group. Return False if an identical group already exists.
+
+        Without ``partition_count``, the topic must exist after all earlier steps, and the group
+        gets all of its partitions.
+        """
         return await self._steps.run(partial(self._register, group, topic, partition_count))
 
-    async def _register(self, group: str, topic: str, partition_count: int) -> bool:
+    async def _register(self, group: str, topic: str, partition_count: int | None) -> bool:
         self._topics.refuse_if_marked(topic)
+        if partition_count is None:
+            partition_count = self._topics.definition(topic).partitions
         record = self._groups.registration(topic, group, partition_count)
         if record is None:
             return False
@@ -289,7 +309,7 @@ class Lifecycle:
     async def _grow_if_due(self) -> None:
         """Add partitions to the internal topic if there are enough groups.
 
-        A failure only sets :attr:`growth_warning`.
+        A failure is only logged and kept in :attr:`growth_warning`.
         """
         wanted = self._groups.wanted_partitions
         if wanted <= self._groups.partitions:
@@ -299,6 +319,7 @@ class Lifecycle:
         except (StoreError, FormatError, OSError) as error:
             why = reason(error) if isinstance(error, OSError) else error.message
             self.growth_warning = f"{layout.INTERNAL_TOPIC} did not grow: {why}"
+            log.warning("%s", self.growth_warning)
             return
         self.growth_warning = None
         self._topics.declare(change.definition)

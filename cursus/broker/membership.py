@@ -26,6 +26,8 @@ from cursus.replay.consumer_state import GroupState
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _SUFFIXES: Final = 10_000
+#: Maximum length of a member ID in characters, including its suffix.
+MAX_MEMBER_ID: Final = 1024
 #: Returns the time of a clock in nanoseconds.
 Clock = Callable[[], int]
 
@@ -58,13 +60,24 @@ class Member:
 
 @dataclass(slots=True)
 class Members:
-    """The members of a group by ID. ``epoch`` is the epoch of the group."""
+    """The members of a group by ID. ``epoch`` is the epoch of the group.
+
+    ``registered`` and ``rebalanced`` are the times of the last registration request and the last
+    new generation, or 0 if there was none since startup.
+    """
 
     epoch: int
     partitions: int
     generation: int = 0
+    registered: int = 0
     rebalanced: int = 0
     by_id: dict[str, Member] = field(default_factory=dict)
+
+    @property
+    def last_activity(self) -> int:
+        """The time of the last registration request, new generation or heartbeat, or 0."""
+        heartbeats = (member.heartbeat for member in self.by_id.values())
+        return max(self.registered, self.rebalanced, *heartbeats)
 
     def deal(self, moment: int) -> None:
         """Start a new generation, and assign every partition to a member."""
@@ -159,6 +172,10 @@ class Membership:
 
     # -- changes ---------------------------------------------------------------------------
 
+    def touch(self, group: GroupState) -> None:
+        """Record that a client has requested the registration of the group."""
+        self.of(group).registered = self._moment()
+
     def join(self, group: GroupState, name: str) -> Member:
         """Add a member, or return the existing member with this name."""
         members = self.of(group)
@@ -185,6 +202,10 @@ class Membership:
 
     def _new_id(self, members: Members, name: str) -> str:
         """Return an unused member ID: the name followed by four digits."""
+        longest = MAX_MEMBER_ID - len("-0000")
+        if len(name) > longest:
+            text = f"the name of the member has more than {longest} characters"
+            raise FencedError("join_group_failed", reason=text)
         start = self._random.randrange(_SUFFIXES)
         for step in range(_SUFFIXES):
             found = f"{name}-{(start + step) % _SUFFIXES:04}"

@@ -11,6 +11,7 @@ Source: docs/spec/wire-v2.md, section 2.2; docs/spec/README.md, decision 48.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable
 
@@ -73,7 +74,7 @@ class ResponseBudget:
     def __init__(self, most: int) -> None:
         self.most = most
         self.bytes = 0
-        self._waiting: deque[tuple[int, Callable[[], None]]] = deque()
+        self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     def take(self, size: int) -> bool:
         """Reserve ``size`` bytes, or return False if they are not available now."""
@@ -82,19 +83,30 @@ class ResponseBudget:
         self.bytes += size
         return True
 
-    def when_free(self, size: int, told: Callable[[], None]) -> None:
-        """Reserve ``size`` bytes as soon as they are available, then call ``told``."""
+    async def wait_for(self, size: int) -> None:
+        """Reserve ``size`` bytes as soon as they are available. A cancelled call reserves none."""
         if not self._waiting and self.take(size):
-            told()
-        else:
-            self._waiting.append((size, told))
+            return
+        reserved = asyncio.get_running_loop().create_future()
+        self._waiting.append((size, reserved))
+        try:
+            await reserved
+        except asyncio.CancelledError:
+            if not reserved.cancelled():
+                self.give_back(size)
+            raise
 
     def add(self, size: int) -> None:
         """Count ``size`` more bytes, even if they exceed the limit."""
         self.bytes += size
 
     def give_back(self, size: int) -> None:
-        """Release bytes that :meth:`take`, :meth:`when_free` or :meth:`add` counted."""
+        """Release bytes that :meth:`take`, :meth:`wait_for` or :meth:`add` counted."""
         self.bytes -= size
-        while self._waiting and self.take(self._waiting[0][0]):
-            self._waiting.popleft()[1]()
+        while self._waiting:
+            wanted, reserved = self._waiting[0]
+            if not reserved.cancelled():
+                if not self.take(wanted):
+                    return
+                reserved.set_result(None)
+            self._waiting.popleft()

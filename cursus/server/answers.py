@@ -6,6 +6,7 @@ A handler checks its request and returns one of these results immediately::
     ErrorReply       a refusal; the handler can also raise :class:`RefusalError`
     NO_ANSWER        no answer, for a PUBLISH with acks 0
     AfterDisk        an answer that is sent when the added records are on disk
+    Streaming        a stream that takes over the connection
     a coroutine      an answer that takes more time
 
 Frequent commands therefore need neither a task nor a coroutine.
@@ -75,12 +76,16 @@ class Outlet(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Streaming:
-    """Turns the connection into a stream. ``run`` sends records until the stream ends."""
+    """Turns the connection into a stream. ``run`` sends records until the stream ends.
+
+    The connection calls ``release`` at the end, even if the client has left before ``run`` began.
+    """
 
     run: Callable[[Outlet], Coroutine[Any, Any, None]]
+    release: Callable[[], None]
 
 
-Outcome: TypeAlias = Answer | AfterDisk | Coroutine[Any, Any, Answer | AfterDisk | Streaming]
+Outcome: TypeAlias = Answer | AfterDisk | Coroutine[Any, Any, Answer | AfterDisk]
 
 
 def ok(**fields: object) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
-from cursus.server.answers import Outcome, refuse
+from cursus.server.answers import Outcome, Streaming, refuse
 from cursus.server.services import Services
 from cursus.server.session import Session
 from cursus.wire.arguments import signed
@@ -54,4 +54,4 @@ class Call:
         return value
 
 
-Handler: TypeAlias = Callable[[Call], Outcome]
+Handler: TypeAlias = Callable[[Call], Outcome | Streaming]

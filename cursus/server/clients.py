@@ -79,7 +79,7 @@ class Clients:
         self._all: dict[Client, None] = {}
         self._named: dict[str, float] = {}
         self._sweep = config.consumer_heartbeat_check_ms / 1000
-        self._next_sweep = self.loop.time() + self._sweep
+        self._sweep_timer = self.loop.call_later(self._sweep, self._expire_members)
         self._timer = self.loop.call_later(LOOK_SECONDS, self._look)
         self._nobody: asyncio.Future[None] | None = None
 
@@ -103,10 +103,11 @@ class Clients:
         now = self.loop.time()
         for client in list(self._all):
             client.look(now)
-        if now >= self._next_sweep:
-            self._next_sweep = now + self._sweep
-            self.services.members.expire()
         self._timer = self.loop.call_later(LOOK_SECONDS, self._look)
+
+    def _expire_members(self) -> None:
+        self.services.members.expire()
+        self._sweep_timer = self.loop.call_later(self._sweep, self._expire_members)
 
     def violated(self, peer: str, error: WireError) -> None:
         """Count a client's protocol error.
@@ -137,3 +138,4 @@ class Clients:
                 client.abort()
             await asyncio.sleep(0)
         self._timer.cancel()
+        self._sweep_timer.cancel()

@@ -45,7 +45,7 @@ MOST_WAITING: Final = 64
 #: Seconds after which a connection is closed if a frame is still incomplete.
 FRAME_SECONDS: Final = 60.0
 #: Commands that change nothing if they are cancelled.
-_WITHOUT_EFFECT: Final = frozenset({Command.CONSUME, Command.STREAM, Command.PUBLISH})
+_WITHOUT_EFFECT: Final = frozenset({Command.CONSUME, Command.PUBLISH})
 #: Answers of this size in bytes or more are compressed in a thread, and sent without joining their
 #: parts.
 _LARGE: Final = 1 << 16
@@ -270,6 +270,8 @@ class Connection(asyncio.BufferedProtocol):
         if isinstance(outcome, AfterDisk):
             self._slots.append(slot)
             self._wait_for_disk(slot, outcome)
+        elif isinstance(outcome, Streaming):
+            self._begin_stream(slot, outcome)
         elif isinstance(outcome, Coroutine):
             self._slots.append(slot)
             slot.task = self._loop.create_task(self._compressed(request, outcome))
@@ -284,8 +286,8 @@ class Connection(asyncio.BufferedProtocol):
                 self._finish(slot)
 
     async def _compressed(
-        self, request: Request, outcome: Coroutine[Any, Any, Answer | AfterDisk | Streaming]
-    ) -> Answer | AfterDisk | Streaming | Frame:
+        self, request: Request, outcome: Coroutine[Any, Any, Answer | AfterDisk]
+    ) -> Answer | AfterDisk | Frame:
         """Wait for the answer of a handler. A thread compresses large answers."""
         answer = await outcome
         if isinstance(answer, bytes | np.ndarray):
@@ -319,10 +321,6 @@ class Connection(asyncio.BufferedProtocol):
             if isinstance(outcome, AfterDisk):
                 self._wait_for_disk(slot, outcome)
                 self._advance()
-                return
-            if isinstance(outcome, Streaming):
-                self._slots.remove(slot)
-                self._begin_stream(slot, outcome)
                 return
             slot.answer = outcome
         self._flush()
@@ -375,14 +373,17 @@ class Connection(asyncio.BufferedProtocol):
 
     def _begin_stream(self, slot: _Slot, streaming: Streaming) -> None:
         self._clients.tally.command(Command.STREAM, "", self._loop.time() - slot.started)
+        self._clients.admission.release(slot.size)
         self._request = slot.request
         self._wire.begin_stream()
         self._stream = self._loop.create_task(streaming.run(self))
-        self._stream.add_done_callback(self._stream_done)
+        self._stream.add_done_callback(partial(self._stream_done, streaming))
         self._read_on()
 
-    def _stream_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+    def _stream_done(self, streaming: Streaming, task: asyncio.Task[None]) -> None:
+        streaming.release()
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, ConnectionError):
             failure(error, Command.STREAM)
         self.close()
 

@@ -15,7 +15,7 @@ import traceback
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.server.answers import Outcome, RefusalError, refuse
+from cursus.server.answers import Outcome, RefusalError, Streaming, refuse
 from cursus.server.calls import Call
 from cursus.server.commands.publish import publish_batch
 from cursus.server.registry import COMMANDS, permissions
@@ -36,7 +36,7 @@ DISCOVERY: Final = frozenset(
 )
 
 
-def handle(services: Services, session: Session, request: Request) -> Outcome:
+def handle(services: Services, session: Session, request: Request) -> Outcome | Streaming:
     """Return the outcome of a request. Never raises an exception."""
     try:
         if isinstance(request.payload, bytes):
@@ -72,7 +72,7 @@ def is_silent(request: Request, reply: ErrorReply) -> bool:
     return expects_no_answer(request.payload)
 
 
-def _command(services: Services, session: Session, request: Request) -> Outcome:
+def _command(services: Services, session: Session, request: Request) -> Outcome | Streaming:
     command, payload = request.command, request.payload
     assert not isinstance(payload, bytes)
     entry = COMMANDS.get(command)

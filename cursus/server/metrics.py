@@ -25,14 +25,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from cursus.broker.membership import Members
 from cursus.broker.partition import Key
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
+from cursus.formats import timestamps
 from cursus.server.clients import Clients
 from cursus.server.readiness import Phase, Readiness, free_space
+from cursus.server.services import Services
 from cursus.server.tally import BUCKETS, Tally
 
-#: Every metric of the broker with its meaning, in output order.
+#: Every metric of the broker with its meaning.
 METRICS: Final[Mapping[str, str]] = {
     "cursus_broker_ready": "1 when /ready answers 200.",
     "cursus_topic_metadata_restored_topics": "Topics that the last start restored.",
@@ -53,7 +56,16 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_partition_log_start_offset": "First offset that is kept.",
     "cursus_partition_log_end_offset": "Offset of the next record.",
     "cursus_partition_high_watermark": "Offset up to which consumers can read.",
-    "cursus_consumer_group_committed_offset": "Next offset to read that a group has committed.",
+    "cursus_consumer_group_members": "Members of a group.",
+    "cursus_consumer_group_generation": "Generation of a group. Each rebalance increases it.",
+    "cursus_consumer_group_assigned_partitions": "Partitions that are assigned to a member.",
+    "cursus_consumer_group_coordinator_up": "Always 1, because this broker coordinates all groups.",
+    "cursus_consumer_group_last_activity_timestamp_seconds": "Unix time of the last registration, "
+    "rebalance or heartbeat, or 0 if there was none since startup.",
+    "cursus_consumer_group_last_rebalance_timestamp_seconds": "Unix time of the last rebalance, or "
+    "0 if there was none since startup.",
+    "cursus_consumer_group_state": "1 for the current state of a group, which is stable or empty.",
+    "cursus_consumer_group_committed_offset": "Committed offset, or 0 if there is none.",
     "cursus_consumer_group_lag": "Records after the committed offset.",
     "cursus_consumer_group_offset_out_of_range": "1 when the committed offset is not in the log.",
     "cursus_transactions": "Transactional ids by state.",
@@ -75,6 +87,14 @@ METRICS: Final[Mapping[str, str]] = {
     "broker_messages_processed": "Records that were accepted.",
     "cursus_wire_protocol_failures": "Connections that broke the protocol.",
     "cursus_wire_decompression_rejections": "Payloads that could not be decompressed.",
+}
+_OF_MEMBERS: Final[Mapping[str, Callable[[Members], float]]] = {
+    "members": lambda group: len(group.by_id),
+    "generation": lambda group: group.generation,
+    "assigned_partitions": lambda group: group.partitions if group.by_id else 0,
+    "coordinator_up": lambda _: 1,
+    "last_activity_timestamp_seconds": lambda group: _unix_seconds(group.last_activity),
+    "last_rebalance_timestamp_seconds": lambda group: _unix_seconds(group.rebalanced),
 }
 _STATES: Final = ("open", "committing", "committed", "aborted")
 
@@ -130,6 +150,7 @@ def collect(
         yield _number("cursus_storage_filesystem_free_bytes", free)
         yield _number("cursus_storage_filesystem_headroom_ready", free >= minimum)
         yield _number("cursus_streams_active", len(readiness.services.streams))
+        yield from _members(readiness.services)
     if clients is not None:
         yield from _traffic(clients.tally, clients)
 
@@ -187,13 +208,38 @@ def _storage(storage: Storage, offsets: Offsets) -> Iterator[Metric]:
     yield transactions
 
 
+def _members(services: Services) -> Iterator[Metric]:
+    groups = {
+        (group.topic, name): services.members.of(group)
+        for name, group in services.storage.groups.states.items()
+    }
+    for name, value in _OF_MEMBERS.items():
+        gauge = _gauge(f"cursus_consumer_group_{name}", ["topic", "group"])
+        for labels, members in groups.items():
+            gauge.add_metric(labels, value(members))
+        yield gauge
+    state = _gauge("cursus_consumer_group_state", ["topic", "group", "state"])
+    for labels, members in groups.items():
+        state.add_metric([*labels, "stable"], bool(members.by_id))
+        state.add_metric([*labels, "empty"], not members.by_id)
+    yield state
+
+
+def _unix_seconds(moment: int) -> float:
+    return (moment - timestamps.from_unix_ns(0)) / 1e9 if moment else 0
+
+
 def _groups(storage: Storage, logs: Offsets) -> Iterator[Metric]:
     labels = ["group", "topic", "partition"]
     committed = _gauge("cursus_consumer_group_committed_offset", labels)
     lag = _gauge("cursus_consumer_group_lag", labels)
     outside = _gauge("cursus_consumer_group_offset_out_of_range", labels)
     for name, group in storage.groups.states.items():
-        for topic, offsets in group.offsets.items():
+        # A group that has never committed has a lag, too.
+        definition = storage.topics.definitions.get(group.topic)
+        own = dict.fromkeys(range(definition.partitions if definition else 0), 0)
+        own.update(group.offsets.get(group.topic, {}))
+        for topic, offsets in (group.offsets | {group.topic: own}).items():
             for number, offset in offsets.items():
                 values = [name, topic, str(number)]
                 committed.add_metric(values, offset)

@@ -28,6 +28,8 @@ EVERYTHING: Final = "*"
 _WRONG: Final = "authentication_failed"
 #: Number of failed logins per host that are answered without delay.
 _FREE_FAILURES: Final = 10
+#: Seconds to wait after each failed login of a host. The last value applies to all later failures.
+_DELAYS: Final = (0.0,) * _FREE_FAILURES + (0.1, 0.2, 0.4, 0.8, 1.6, 3.0)
 #: If a host has no failed login for this number of seconds, the broker forgets all earlier failed
 #: logins from this host.
 _FORGIVEN_SECONDS: Final = 60.0
@@ -68,7 +70,7 @@ class Security:
         self._failures[host] = count + 1, now
         if count in {0, _FREE_FAILURES}:
             log.warning("failed login from %s", session.peer)
-        return min(0.1 * 2 ** (count - _FREE_FAILURES), 3.0) if count >= _FREE_FAILURES else 0.0
+        return _DELAYS[min(count, len(_DELAYS) - 1)]
 
     def forgive(self) -> None:
         """Forget all failed logins."""

@@ -62,8 +62,10 @@ class Services:
             storage.groups, machine.ticks_ns, machine.moment, random, session_ns
         )
         storage.lifecycle.members = self.members.count
-        #: Round-robin counters by topic name or pattern. They select the next partition.
+        #: Round-robin counters by topic name. They select the partition for the next record.
         self.turns: Counter[str] = Counter()
+        #: Round-robin counters by pattern. They select the topic that a CONSUME reads first.
+        self.pattern_turns: dict[str, int] = {}
         #: Open streams by topic, partition and group.
         self.streams: dict[tuple[str, int, str], OpenStream] = {}
         self._ending: dict[str, Literal["delete", "truncate"]] = {}
@@ -78,12 +80,6 @@ class Services:
     def exists(self, topic: str) -> bool:
         """Does a topic have a definition, even if it cannot be used now?"""
         return topic in self.storage.topics.definitions
-
-    def left_over(self, topic: str) -> bool:
-        """Does the directory or a group of a deleted topic still exist?"""
-        lifecycle = self.storage.lifecycle
-        named = self.storage.groups.references(topic)
-        return topic in lifecycle.manifest.leftover or bool(named)
 
     def refuse_if_ending(self, topic: str) -> None:
         """Refuse a command if its topic is being deleted or truncated."""

@@ -109,8 +109,6 @@ async def register_static_groups(services: Services) -> None:
                 text = f"topic {topic} has {count} partitions, the configuration says {wanted}"
                 raise StaticGroupError(text)
             try:
-                await services.storage.lifecycle.register_group(
-                    group.name, topic, definition.partitions
-                )
+                await services.storage.lifecycle.register_group(group.name, topic)
             except (StoreError, FormatError) as error:
                 raise StaticGroupError(f"{group.name}: {error.message}") from error

@@ -46,7 +46,6 @@ class Tally:
         self.protocol_failures: Counter[str] = Counter()
         self.write_failures: Counter[str] = Counter()
         self.records = 0
-        self.rejected_requests = 0
 
     def command(self, command: Command, code: str, seconds: float) -> None:
         """Count an answered command.

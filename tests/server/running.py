@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 import socket
 import threading
-from collections.abc import Mapping
-from contextlib import suppress
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
+from cursus.broker.machine import Machine, this_machine
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.server.config import load
 from cursus.server.serving import Serving, storage_settings
+from cursus.storage.durable import Durable, Operation
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.connection import ClientConnection, Negotiated, Reply
@@ -35,10 +40,51 @@ def free_port() -> int:
             return port
 
 
+def wait_for(condition: Callable[[], object], seconds: float = 60.0) -> None:
+    """Wait until a condition is true."""
+    end = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < end, "it did not happen"
+        time.sleep(0.01)
+
+
+class Controls:
+    """A real disk that a test can pause or break, and a session clock that the test sets.
+
+    Writes to files whose path contains ``broken`` fail.
+    """
+
+    def __init__(self) -> None:
+        self.seconds = 0
+        self.broken: str | None = None
+        self.fsync_waits = threading.Event()
+        self._running = threading.Event()
+        self._running.set()
+        real = this_machine(Durable(self._observe))
+        self.machine = replace(real, ticks_ns=lambda: self.seconds * 10**9)
+
+    def _observe(self, operation: Operation) -> None:
+        if operation.kind == "write" and self.broken and self.broken in operation.path:
+            raise OSError(errno.EIO, "Input/output error")
+        if operation.kind == "fsync" and not self._running.is_set():
+            self.fsync_waits.set()
+            self._running.wait(60)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let every fsync wait until the end of the ``with`` block."""
+        self._running.clear()
+        try:
+            yield
+        finally:
+            self._running.set()
+
+
 class RunningBroker:
     """A broker in a thread of this process. Inside ``with`` it serves clients."""
 
-    def __init__(self, log_dir: Path, **settings: Any) -> None:
+    def __init__(self, log_dir: Path, machine: Machine | None = None, **settings: Any) -> None:
+        self._machine = machine or this_machine()
         self.port = settings.pop("broker_port", None) or free_port()
         options = {key: str(value) for key, value in settings.items()}
         options |= {"log_dir": str(log_dir), "broker_port": str(self.port)}
@@ -63,7 +109,8 @@ class RunningBroker:
             self.loop.close()
 
     async def _serve(self) -> None:
-        runtime = await Runtime.start(self.config.log_dir, storage_settings(self.config))
+        settings = storage_settings(self.config)
+        runtime = await Runtime.start(self.config.log_dir, settings, self._machine)
         assert runtime.storage is not None, runtime.diagnostics
         self.storage = runtime.storage
         self.serving = await Serving.open(self.config, runtime.storage, self.loop)
@@ -135,11 +182,30 @@ class Client:
             raise RefusedError(reply.payload)
         return reply.payload
 
-    def ask(self, command: str, **fields: object) -> bytes:
-        """Send a command and return the payload of its answer."""
+    def pushed(self) -> bytes:
+        """The next frame of a stream that is not a keep-alive."""
+        for _ in range(15):
+            if payload := self.reply():
+                return payload
+        raise AssertionError("the stream sends only keep-alives")
+
+    def begin(self, command: str, **fields: object) -> None:
+        """Send a command without waiting for its answer."""
         texts = {name: str(value) for name, value in fields.items()}
         self.send(Command[command], CommandPayload(texts))
+
+    def ask(self, command: str, **fields: object) -> bytes:
+        """Send a command and return the payload of its answer."""
+        self.begin(command, **fields)
         return self.reply()
+
+    def refusal(self, command: str, **fields: object) -> RefusedError:
+        """Send a command that the broker must refuse, and return the refusal."""
+        try:
+            answer = self.ask(command, **fields)
+        except RefusedError as error:
+            return error
+        raise AssertionError(f"the broker accepted {command} {fields}: {answer[:200]!r}")
 
     def values(self, command: str, **fields: object) -> Mapping[str, str]:
         """The values in the text of an answer, by name."""

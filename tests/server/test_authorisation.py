@@ -14,11 +14,12 @@ import pytest
 from wire.vectors import GOLDEN
 
 from cursus.formats.topic_manifest import Policy, TopicDefinition
+from cursus.server.registry import COMMANDS as REGISTRY
 from cursus.server.security import may_use
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.frame import Command
 from cursus.wire.record import WireRecord
-from server.running import Client, RefusedError, RunningBroker
+from server.running import Client, RefusedError, RunningBroker, wait_for
 
 NEEDED = {
     "AUTH HELP": "",
@@ -93,22 +94,44 @@ def test_only_the_right_permissions_open_a_command(command: str, broker: Running
                 assert denied(client, command) == expected, "the login stays"
 
 
-def test_a_batch_needs_what_a_record_needs(broker: RunningBroker) -> None:
-    batch = encode_batch(Batch(BatchHead(b"orders", 0, "1"), [WireRecord(payload=b"x")]))
-    codes = {}
-    for user in ("", "topic.read", "topic.write"):
+def test_the_table_has_every_command_of_the_registry(broker: RunningBroker) -> None:
+    """The other commands belong to clusters, and nobody may use them."""
+    for command in {command.name for command in REGISTRY} - set(COMMANDS):
         with broker.client() as client:
-            if user:
+            client.ask("AUTH", principal="*", token="token")
+            code = client.refusal(command, key="k").code
+            assert code in {"internal_command_unauthorized", "distribution_required"}, command
+
+
+@pytest.mark.parametrize("field", ["transactional_id", "txn", "transaction"])
+def test_the_coordinator_of_a_transaction_needs_its_permission(
+    field: str, broker: RunningBroker
+) -> None:
+    for user, expected in (("group", "NOT_AUTHORIZED_FOR_OPERATION"), ("transaction", "")):
+        with broker.client() as client:
+            client.ask("AUTH", principal=user, token="token")
+            assert denied(client, "FIND_COORDINATOR", **{field: "t"}) == expected
+
+
+@pytest.mark.parametrize("way", ["none", "wrong", "AUTH", "inline"])
+def test_a_batch_needs_what_a_record_needs(way: str, broker: RunningBroker) -> None:
+    batch = encode_batch(Batch(BatchHead(b"orders", 0, "1"), [WireRecord(payload=b"x")]))
+    for user in USERS:
+        allowed = user == "*" or "topic.write" in user
+        expected = "topic_not_found" if allowed else "NOT_AUTHORIZED_FOR_OPERATION"
+        with broker.client() as client:
+            if way == "AUTH":
                 client.ask("AUTH", principal=user, token="token")
+            elif way == "inline":  # a batch has no fields, so an earlier command logs in
+                denied(client, "METADATA", principal=user, auth_token="token")
+            else:
+                expected = "authentication_required"
+                if way == "wrong":
+                    client.refusal("AUTH", principal=user, token="guessed")
             client.send(Command.PUBLISH, batch)
-            with pytest.raises(RefusedError) as raised:
+            with pytest.raises(RefusedError, match=expected):
                 client.reply()
-            codes[user] = raised.value.code
-    assert codes == {
-        "": "authentication_required",
-        "topic.read": "NOT_AUTHORIZED_FOR_OPERATION",
-        "topic.write": "topic_not_found",
-    }
+    broker.serving.services.security.forgive()
 
 
 def test_a_failed_login_keeps_the_earlier_one(broker: RunningBroker) -> None:
@@ -142,6 +165,41 @@ def test_the_policy_of_a_topic_counts_in_every_command(broker: RunningBroker) ->
             client.ask("CONSUME", **place)
 
 
+@pytest.mark.parametrize("topic", ["secret", "*", "secre?"])
+def test_a_pattern_does_not_bypass_the_policy_of_a_topic(topic: str, tmp_path: Path) -> None:
+    with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
+        client.ask("CREATE", topic="secret")
+        member = client.values("JOIN_GROUP", topic="secret", group="g", member="m")["member"]
+        client.ask("CREATE", topic="secret", auth_policy="deny_read")
+        me = {"topic": topic, "group": "g", "member": member, "generation": 1}
+        for command in (
+            *("JOIN_GROUP", "SYNC_GROUP", "HEARTBEAT", "LEAVE_GROUP"),
+            *("FETCH_OFFSET", "COMMIT_OFFSET", "BATCH_COMMIT", "CONSUME"),
+        ):
+            refusal = client.refusal(command, **me, partition=0, offset=9, offsets="P0:9")
+            assert refusal.code == "NOT_AUTHORIZED_FOR_TOPIC", command
+
+
+def test_a_waiting_reader_gets_no_records_after_losing_access(tmp_path: Path) -> None:
+    place = {"topic": "orders", "partition": 0, "group": "g", "member": "m", "offset": 0}
+    with (
+        RunningBroker(tmp_path / "logs") as broker,
+        broker.client() as admin,
+        broker.client() as poll,
+        broker.client() as stream,
+    ):
+        admin.ask("CREATE", topic="orders", partitions=1)
+        admin.ask("CONSUME", **place)
+        poll.begin("CONSUME", **place, wait_ms=30_000)
+        stream.begin("STREAM", **place)
+        wait_for(lambda: len(broker.storage.topics.partition("orders", 0).watching) == 2)
+        admin.ask("CREATE", topic="orders", auth_policy="deny_read")
+        admin.ask("PUBLISH", topic="orders", producerId="p", message="secret")
+        assert stream.pushed() == b"STREAM_CONTROL type=CLOSE reason=error offset=0"
+        with pytest.raises(RefusedError, match="NOT_AUTHORIZED_FOR_TOPIC"):
+            poll.reply()
+
+
 VECTORS = json.loads((GOLDEN.parent / "broker" / "vectors.json").read_text("utf-8"))
 
 
@@ -157,7 +215,7 @@ def test_who_guesses_tokens_waits_longer_each_time(tmp_path: Path) -> None:
     with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users="a:t:admin") as found:
         security = found.serving.services.security
         session = type("S", (), {"peer": "1.2.3.4:5"})()
-        pauses = [security.failed(session, 0.0) for _ in range(17)]
+        pauses = [security.failed(session, 0.0) for _ in range(2000)]
     assert pauses[:10] == [0.0] * 10
     assert pauses[10:] == sorted(pauses[10:])
     assert pauses[-1] == 3.0

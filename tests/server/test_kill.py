@@ -1,7 +1,8 @@
 """``kill -9`` of the real process under clients, again and again on one directory.
 
 Nothing that was acknowledged is lost, nothing appears twice, no committed offset goes back, and
-the inspector, which judges the directory all the time beside it, never refuses.
+the inspector, which judges the directory all the time beside it, never refuses. The named queries
+on the directory of the killed broker agree with the answers that its clients got.
 """
 
 from __future__ import annotations
@@ -12,19 +13,19 @@ import subprocess
 import sys
 import threading
 import time
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
+import inspect_db
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.startup import plan
 from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch
 from cursus.wire.frame import Command
 from cursus.wire.record import WireRecord
-from server.running import Client, RefusedError, free_port
+from server.running import Client, RefusedError, free_port, wait_for
 
 PRODUCERS, MEMBERS, PARTITIONS = 14, 6, 4
 #: Seconds of load before the end of a round, at most: a choice of moments, not a measure.
@@ -41,7 +42,9 @@ class Load:
         self.over = False
         self.acknowledged: dict[str, int] = {}
         self.sequences: dict[str, int] = {}
-        self.committed: Counter[int] = Counter()
+        self.commits: set[tuple[int, int]] = set()
+        #: Committed offset and unread records by partition, as the inspector reports them.
+        self.inspected: dict[int, tuple[int, int]] = {}
         self.failures: list[str] = []
 
     @contextmanager
@@ -92,11 +95,11 @@ class Load:
     def consume(self, name: str) -> None:
         """A member that commits what it has read."""
         while not self.over:
-            with suppress(OSError, EOFError, RefusedError, KeyError):
-                client = Client(self.port)
+            with suppress(OSError, EOFError, RefusedError), Client(self.port) as client:
                 me = {"topic": "orders", "group": "readers"}
                 words = client.values("JOIN_GROUP", **me, member=name)
                 me |= {"member": words["member"], "generation": words["generation"]}
+                name = words["member"]  # a join with this ID does not add another member
                 while not self.over:
                     client.ask("HEARTBEAT", **me)
                     for partition in range(PARTITIONS):
@@ -110,7 +113,7 @@ class Load:
             end = records[-1].offset + 1
             with suppress(RefusedError):
                 client.ask("COMMIT_OFFSET", **me, partition=partition, offset=end)
-                self.committed[partition] = max(end, self.committed[partition])
+                self.commits.add((partition, end))
 
     def inspect(self) -> None:
         """Judge the directory beside the broker."""
@@ -128,15 +131,36 @@ class Load:
         work += [(self.consume, f"m{n}") for n in range(MEMBERS)]
         threads = [threading.Thread(target=job, args=(name,)) for job, name in work]
         threads.append(threading.Thread(target=self.inspect))
+        before = len(self.commits)
         for thread in threads:
             thread.start()
+        with suppress(AssertionError):  # the threads must end before the test fails
+            wait_for(lambda: len(self.commits) > before)
         time.sleep(self.rng.uniform(0.2, LONGEST))
         process.send_signal(end)
         status = process.wait(30)
         self.over = True
         for thread in threads:
             thread.join()
+        assert len(self.commits) > before, "no commit was acknowledged in this round"
         return status
+
+    def query(self) -> None:
+        """Compare the named queries with the answers that the clients got."""
+        path = self.log_dir.with_name("killed.db")
+        inspect_db.build(self.log_dir, path, jobs=1)
+        with inspect_db.open(path) as database:
+            history = database.query("offset_history", group="readers").dicts()
+            assert self.commits <= {(row["partition"], row["committed_offset"]) for row in history}
+            (life,) = database.query("group_lives", group="readers").dicts()
+            assert (life["epoch"], life["topic"], life["ended"]) == (1, "orders", None)
+            for name in ("offset_losses", "disputed_offsets", "rejected_records", "producer_gaps"):
+                assert not database.query(name).rows, name
+            self.inspected = {
+                row["partition"]: (row["committed_offset"] or 0, row["unread"])
+                for row in database.query("unread", group="readers").dicts()
+            }
+        path.unlink()
 
     def check(self) -> None:
         """What was acknowledged is there, once and in order; offsets did not go back."""
@@ -159,7 +183,9 @@ class Load:
             words = client.values(
                 "FETCH_OFFSET", topic="orders", partition=partition, group="readers"
             )
-            assert int(words["offset"]) >= self.committed[partition]
+            offset = int(words["offset"])
+            assert all(offset >= told for number, told in self.commits if number == partition)
+            assert (offset, at - offset) == self.inspected.get(partition, (0, at))
         for name, numbers in found.items():
             assert numbers == list(range(1, len(numbers) + 1)), f"{name} has gaps or repetitions"
             self.sequences[name] = max(self.sequences.get(name, 0), len(numbers))
@@ -182,6 +208,7 @@ def test_a_killed_broker_keeps_its_word(tmp_path: Path, pytestconfig: pytest.Con
             status = load.round(process, signal.SIGTERM if last else signal.SIGKILL)
             assert status == (0 if last else -signal.SIGKILL)
             assert not load.failures, load.failures[:3]
+        load.query()
     with load.broker():
         load.check()
     assert load.acknowledged

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,8 @@ from cursus.server.process import Process
 from server.process_help import get, run_process
 from server.running import Client, RefusedError
 
+COUNTS = ("members", "generation", "assigned_partitions")
+TIMES = ("last_activity_timestamp_seconds", "last_rebalance_timestamp_seconds")
 Samples = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 
@@ -26,6 +29,12 @@ async def samples(process: Process) -> tuple[set[str], Samples]:
         for sample in family.samples
     }
     return {family.name for family in families}, found
+
+
+def of_group(found: Samples, name: str, group: str = "billing", **more: str) -> float:
+    """The value of a metric for a group of the topic ``orders``."""
+    labels = {"topic": "orders", "group": group, **more}
+    return found[f"cursus_consumer_group_{name}", frozenset(labels.items())]
 
 
 def test_metrics_tell_what_was_restored_and_what_happened(tmp_path: Path) -> None:
@@ -42,6 +51,7 @@ def test_metrics_tell_what_was_restored_and_what_happened(tmp_path: Path) -> Non
                 client.ask("DESCRIBE", topic="missing")
 
     async def first(process: Process) -> None:
+        begun = time.time()
         await asyncio.to_thread(work, process.config.broker_port)
         names, found = await samples(process)
         assert names == set(METRICS), "every metric is there, and documented"
@@ -54,6 +64,9 @@ def test_metrics_tell_what_was_restored_and_what_happened(tmp_path: Path) -> Non
         )
         error = frozenset({("command", "DESCRIBE"), ("code", "topic_not_found")})
         assert found["cursus_broker_command_errors_total", error] == 1
+        assert [of_group(found, name) for name in COUNTS] == [1, 1, 2]
+        assert [of_group(found, "state", state=state) for state in ("stable", "empty")] == [1, 0]
+        assert all(begun <= of_group(found, name) <= time.time() for name in TIMES)
 
     async def second(process: Process) -> None:
         _, found = await samples(process)
@@ -67,6 +80,9 @@ def test_metrics_tell_what_was_restored_and_what_happened(tmp_path: Path) -> Non
         place = {("topic", "orders"), ("partition", "1")}
         assert found["cursus_partition_high_watermark", frozenset(place)] == 3
         assert found["cursus_consumer_group_lag", frozenset(place | {("group", "billing")})] == 2
+        assert [of_group(found, name) for name in (*COUNTS, *TIMES)] == [0] * 5
+        assert of_group(found, "state", state="empty") == 1
+        assert of_group(found, "lag", "default-group", partition="1") == 3, "it never committed"
 
     run_process(tmp_path / "logs", first)
     run_process(tmp_path / "logs", second)

@@ -15,20 +15,12 @@ from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.frame import Command, Kind, Status, encode_frame
 from cursus.wire.record import WireRecord
-from server.running import Client, RunningBroker
+from server.running import Client, RunningBroker, wait_for
 
 
 def batch(*payloads: bytes, acks: str = "1", partition: int = 0) -> bytes:
     records = [WireRecord(payload=payload) for payload in payloads]
     return encode_batch(Batch(BatchHead(b"orders", partition, acks), records))
-
-
-def wait_for(condition: object, seconds: float = 60.0) -> None:
-    """Wait until something holds."""
-    end = time.monotonic() + seconds
-    while not condition():  # type: ignore[operator]
-        assert time.monotonic() < end, "it did not happen"
-        time.sleep(0.01)
 
 
 def test_clients_that_announce_much_and_send_nothing_stop_nobody(tmp_path: Path) -> None:

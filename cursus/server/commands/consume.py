@@ -11,10 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from typing import Final
+from typing import Final, TypeVar
 
 from cursus import layout
 from cursus.broker.fetch import Fetched, fetch
+from cursus.broker.membership import MAX_MEMBER_ID
 from cursus.broker.partition import Partition
 from cursus.findings import FormatError
 from cursus.formats.record import decode
@@ -23,7 +24,7 @@ from cursus.server.answers import refuse
 from cursus.server.calls import Call
 from cursus.server.commands.topics import DEFAULT_GROUP
 from cursus.server.security import may_use
-from cursus.server.services import Services
+from cursus.server.services import Services, require_access
 from cursus.server.session import CursorKey, Session
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import signed, unsigned
@@ -51,6 +52,10 @@ USUAL_BYTES: Final = 1 << 20
 MOST_BYTES: Final = 60 << 20
 #: Batches above this size in bytes are encoded in a thread.
 _SMALL: Final = 1 << 15
+#: Maximum number of read positions of a connection, and of patterns with a round-robin counter.
+MOST_REMEMBERED: Final = 1 << 16
+
+_Key = TypeVar("_Key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +100,9 @@ def read_wanted(call: Call, syntax: str, needed: Sequence[str]) -> Wanted:
     assert partition is not None
     records = _limited(call, "batch", "invalid_batch", "fetch_batch_too_large", MAX_RECORDS)
     group = call.get("group")
+    if max(len(group), len(call.get("member"))) > MAX_MEMBER_ID:
+        text = f"the name of the group or member has more than {MAX_MEMBER_ID} characters"
+        raise refuse("command_failed", reason=text)
     return Wanted(
         call.get("topic"),
         partition,
@@ -199,6 +207,8 @@ async def consume(call: Call) -> Payload:
                 found = await _read(services, wanted, partitions, offsets, room)
                 records = sum(item.records for item in found)
                 if records or services.loop.time() >= deadline or session.gone:
+                    for partition in partitions:
+                        require_readable(services, session, partition)
                     answer = await _encoded(services, wanted, found)
                     break
             finally:
@@ -206,10 +216,25 @@ async def consume(call: Call) -> Payload:
             offsets = [item.next for item in found]
             await watch.wait(deadline)
     if not generation:
-        session.cursors.update(
-            (key, item.next) for key, item in zip(keys, found, strict=True) if item.next
-        )
+        for key, item in zip(keys, found, strict=True):
+            if item.next:
+                _remember(session.cursors, key, item.next)
     return answer
+
+
+def _remember(values: dict[_Key, int], key: _Key, value: int) -> None:
+    """Store a value under a key that a client chose. Forget the oldest value if there are many."""
+    values.pop(key, None)
+    values[key] = value
+    if len(values) > MOST_REMEMBERED:
+        del values[next(iter(values))]
+
+
+def require_readable(services: Services, session: Session, partition: Partition) -> None:
+    """Check the policy again after a read, because it can change while a reader waits."""
+    definition = services.storage.topics.definitions.get(partition.key[0])
+    if definition is not None:
+        require_access(definition, session, "read")
 
 
 class Watch:
@@ -261,16 +286,7 @@ async def take_room(services: Services, wanted: int) -> int:
     for size in (wanted, wanted // 4, wanted // 16):
         if size >= USUAL_BYTES and services.responses.take(size):
             return size
-    free = services.loop.create_future()
-
-    def told() -> None:
-        if free.cancelled():
-            services.responses.give_back(USUAL_BYTES)
-        else:
-            free.set_result(None)
-
-    services.responses.when_free(USUAL_BYTES, told)
-    await free
+    await services.responses.wait_for(USUAL_BYTES)
     return USUAL_BYTES
 
 
@@ -287,8 +303,9 @@ async def _read(
     """
     count = len(partitions)
     found = [Fetched([], offset) for offset in offsets]
-    turn = services.turns[wanted.topic] if count > 1 else 0
-    services.turns[wanted.topic] += count > 1
+    turn = services.pattern_turns.get(wanted.topic, 0)
+    if count > 1:
+        _remember(services.pattern_turns, wanted.topic, turn + 1)
     records = wanted.records
     for step in range(count):
         at = (turn + step) % count

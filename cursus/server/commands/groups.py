@@ -45,14 +45,17 @@ _FENCED: Final = _Fenced()
 
 
 def _topic_of(call: Call, group: GroupState | None, topic: str) -> str:
-    """Return the topic of the request, or the topic of the group if the request has a pattern."""
+    """Return the topic of the request, or the topic of the group if the request has a pattern.
+
+    Refuse the command if the sender may not read the returned topic.
+    """
     definition = call.services.storage.topics.definitions.get(topic)
     if definition is not None:
         require_access(definition, call.session, "read")
     if group is None or topic_matches(group.topic, topic):
         return topic
     if topic_matches(topic, group.topic):
-        return group.topic
+        return _topic_of(call, group, group.topic)
     raise refuse("topic_not_assigned_to_group", expected=group.topic, actual=topic)
 
 
@@ -88,15 +91,18 @@ async def register(call: Call) -> bytes:
 
 async def _registered(call: Call, topic: str, group: str) -> GroupState:
     services = call.services
-    definition = services.readable(topic, call.session)
-    lifecycle = services.storage.lifecycle
+    services.readable(topic, call.session)
     try:
-        await lifecycle.register_group(group, topic, definition.partitions)
+        await services.storage.lifecycle.register_group(group, topic)
     except (StoreError, FormatError) as error:
+        if error.code == "topic_not_found":
+            raise refuse(error.code, topic=topic) from error
         raise refuse("register_group_failed", reason=error.message) from error
+    services.readable(topic, call.session)  # an earlier step may have changed the policy
     found = services.storage.groups.get(group)
     if found is None:
         raise refuse("register_group_failed", reason="the group was deleted at the same time")
+    services.members.touch(found)
     return found
 
 

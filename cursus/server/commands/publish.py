@@ -21,7 +21,7 @@ from cursus.formats.canonical_json import quote
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import Record
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Outcome, Streaming, refuse
+from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Outcome, refuse
 from cursus.server.calls import Call
 from cursus.server.services import Services, require_access
 from cursus.server.session import Session
@@ -137,7 +137,7 @@ def publish_batch(services: Services, session: Session, data: bytes) -> Outcome:
 
 async def _publish_large(
     services: Services, session: Session, data: bytes, start: tuple[BatchHead, int, int]
-) -> Answer | AfterDisk | Streaming:
+) -> Answer | AfterDisk:
     batch = await services.beside(partial(_read, data, start))
     outcome = add_batch(services, session, start[0], batch)
     return await outcome if isinstance(outcome, Coroutine) else outcome

@@ -24,10 +24,12 @@ from cursus.server.commands.consume import (
     find,
     out_of_range,
     read_wanted,
+    require_readable,
     start_offset,
     take_room,
 )
 from cursus.server.services import Services
+from cursus.server.session import Session
 from cursus.storage.errors import StoreError
 
 #: Existing clients wait 5 seconds for a frame.
@@ -36,7 +38,7 @@ _DATA_SECONDS: Final = 10.0
 _SHORT_SECONDS: Final = 0.25
 
 
-async def stream(call: Call) -> Streaming:
+def stream(call: Call) -> Streaming:
     """Begin a stream. If the request is refused, the connection remains unchanged."""
     services = call.services
     wanted = read_wanted(call, "invalid_stream_syntax", ("topic", "partition", "group"))
@@ -48,13 +50,12 @@ async def stream(call: Call) -> Streaming:
     most = services.config.max_stream_connections
     if key not in services.streams and len(services.streams) >= most:
         raise refuse("command_failed", reason=f"maximum connections ({most}) reached")
-    watch = Watch(services.loop, call.session, [partition])
-    found = Stream(services, wanted, partition, offset, watch)
+    found = Stream(services, call.session, wanted, partition, offset)
     replaced = services.streams.get(key)
     if replaced is not None:
         replaced.stop("replaced")
     services.streams[key] = found
-    return Streaming(found.run)
+    return Streaming(found.run, found.release)
 
 
 class Stream:
@@ -63,16 +64,17 @@ class Stream:
     def __init__(
         self,
         services: Services,
+        session: Session,
         wanted: Wanted,
         partition: Partition,
         offset: int,
-        watch: Watch,
     ) -> None:
         self.offset = offset
         self._services = services
         self._wanted = wanted
         self._partition = partition
-        self._watch = watch
+        self._session = session
+        self._watch = Watch(services.loop, session, [partition])
         self._ends = ""
 
     def stop(self, reason: str) -> None:
@@ -80,15 +82,18 @@ class Stream:
         self._ends = self._ends or reason
         self._watch.wake()
 
-    async def run(self, outlet: Outlet) -> None:
-        """Send records until the stream is stopped or the client disconnects."""
+    def release(self) -> None:
+        """Remove the stream from the open streams, unless a new stream has replaced it."""
         key = (*self._partition.key, self._wanted.group)
+        if self._services.streams.get(key) is self:
+            del self._services.streams[key]
+
+    async def run(self, outlet: Outlet) -> None:
+        """Send records until the stream is stopped. Raises ``ConnectionError``."""
         more = ""
         try:
             with self._watch:
                 await self._send_all(outlet)
-        except ConnectionError:
-            return  # the client has disconnected
         except RefusalError as error:
             facts = error.reply.fields
             if error.reply.code == "OFFSET_OUT_OF_RANGE":
@@ -96,9 +101,6 @@ class Stream:
                 more = "".join(f" {n}={facts[n]}" for n in ("requested", "earliest", "latest"))
         except (StoreError, FormatError):
             pass
-        finally:
-            if self._services.streams.get(key) is self:
-                del self._services.streams[key]
         if self._partition.log.closed:
             self._ends = self._ends or "removed"
         reason = self._ends or "error"
@@ -120,6 +122,7 @@ class Stream:
                     wanted.records,
                     room,
                 )
+                require_readable(self._services, self._session, self._partition)
                 topic = wanted.topic
                 if found.records:
                     batch = await encoded_batch(self._services, topic, wanted.partition, found.runs)

@@ -159,8 +159,7 @@ async def create(call: Call) -> bytes:
     if change.created:
         # It is not an error if the default group is already registered for a different topic.
         with suppress(StoreError):
-            count = change.definition.partitions
-            await lifecycle.register_group(DEFAULT_GROUP, name, count)
+            await lifecycle.register_group(DEFAULT_GROUP, name)
     definition = change.definition
     minimum = definition.policy.min_in_sync_replicas
     return ok(
@@ -226,7 +225,7 @@ async def delete(call: Call) -> bytes:
         raise refuse("invalid_if_exists", value=call.get("if_exists")) from None
     services = call.services
     known = services.exists(name)
-    if not known and not services.left_over(name):
+    if not known and not services.storage.lifecycle.is_partly_deleted(name):
         if if_exists:
             return ok(topic=name, deleted=False)
         raise refuse("topic_not_found", topic=name)

@@ -1,0 +1,144 @@
+"""How streams begin and end, and what readers leave behind (docs/spec/wire-v2.md, section 9)."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cursus.server.commands.consume import take_room
+from cursus.wire.batch import decode_batch
+from server.running import Client, RunningBroker, wait_for
+
+PLACE = {"topic": "orders", "partition": 0, "group": "g"}
+
+
+@pytest.fixture
+def broker(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[RunningBroker]:
+    """A broker with one record. After the test, it must hold nothing for any client."""
+    with RunningBroker(tmp_path / "logs", max_stream_connections=2) as found:
+        with found.client() as client:
+            client.ask("CREATE", topic="orders", partitions=1)
+            client.ask("PUBLISH", topic="orders", producerId="p", message="first")
+        yield found
+        services, clients = found.serving.services, found.serving.clients
+        wait_for(lambda: not len(clients) and not services.streams, 20)
+        wait_for(lambda: not clients.admission.bytes and not services.responses.bytes, 20)
+    assert not [record for record in caplog.get_records("call") if record.levelname == "ERROR"]
+
+
+def opened(broker: RunningBroker, **fields: object) -> Client:
+    """A stream that has received the first record."""
+    client = broker.client()
+    client.begin("STREAM", **PLACE | fields)
+    assert [record.payload for record in decode_batch(client.pushed()).records] == [b"first"]
+    return client
+
+
+@pytest.mark.parametrize("command", ["DELETE", "TRUNCATE"])
+def test_a_stream_ends_with_its_topic(command: str, broker: RunningBroker) -> None:
+    with opened(broker) as stream, broker.client() as client:
+        client.ask(command, topic="orders", expected_revision=1)
+        assert stream.pushed() == b"STREAM_CONTROL type=CLOSE reason=removed offset=1"
+        with pytest.raises(EOFError):
+            stream.reply()
+
+
+def test_a_stream_outlasts_a_rebalance_and_commits_nothing(broker: RunningBroker) -> None:
+    with opened(broker) as stream, broker.client() as client:
+        for name in ("a", "b"):
+            client.ask("JOIN_GROUP", **PLACE, member=name)
+        client.ask("PUBLISH", topic="orders", producerId="p", message="second")
+        assert [record.offset for record in decode_batch(stream.pushed()).records] == [1]
+        assert client.ask("FETCH_OFFSET", **PLACE) == b"OK offset=0"
+
+
+def test_the_limit_counts_only_new_streams(broker: RunningBroker) -> None:
+    with opened(broker) as old, opened(broker, group="other"), opened(broker):
+        assert old.pushed() == b"STREAM_CONTROL type=CLOSE reason=replaced offset=1"
+        with broker.client() as client:
+            refusal = client.refusal("STREAM", **PLACE | {"group": "third"})
+            assert refusal.fields["reason"] == "maximum connections (2) reached"
+            client.ask("LIST")
+
+
+def test_a_stream_ignores_further_bytes_from_its_client(broker: RunningBroker) -> None:
+    with opened(broker) as stream, broker.client() as client:
+        stream.socket.sendall(bytes(100_000))
+        client.ask("PUBLISH", topic="orders", producerId="p", message="second")
+        assert [record.offset for record in decode_batch(stream.pushed()).records] == [1]
+
+
+def test_a_large_request_for_a_stream_returns_its_memory(broker: RunningBroker) -> None:
+    opened(broker, unused="x" * 100_000).close()
+
+
+@pytest.mark.parametrize("reset", [False, True])
+def test_a_client_that_leaves_at_once_frees_its_stream(reset: bool, broker: RunningBroker) -> None:
+    for number in range(100):
+        with broker.client() as client:
+            client.socket.setsockopt(
+                socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", reset, 0)
+            )
+            client.begin("STREAM", **PLACE | {"group": number})
+
+
+@pytest.mark.parametrize("cancelled_first", [False, True])
+def test_a_cancelled_reader_returns_the_memory_that_it_waited_for(
+    cancelled_first: bool, broker: RunningBroker
+) -> None:
+    services = broker.serving.services
+    budget = services.responses
+
+    async def cancel() -> None:
+        budget.add(budget.most)
+        reader = asyncio.ensure_future(take_room(services, 1 << 20))
+        await asyncio.sleep(0)
+        if cancelled_first:
+            reader.cancel()
+        budget.give_back(budget.most)
+        reader.cancel()
+        await asyncio.wait([reader])
+
+    asyncio.run_coroutine_threadsafe(cancel(), broker.loop).result()
+    assert budget.bytes == 0
+
+
+def test_hundreds_of_cancelled_readers_do_not_block_the_next_one(broker: RunningBroker) -> None:
+    services = broker.serving.services
+    budget = services.responses
+
+    async def cancel() -> None:
+        budget.add(budget.most)
+        readers = [asyncio.ensure_future(take_room(services, 1 << 20)) for _ in range(900)]
+        await asyncio.sleep(0)
+        for reader in readers[:-1]:
+            reader.cancel()
+        budget.give_back(budget.most)
+        budget.give_back(await readers[-1])
+
+    asyncio.run_coroutine_threadsafe(cancel(), broker.loop).result(60)
+
+
+def test_a_connection_forgets_its_oldest_read_position(
+    broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cursus.server.commands.consume.MOST_REMEMBERED", 2)
+    with broker.client() as client:
+        answers = [client.ask("CONSUME", **PLACE, offset=0, member=name) for name in "abacab"]
+    assert [len(decode_batch(answer).records) for answer in answers] == [1, 1, 0, 1, 0, 1]
+
+
+def test_the_broker_keeps_no_long_names(broker: RunningBroker) -> None:
+    with broker.client() as client:
+        longest = client.values("JOIN_GROUP", **PLACE, member="m" * 1019)["member"]
+        client.ask("JOIN_GROUP", **PLACE, member=longest)
+        client.ask("CONSUME", **PLACE, offset=0, member=longest)
+        assert client.refusal("JOIN_GROUP", **PLACE, member="m" * 1020).code == "join_group_failed"
+        for field in ("member", "group"):
+            fields = PLACE | {"offset": 0, "member": "m", field: "x" * 1025}
+            assert client.refusal("CONSUME", **fields).code == "command_failed"

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
+from cursus.broker import groups
 from cursus.broker.storage import Storage
 from simulation.clients import Clients
 from simulation.run import Report, Simulation
@@ -21,4 +24,6 @@ class BrokerSimulation(Simulation):
 
 def simulate_broker(seed: int) -> Report:
     """Run one seed."""
-    return BrokerSimulation(seed).run()
+    # A real broker needs 50 groups before its internal topic grows and the keys move.
+    with patch.object(groups, "internal_partitions", lambda count: max(4, count + 1)):
+        return BrokerSimulation(seed).run()

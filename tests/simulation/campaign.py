@@ -1,16 +1,18 @@
-"""``make simulate``: seeds, until there were enough, or one of them again.
+"""``make simulate``: run many seeds, or repeat one seed.
 
     python -m simulation.campaign --seeds 500 --from 1000 --jobs 2
+    python -m simulation.campaign --minutes 60
     python -m simulation.campaign --seed 1234
-    python -m simulation.campaign --broker       the whole broker, with clients on the network
+    python -m simulation.campaign --engine       only the storage engine, without the network
 
-A violation prints its seed and the last requests before it. At the end stands how often each
-request, accident and refused start occurred. The exit status is 0 when no law was violated.
+For each violation, the program prints the seed and the last requests. At the end, it prints how
+often each request, accident and refused start occurred. The exit code is 0 if no law was violated.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import logging
 import multiprocessing
 import sys
@@ -36,20 +38,23 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--from", type=int, default=1000, dest="first")
     parser.add_argument("--seed", type=int)
     parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--broker", action="store_true")
+    parser.add_argument("--minutes", type=float)
+    parser.add_argument("--engine", action="store_true")
     given = parser.parse_args(argv)
     logging.disable()  # the injected failures of the disk fill the terminal otherwise
     first, count = (given.first, given.seeds) if given.seed is None else (given.seed, 1)
     counts, requests, violations, begun = Counter[str](), 0, 0, time.monotonic()
+    seeds = itertools.count(first) if given.minutes else range(first, first + count)
     with multiprocessing.Pool(given.jobs) as pool:
-        for report in pool.imap(
-            simulate_broker if given.broker else simulate, range(first, first + count)
-        ):
+        for report in pool.imap(simulate if given.engine else simulate_broker, seeds):
             counts += report.counts
             requests += report.requests
             if report.violation is not None:
                 violations += 1
                 print(told(report), flush=True)
+            if given.minutes and time.monotonic() - begun > 60 * given.minutes:
+                count = report.seed - first + 1
+                break
     for name, number in sorted(counts.items()):
         print(f"{number:>9}  {name}")
     spent = time.monotonic() - begun

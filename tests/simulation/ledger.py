@@ -12,6 +12,7 @@ the clients alone: no expected value comes from the engine.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count
@@ -163,12 +164,16 @@ class Ledger:
     """Everything that clients know, over all lives of the machine.
 
     ``leftover``: deleted topics whose directory is still there, as the answer said. If the new
-    manifest could not be synced either, a loss of power brings them back.
+    manifest could not be synced either, a loss of power brings them back. ``late``: records that
+    were sent to a topic name and not acknowledged. They can arrive in a new topic with this name.
     """
 
     topics: dict[str, TopicLife] = field(default_factory=dict)
     creating: set[str] = field(default_factory=set)
     leftover: dict[str, TopicLife] = field(default_factory=dict)
+    late: defaultdict[str, dict[int, tuple[int, str]]] = field(
+        default_factory=lambda: defaultdict(dict)
+    )
     groups: dict[str, GroupLife] = field(default_factory=dict)
     epochs: dict[str, int] = field(default_factory=dict)
     registering: set[str] = field(default_factory=set)

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from cursus.broker import membership
 from cursus.broker.groups import Groups
+from cursus.broker.lifecycle import Lifecycle
 from cursus.broker.membership import Members, Membership
 from cursus.broker.partition import Accepted, Partition
 from cursus.broker.producers import Producers
@@ -26,6 +27,8 @@ _shares = membership.shares
 _deal = Members.deal
 _accept = Partition.accept
 _commit = Groups.commit
+_snapshot = Groups._snapshot
+_register_group = Lifecycle.register_group
 
 
 def _at_once(self: Connection, slot: Any, outcome: AfterDisk) -> None:
@@ -128,6 +131,27 @@ def _first_of_topic(services: Any, session: Any, wanted: Any, **more: Any) -> li
     return [services.storage.topics.partition(partition.key[0], 0) for partition in found]
 
 
+async def _one_less(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
+    """Skip the next record."""
+    return await _fetch_page(services, partition, offset + 1, *rest)
+
+
+def _nothing(_self: Any) -> None:
+    """Leave out a step."""
+
+
+def _in_the_new_log(self: Groups, group: Any, topic: str, given: dict[int, int]) -> Accepted:
+    """Let a repeated commit wait for the end of the old log in the log that now has the key."""
+    if latest := group.latest.get(topic):
+        latest.log = self._log_of(latest.writer.key_hash)
+    return _snapshot(self, group, topic, given)
+
+
+async def _counted_early(self: Lifecycle, group: str, topic: str) -> bool:
+    """Look at the topic before earlier steps have run."""
+    return await _register_group(self, group, topic, self._topics.definition(topic).partitions)
+
+
 PLANTED: Final = (
     Planted("answers before the disk", ((Connection, "_wait_for_disk", _at_once),)),
     Planted("answers in any order", ((Connection, "_flush", _any_order),)),
@@ -145,4 +169,10 @@ PLANTED: Final = (
     Planted("does not write commits", ((Groups, "commit", _not_written),)),
     Planted("mixes partitions up", ((Groups, "commit", _first_partition),)),
     Planted("shows commits too early", ((Groups, "commit", _shown_at_once),)),
+    Planted("skips a record in a stream", ((stream, "fetch_page", _one_less),)),
+    Planted("keeps ended streams", ((stream.Stream, "release", _nothing),)),
+    Planted("keeps silent members", ((Membership, "expire", _nothing),)),
+    Planted("ignores heartbeats", ((Membership, "heartbeat", Membership.member),)),
+    Planted("waits for the wrong log", ((Groups, "_snapshot", _in_the_new_log),)),
+    Planted("registers for a deleted topic", ((Lifecycle, "register_group", _counted_early),)),
 )

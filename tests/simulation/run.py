@@ -216,15 +216,19 @@ class Simulation:
                 text = f"topic {name} was deleted, and is there"
                 law("dead", name not in declared or name in ledger.creating, text)
                 if name in declared:
-                    ledger.topics[name] = TopicLife(name, declared[name].partitions)
+                    ledger.topics[name] = TopicLife(
+                        name, declared[name].partitions, sent=ledger.late[name]
+                    )
             elif life.ending == "delete" and name not in declared:
                 del ledger.topics[name]
             elif life.ending == "truncate" and epoch > life.epoch:
                 ledger.topics[name] = life.next()
+                ledger.topics[name].sent.update(ledger.late[name])
             life = ledger.topics.get(name)
             if life is not None:
                 life.ending, life.epoch = "", epoch
             ledger.creating.discard(name)
+        ledger.late.clear()
         ledger.leftover.clear()  # a start refuses as long as there is one
 
     def _settle_groups(self, storage: Storage) -> None:

@@ -12,7 +12,7 @@ SEEDS, PARTS = 300, 30
 #: Seeds within which a planted bug has to be found.
 LIMIT = 200
 #: The seed that shows a rare bug. It is tried first, which only saves time.
-SHOWN_BY = {"shows commits too early": 5}
+SHOWN_BY = {"shows commits too early": 4, "waits for the wrong log": 6}
 
 
 @pytest.mark.parametrize("part", range(PARTS))

@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any
 
 from cursus.broker.runtime import Runtime
@@ -20,6 +21,7 @@ from cursus.server.clients import Clients as Server
 from cursus.server.config import load
 from cursus.server.connection import Connection
 from cursus.server.services import Services
+from cursus.storage.errors import StoreError
 from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
@@ -36,6 +38,10 @@ from simulation.universe import Universe
 #: Virtual seconds after which a request counts as forgotten; a stream is silent for 4.
 LONG_ENOUGH = 10.0
 TEAMS = ("team-0", "team-1")
+#: Groups without members. They make the internal topic grow, and end with their topics.
+IDLE_GROUPS = ("default-group", *(f"idle-{number}" for number in range(8)))
+#: Milliseconds of a session, and between two checks. A session ends within one life of the broker.
+SESSION_MS, CHECK_MS = 30, 5
 #: Answers after which it is not known whether the request was carried out.
 _UNKNOWN = frozenset(
     {
@@ -159,19 +165,22 @@ class Visitors(Clients):
     ) -> None:
         super().__init__(storage, ledger, rng, counts, history, lambda: universe.failed)
         self.universe = universe
-        config = load(SETTINGS).config
+        sessions = {
+            "consumer_session_timeout_ms": str(SESSION_MS),
+            "consumer_heartbeat_check_ms": str(CHECK_MS),
+        }
+        config = load(SETTINGS | sessions).config
         self.services = Services(config, storage, universe.loop, universe.door, rng)
         self.server = Server(self.services)
         #: Clients that are waiting for an answer.
         self.waiting = 0
         #: Who owns a partition of a group, by generation.
         self.owners: dict[tuple[str, int, int], str] = {}
-        #: What was sent to a topic and not answered, whatever has become of the topic.
-        self.late: defaultdict[str, dict[int, tuple[int, str]]] = defaultdict(dict)
-        for name in ("default-group", *TEAMS):
-            ledger.registering.add(name)
-        ledger.groups.pop("default-group", None)
-        ledger.epochs.pop("default-group", None)
+        ledger.registering.update(TEAMS, IDLE_GROUPS)
+        for name in IDLE_GROUPS:
+            ledger.groups.pop(name, None)
+            ledger.epochs.pop(name, None)
+        self._left_by_a_crash = set(filter(storage.lifecycle.is_partly_deleted, CHURN))
 
     async def end(self, runtime: Runtime) -> None:
         """First the clients, then the storage, as the process does it.
@@ -184,6 +193,13 @@ class Visitors(Clients):
                 await asyncio.sleep(0.01)
         await self.server.close()
         await runtime.close()
+        await asyncio.sleep(0.001)
+        held = (
+            len(self.services.streams),
+            self.server.admission.bytes,
+            self.services.responses.bytes,
+        )
+        law("free", not any(held), f"streams, bytes of requests and of answers at the end: {held}")
 
     # -- asking ----------------------------------------------------------------------------
 
@@ -233,7 +249,7 @@ class Visitors(Clients):
             if not life.ending and self.ledger.topics.get(life.name) is life:
                 life.tell(partition, found["last_offset"] - len(numbers) + 1, numbers)
                 for number in numbers:
-                    del life.late[number], self.late[life.name][number]
+                    del life.late[number], self.ledger.late[life.name][number]
 
     def _send_batch(self, caller: Caller, sender: str) -> tuple[TopicLife, int, list[int]] | None:
         life = self._topic("plain", "keyed", "short", *CHURN, ending=True)
@@ -246,7 +262,7 @@ class Visitors(Clients):
         on_its_way = dict.fromkeys(numbers, (partition, sender))
         life.sent.update(on_its_way)
         life.late.update(on_its_way)  # it may arrive in the next life of the topic
-        self.late[life.name].update(on_its_way)
+        self.ledger.late[life.name].update(on_its_way)
         head = BatchHead(life.name.encode(), partition, "1")
         caller.send(Command.PUBLISH, encode_batch(Batch(head, records)))
         return life, partition, numbers
@@ -340,12 +356,18 @@ class Visitors(Clients):
             return
         partition, at = self.rng.randrange(life.partitions), 0
         fields = {"topic": life.name, "partition": str(partition), "group": "readers"}
+        if self.rng.random() < 0.2:
+            fields["unused"] = "x" * 5000  # a large request needs memory from the broker's budget
         caller.send(Command.STREAM, CommandPayload(fields | {"offset": "0"}))
         for _ in range(self.rng.randrange(1, 6)):
             payload = await caller.reply("STREAM")
             if payload.startswith(b"CBV2"):
                 batch = decode_batch(payload)
                 law("order", batch.records[0].offset >= at, "a stream goes back")
+                skipped = set(range(at, batch.records[-1].offset))
+                skipped -= {record.offset for record in batch.records}
+                lost = [offset for offset in skipped if (partition, offset) in life.told]
+                law("there", not lost, f"a stream of {life.name} {partition} skips {lost}")
                 at = self._found(life, partition, at, payload)
             elif payload:
                 break
@@ -399,8 +421,9 @@ class Visitors(Clients):
         for partition in partitions:
             text = await self.once("FETCH_OFFSET", topic="plain", partition=partition, group=group)
             positions[partition] = int(text.split(b"=")[1])
+        heard = None
         while not self.over:
-            await self._ask_group("HEARTBEAT", group, **me)
+            heard = await self._heartbeat(group, me, heard)
             for partition, at in positions.items():
                 payload = await self.once(
                     "CONSUME",
@@ -413,7 +436,7 @@ class Visitors(Clients):
                 )
                 topic = self.ledger.topics["plain"]
                 positions[partition] = self._found(topic, partition, at, payload)
-                if positions[partition] > at:
+                if positions[partition] > at or self.rng.random() < 0.5:  # clients repeat commits
                     life.ask(partition, positions[partition])
                     offset = positions[partition]
                     await self._ask_group(
@@ -429,6 +452,34 @@ class Visitors(Clients):
                 return
             if chance < 0.2:
                 await self._intrude(group, member, generation, partitions)
+            elif chance < 0.3:
+                await asyncio.sleep((SESSION_MS + 2 * CHECK_MS) / 1000)
+                await self._ask_group("HEARTBEAT", group, **me)
+                law("session", False, f"{member} is still a member after its session has ended")
+
+    async def _heartbeat(self, group: str, me: dict[str, Any], heard: float | None) -> float:
+        """Send a heartbeat, and return when it was sent. ``heard`` is the time of the last one."""
+        now = self.universe.loop.time
+        sent = now()
+        try:
+            await self._ask_group("HEARTBEAT", group, **me)
+        except Refused as error:
+            early = heard is not None and now() - heard < SESSION_MS / 1000
+            law("session", not early or str(error) != "member_not_found", f"{me} expired early")
+            raise
+        return sent
+
+    async def register(self) -> None:
+        """Register a group, perhaps for a topic that is being deleted."""
+        ending = [name for name, life in self.ledger.topics.items() if life.ending]
+        topic = self.rng.choice(ending or CHURN)
+        with suppress(Refused):
+            await self.once("REGISTER_GROUP", topic=topic, group=self.rng.choice(IDLE_GROUPS))
+        with suppress(StoreError):
+            self.storage.topics.refuse_if_marked(topic)  # the deletion may still be running
+            left = self.storage.lifecycle.is_partly_deleted(topic)
+            excused = self.broken() or topic in self._left_by_a_crash
+            law("dead", not left or excused, f"a group has outlived the topic {topic}")
 
     async def _intrude(
         self, group: str, member: str, generation: int, partitions: Sequence[int]
@@ -474,11 +525,13 @@ class Visitors(Clients):
             if name not in self.ledger.creating:
                 self.ledger.creating.add(name)
                 try:
+                    if self.storage.groups.references(name):  # a crash interrupted the deletion
+                        await self.once("DELETE", topic=name, if_exists="true")
                     await self.once("CREATE", topic=name, partitions=1)
                 except Refused:
                     self.ledger.creating.discard(name)
                     raise
-                self.ledger.topics[name] = TopicLife(name, 1, sent=dict(self.late[name]))
+                self.ledger.topics[name] = TopicLife(name, 1, sent=dict(self.ledger.late[name]))
                 self.ledger.creating.discard(name)
         elif not life.ending:
             life.ending = self.rng.choice(["delete", "truncate"])
@@ -491,7 +544,7 @@ class Visitors(Clients):
                     revision = self.storage.topics.definitions[name].revision
                     text = await self.once("TRUNCATE", topic=name, expected_revision=revision)
                     emptied = self.ledger.topics[name] = life.next()
-                    emptied.sent.update(self.late[name])
+                    emptied.sent.update(self.ledger.late[name])
                     emptied.epoch = int(_word(text, "lifecycle_epoch"))
             except Refused:
                 life.ending = ""
@@ -508,5 +561,6 @@ class Visitors(Clients):
             *(self.lasting(self.watch_offsets, 0.02) for _ in range(2)),
             *(self.keep(self.administer, 0.05) for _ in range(2)),
             *(self.keep(lambda n=n: self.deal(f"pay-{n}"), 0.05) for n in range(2)),
+            *(self.keep(self.register, 0.01) for _ in range(2)),
             self.keep(self.housekeeping, 0.2),
         ]

@@ -419,7 +419,8 @@ class FieldReader:
         if self.left:
             raise FormatError(
                 "record_trailing_bytes",
-                f"{self.left} bytes follow the last field",
+                # ``cursus-storage`` prints this text, and its output must not change.
+                f"{self.left} bytes are left over behind the last field",
                 position=self.position,
                 trailing=self.left,
             )

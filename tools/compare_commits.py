@@ -1,7 +1,7 @@
 """Compare the output of two commits for the same log directories.
 
     python tools/compare_commits.py 8a1d6e4                 compare HEAD with commit 8a1d6e4
-    python tools/compare_commits.py 8a1d6e4 HEAD --allowed docs/differences.txt
+    python tools/compare_commits.py 8a1d6e4 HEAD --allowed tools/allowed_differences.txt
 
 The commands of both commits examine all fixtures and golden vectors, and thousands of generated,
 damaged directories. The tool compares their output, their exit codes, and the digests of databases.
@@ -46,7 +46,7 @@ WHERE: Final = ("path", "position")
 #: Commands whose text output has the same content as the JSON output of another command. The text
 #: is compared only if the JSON is equal. Differences in whitespace are ignored.
 IN_WORDS: Final = {"verdict": "verdict --json"}
-DIGEST: Final = re.compile(r"[0-9a-f]{64} +\S")
+DIGEST: Final = re.compile(r"\b[0-9a-f]{64}\b")
 
 
 # -- directories ---------------------------------------------------------------------------
@@ -220,8 +220,7 @@ def differences(before: list[Any] | None, after: list[Any] | None) -> Iterator[t
 
 def _lines(stream: str, one: str, other: str) -> Iterator[tuple[str, str]]:
     """The tables whose digests differ, or the first line that differs."""
-    digests = [{line[64:].split()[-1]: line for line in text.splitlines() if DIGEST.match(line)}
-               for text in (one, other)]  # fmt: skip
+    digests = _digests(one), _digests(other)
     if all(digests):
         for table in {**digests[0], **digests[1]}:
             if digests[0].get(table) != digests[1].get(table):
@@ -232,6 +231,13 @@ def _lines(stream: str, one: str, other: str) -> Iterator[tuple[str, str]]:
             kind = f"{stream} {_general(before)!r} became {_general(after)!r}"
             yield kind[:160], f"{before!r} became {after!r}"
             return
+
+
+def _digests(text: str) -> dict[str, str]:
+    """The digest of each table. Older commits print the columns in reverse order."""
+    rows = [line.split() for line in text.splitlines() if DIGEST.search(line)]
+    rows = [row[::-1] if DIGEST.match(row[0]) else row for row in rows if len(row) == 3]
+    return {table: digest for table, _, digest in rows}
 
 
 def _general(value: object) -> str:

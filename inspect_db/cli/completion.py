@@ -27,17 +27,14 @@ def command(shell: str) -> None:
     """
     from click.shell_completion import get_completion_class
 
-    from inspect_db.cli.program import cli
-
     found = get_completion_class(shell)
     assert found is not None
-    click.echo(found(cli, {}, "inspect-db", VARIABLE).source())
+    program = click.get_current_context().find_root().command
+    click.echo(found(program, {}, "inspect-db", VARIABLE).source())
 
 
-def answer(instruction: str) -> int:
+def answer(program: click.Command, instruction: str) -> int:
     """Print the completions for a shell, and return the exit code."""
     from click.shell_completion import shell_complete
 
-    from inspect_db.cli.program import cli
-
-    return shell_complete(cli, {}, "inspect-db", VARIABLE, instruction)
+    return shell_complete(program, {}, "inspect-db", VARIABLE, instruction)

@@ -20,6 +20,7 @@ import click
 from cursus import __version__
 from cursus.cli.commands import Commands
 from cursus.evidence.collector import collect_rarely
+from inspect_db.cli import completion
 from inspect_db.cli.output import say
 from inspect_db.failure import Failure
 
@@ -128,9 +129,7 @@ def main() -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(encoding="utf-8", errors="backslashreplace")
-    asked = os.environ.get("_INSPECT_DB_COMPLETE")
+    asked = os.environ.get(completion.VARIABLE)
     if asked:
-        from inspect_db.cli.completion import answer
-
-        sys.exit(answer(asked))
+        sys.exit(completion.answer(cli, asked))
     sys.exit(run(sys.argv[1:]))

@@ -28,7 +28,6 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
 from cursus.replay.survey import Survey, survey
 from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION, schema_scripts
-from inspect_db.load import pool
 from inspect_db.load.consumers import load_consumers, replay_all
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.files import Content, load_files
@@ -36,6 +35,7 @@ from inspect_db.load.findings import load_build, load_changes, load_findings
 from inspect_db.load.largest import load_largest
 from inspect_db.load.logs import judge_logs, load_partitions, load_topics
 from inspect_db.load.options import BuildOptions, BuildResult, Progress
+from inspect_db.load.pool import processes, scan_here, scan_shared
 from inspect_db.load.producers import load_producers
 from inspect_db.load.scan_cache import CachedScan, CacheError, KnownSegments, Summary, encode_scan
 from inspect_db.load.scanning import ScannedItem
@@ -195,9 +195,9 @@ class _Fill:
         )
 
     def _scan(self, start: Start) -> Generator[ScannedItem, None, None]:
-        jobs = pool.processes(self.options, start.items)
+        jobs = processes(self.options, start.items)
         if jobs > 1:
-            yield from pool.scan_shared(
+            yield from scan_shared(
                 self.connection,
                 self.evidence,
                 f"{self.unfinished}.shard",
@@ -208,7 +208,7 @@ class _Fill:
             )
             return
         self.connection.execute("begin")
-        yield from pool.scan_here(
+        yield from scan_here(
             self.connection, self.evidence, self.options, start.items, self._advanced
         )
         self.connection.execute("commit")

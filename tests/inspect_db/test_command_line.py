@@ -89,7 +89,7 @@ def test_the_tab_key_completes(
 ) -> None:
     monkeypatch.setenv("COMP_WORDS", typed)
     monkeypatch.setenv("COMP_CWORD", str(len(typed.split()) - 1))
-    assert answer("bash_complete") == 0
+    assert answer(cli, "bash_complete") == 0
     assert [line.split(",")[1] for line in capfd.readouterr().out.splitlines()] == [offered]
 
 

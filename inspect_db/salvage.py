@@ -22,7 +22,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, Final, Literal
@@ -89,11 +89,14 @@ class Salvaged(msgspec.Struct, frozen=True):
     skipped: tuple[str, ...] = ()
 
     @property
+    def lost(self) -> tuple[Gap, ...]:
+        """The gaps that neither retention nor compaction explains."""
+        return tuple(gap for gap in self.gaps if gap.reason not in _IN_ORDER)
+
+    @property
     def complete(self) -> bool:
         """Were all records saved, except those that retention or compaction removed?"""
-        return not (self.unread_bytes or self.skipped) and all(
-            gap.reason in _IN_ORDER for gap in self.gaps
-        )
+        return not (self.unread_bytes or self.skipped or self.lost)
 
 
 def salvage(log_dir: str, output: str, topic: str | None = None) -> list[Salvaged]:
@@ -388,8 +391,3 @@ def _line(topic: str, partition: int, record: Record) -> bytes:
             record_lines.data(record.metadata),
         )
     )
-
-
-def incomplete(found: Sequence[Salvaged]) -> list[Salvaged]:
-    """Partitions with missing records."""
-    return [item for item in found if not item.complete]

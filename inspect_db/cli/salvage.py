@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
 import click
 
-from cursus.formats.terminal import counted
+from cursus.formats.terminal import counted, spanned
 from inspect_db.cli.options import PATH
-from inspect_db.cli.output import say, write_json, write_rows
+from inspect_db.cli.output import Row, say, write_json, write_rows
+
+if TYPE_CHECKING:
+    from inspect_db.salvage import Salvaged
 
 LEFT_OUT = 3
+_REASONS = ("expired", "compacted", "damaged", "missing")
+_COLUMNS = ("topic", "partition", "records", "undecided", *_REASONS, "unread_bytes", "conflicting")
 
 
 @click.command("salvage")
@@ -41,52 +49,50 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     """
     import msgspec
 
-    from cursus.formats.terminal import spanned
-    from inspect_db.salvage import incomplete, salvage
+    from inspect_db.salvage import salvage
 
     found = salvage(log_dir, output, topic)
     if as_json:
         write_json(msgspec.to_builtins(found))
     else:
-        rows = [
-            [
-                item.topic,
-                item.partition,
-                item.records,
-                item.undecided,
-                *(
-                    sum(gap.last - gap.first + 1 for gap in item.gaps if gap.reason == reason)
-                    for reason in ("expired", "compacted", "damaged", "missing")
-                ),
-                item.unread_bytes,
-                item.conflicting,
-            ]
-            for item in found
-        ]
-        columns = ["topic", "partition", "records", "undecided", "expired", "compacted"]
-        write_rows(
-            [*columns, "damaged", "missing", "unread_bytes", "conflicting"],
-            rows,
-            "table",
-            whole="--json",
-        )
-    for item in found:
-        if item.conflicting:
-            records = counted(item.conflicting, "record")
-            where = f"{item.topic} partition {item.partition}"
-            say(f"{where}: {records} with an offset of another record: {item.conflicting_file}")
-        for path in item.skipped:
-            say(f"{path} was not read: it is not a regular file")
-    left = incomplete(found)
-    for item in left:
-        for gap in item.gaps:
-            if gap.reason in {"damaged", "missing"}:
-                where = f"{item.topic} partition {item.partition}"
-                verb = "is" if gap.first == gap.last else "are"
-                say(f"{where}: {spanned('offset', gap.first, gap.last)} {verb} {gap.reason}")
+        write_rows(_COLUMNS, map(_row, found), "table", whole="--json")
+    for warning in _warnings(found):
+        say(warning)
+    incomplete = sum(not item.complete for item in found)
     partitions = counted(len(found), "partition")
-    if left:
-        say(f"records are missing from {len(left)} of {partitions}, see above")
+    if incomplete:
+        say(f"records are missing from {incomplete} of {partitions}, see above")
         return LEFT_OUT
     say(f"complete: all records of {partitions} are in {output}")
     return 0
+
+
+def _row(item: Salvaged) -> Row:
+    """The values of one partition for :data:`_COLUMNS`."""
+    return (
+        item.topic,
+        item.partition,
+        item.records,
+        item.undecided,
+        *(
+            sum(gap.last - gap.first + 1 for gap in item.gaps if gap.reason == reason)
+            for reason in _REASONS
+        ),
+        item.unread_bytes,
+        item.conflicting,
+    )
+
+
+def _warnings(found: Sequence[Salvaged]) -> Iterator[str]:
+    """Describe conflicting records and skipped files, and then the offsets that are lost."""
+    partitions = [(f"{item.topic} partition {item.partition}", item) for item in found]
+    for where, item in partitions:
+        if item.conflicting:
+            records = counted(item.conflicting, "record")
+            yield f"{where}: {records} with an offset of another record: {item.conflicting_file}"
+        for path in item.skipped:
+            yield f"{path} was not read: it is not a regular file"
+    for where, item in partitions:
+        for gap in item.lost:
+            verb = "is" if gap.first == gap.last else "are"
+            yield f"{where}: {spanned('offset', gap.first, gap.last)} {verb} {gap.reason}"

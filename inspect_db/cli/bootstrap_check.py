@@ -8,8 +8,8 @@ Source: docs/spec/runbook.md, "Clean bootstrap".
 
 from __future__ import annotations
 
-# Every command of `inspect-db` imports this module. Importing asyncio and urllib is slow, so they
-# are imported only in the functions that need them.
+# Importing asyncio and urllib would delay the help, so only the functions that need them do it.
+import json
 import re
 import uuid
 from collections.abc import Iterable, Mapping
@@ -239,7 +239,6 @@ def command(
       inspect-db bootstrap-check --broker localhost:9000 --expect expected.json
     """
     import asyncio
-    import json
 
     from cursus.client import CursusError
     from cursus.client.address import parse_address

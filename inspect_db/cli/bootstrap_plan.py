@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from inspect_db.cli.options import PATH
+from inspect_db.cli.options import PATH, settings_of
 from inspect_db.cli.output import say, write_json, write_rows
 from inspect_db.failure import Failure
 
@@ -53,7 +53,6 @@ def command(log_dir: str, config: str | None, expect: str | None, as_json: bool)
 
     from cursus.formats import expectations
     from inspect_db import bootstrap
-    from inspect_db.cli.options import settings_of
 
     found = bootstrap.plan(log_dir, None if config is None else settings_of(config))
     if expect is not None:

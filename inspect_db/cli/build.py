@@ -11,20 +11,12 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.formats.terminal import counted
-from inspect_db.cli.options import PATH, as_of_option, config_option
+from inspect_db.cli.options import PATH, as_of_option, config_option, output_option, records_option
 from inspect_db.cli.output import say
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
     from inspect_db.load import RecordsMode
-
-records_option = click.option(
-    "--records",
-    type=click.Choice(["all", "internal", "none"]),
-    default="all",
-    show_default=True,
-    help="Records to store as rows.",
-)
 
 
 @contextmanager
@@ -47,9 +39,7 @@ def _progress() -> Iterator[Callable[[int, int], None] | None]:
 
 @click.command("build")
 @click.argument("log_dir", type=PATH)
-@click.option(
-    "-o", "--output", required=True, metavar="DATABASE", type=PATH, help="Path of the database."
-)
+@output_option
 @records_option
 @click.option(
     "--payload-bytes",
@@ -85,7 +75,7 @@ def command(
     jobs: int | None,
     update: bool,
     force: bool,
-    config: StartupConfig | None,
+    config: StartupConfig,
     as_of: int,
 ) -> None:
     """Load LOG_DIR into a SQLite database.
@@ -97,10 +87,8 @@ def command(
     Example:
       inspect-db build /var/lib/cursus -o DATABASE
     """
-    from cursus.replay.startup_config import StartupConfig
     from inspect_db.load import BuildOptions, build
 
-    config = config or StartupConfig()
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
     with _progress() as progress:
         result = build(log_dir, output, options, progress)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
 from inspect_db.cli.options import PATH, as_of_option, config_option, refuse_other_judgement
 from inspect_db.cli.output import Format, format_options, say, show, write_rows
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 @format_options
 @config_option
 @as_of_option
-def command(log_dir: str, form: Format, config: StartupConfig | None, as_of: int) -> None:
+def command(log_dir: str, form: Format, config: StartupConfig, as_of: int) -> None:
     """List all findings with their files and positions.
 
     The findings are in the order in which a broker would detect them. LOG_DIR can also be a
@@ -46,7 +47,6 @@ def command(log_dir: str, form: Format, config: StartupConfig | None, as_of: int
 
 
 def _lines(item: Finding) -> Iterator[str]:
-    from cursus.formats.display import safe_text
     from cursus.replay import verdict_text
 
     step = f"step {item.step}" if item.step else "-"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -69,6 +69,16 @@ config_option = click.option(
     callback=_config,
     help="Use the timeouts and limits in this broker configuration file.",
 )
+output_option = click.option(
+    "-o", "--output", required=True, metavar="DATABASE", type=PATH, help="Path of the database."
+)
+records_option = click.option(
+    "--records",
+    type=click.Choice(["all", "internal", "none"]),
+    default="all",
+    show_default=True,
+    help="Records to store as rows.",
+)
 attach_option = click.option(
     "--attach",
     "attached",
@@ -98,3 +108,14 @@ def refuse_other_judgement() -> None:
                 f"--{flag} needs a log directory. A database contains only the verdict that was "
                 f"made when it was built. Build the database again with --{flag}."
             )
+
+
+def parameters(given: Sequence[str]) -> dict[str, str]:
+    """Parse words like ``group=billing`` into parameters."""
+    found = {}
+    for item in given:
+        key, equals, value = item.partition("=")
+        if not equals:
+            raise click.UsageError(f"a parameter is written name=value, not '{item}'")
+        found[key] = value
+    return found

@@ -4,25 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
 
 import click
 from click.shell_completion import CompletionItem
 
 from cursus.formats.terminal import counted
-from inspect_db.cli.options import PATH, attach_option, evidence_option
+from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
 from inspect_db.cli.output import Format, format_options, say, write_rows
-
-
-def parameters(given: Sequence[str]) -> dict[str, str]:
-    """Parse words like ``group=billing`` into parameters."""
-    found = {}
-    for item in given:
-        key, equals, value = item.partition("=")
-        if not equals:
-            raise click.UsageError(f"a parameter is written name=value, not '{item}'")
-        found[key] = value
-    return found
 
 
 def _names(_: click.Context, __: click.Parameter, typed: str) -> list[CompletionItem]:

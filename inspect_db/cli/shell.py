@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from inspect_db.cli.options import PATH, attach_option, evidence_option
+from cursus.formats.display import safe_text
+from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
 from inspect_db.cli.output import Format, say, show, show_list, write_rows
-from inspect_db.cli.query import parameters
 
 if TYPE_CHECKING:
     import apsw
@@ -52,7 +52,6 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     Example:
       inspect-db shell DATABASE --evidence /var/lib/cursus
     """
-    from cursus.formats.display import safe_text
     from inspect_db.questions import questioned
 
     with questioned(database, evidence, parameters(attached)) as connection:

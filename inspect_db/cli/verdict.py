@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @config_option
 @as_of_option
 def command(
-    log_dir: str, as_json: bool, everything: bool, config: StartupConfig | None, as_of: int
+    log_dir: str, as_json: bool, everything: bool, config: StartupConfig, as_of: int
 ) -> int:
     """Check whether a broker would start on LOG_DIR.
 

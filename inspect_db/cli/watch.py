@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from inspect_db.cli.build import records_option
-from inspect_db.cli.options import PATH, config_option
+from inspect_db.cli.options import PATH, config_option, output_option, records_option
 from inspect_db.cli.output import say
 
 if TYPE_CHECKING:
@@ -20,14 +19,7 @@ if TYPE_CHECKING:
 
 @click.command("watch")
 @click.argument("log_dir", type=PATH)
-@click.option(
-    "-o",
-    "--output",
-    required=True,
-    metavar="DATABASE",
-    type=PATH,
-    help="Path of the database.",
-)
+@output_option
 @click.option(
     "--interval",
     type=click.FloatRange(min=0.05),
@@ -43,7 +35,7 @@ def command(
     output: str,
     interval: float,
     records: RecordsMode,
-    config: StartupConfig | None,
+    config: StartupConfig,
 ) -> None:
     """Keep a database up to date while a broker runs.
 
@@ -55,7 +47,6 @@ def command(
     Example:
       inspect-db watch /var/lib/cursus -o DATABASE --interval 10
     """
-    from cursus.replay.startup_config import StartupConfig
     from inspect_db.load import BuildOptions
     from inspect_db.watch import watch
 
@@ -63,7 +54,7 @@ def command(
         moment = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         click.echo(f"{moment}  {text}")
 
-    options = BuildOptions(0, records, config=config or StartupConfig())
+    options = BuildOptions(0, records, config=config)
     try:
         watch(log_dir, output, options, line, lambda: time.sleep(interval))
     except (KeyboardInterrupt, SystemExit):

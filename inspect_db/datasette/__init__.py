@@ -13,9 +13,8 @@ that were built with ``inspect-db build``.
 :mod:`metadata`     describe tables, columns and named queries
 :mod:`cells`        render the values in tables, with links and units
 :mod:`addresses`    create the URLs of our pages, for names that can contain arbitrary bytes
-:mod:`documents`    create the content of our pages, also available as JSON
 :mod:`drawing`      draw the offsets of a partition as SVG
-:mod:`pages`        handle requests for our pages
+:mod:`pages`        handle requests for our pages, which show :mod:`inspect_db.documents`
 ==================  =========================================================================
 
 The pages can show the content of records only if the metadata of Datasette contains the path of the

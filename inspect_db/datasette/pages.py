@@ -28,8 +28,8 @@ from cursus.formats.display import safe_text
 from inspect_db import verdict
 from inspect_db.datasette import databases, drawing, releases
 from inspect_db.datasette.addresses import addresses_in, decode
-from inspect_db.datasette.documents import Object, groups, overview, records, topics
 from inspect_db.datasette.show import FILTERS, finalize
+from inspect_db.documents import Object, groups, overview, records, topics
 from inspect_db.inventory import reference_inventory
 from inspect_db.judging import stored_judgement
 from inspect_db.reading import EvidenceReader, Rows

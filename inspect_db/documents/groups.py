@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.datasette.documents import LINES, Object, findings_where, first, objects, total
+from inspect_db.documents import LINES, Object, findings_where, first, objects, total
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, from_name
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 from cursus.findings import FormatError
 from cursus.formats import record as codec
 from cursus.formats.record_generations import decode_any
-from inspect_db.datasette.documents import Object, findings_where, first, objects
+from inspect_db.documents import Object, findings_where, first, objects
 from inspect_db.functions import as_json
 from inspect_db.reading import (
     DEFAULT_LIMIT,

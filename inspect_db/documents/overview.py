@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from cursus.replay.verdict_text import HEADLINES, STEP_TITLES
-from inspect_db.datasette.documents import FINDING, LINES, Object, first, objects, total
+from inspect_db.documents import FINDING, LINES, Object, first, objects, total
 from inspect_db.queries_catalogue import named_queries
 from inspect_db.reading import Rows
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.datasette.documents import (
+from inspect_db.documents import (
     LINES,
     Object,
     findings_where,

@@ -45,6 +45,15 @@ def schema_scripts() -> tuple[tuple[str, str], ...]:
     return tuple((name, (folder / name).read_text("utf-8")) for name in scripts)
 
 
+@contextmanager
+def empty_database() -> Iterator[apsw.Connection]:
+    """Create a database in memory that has the schema of this release and no rows."""
+    with closing(apsw.Connection(":memory:")) as connection:
+        for _, script in schema_scripts():
+            connection.execute(script)
+        yield connection
+
+
 def database_version(path: str) -> int | None:
     """The schema version of the database at ``path``, or ``None`` if it is not a database.
 

@@ -23,7 +23,12 @@ import apsw
 import sqlalchemy as sa
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
-from inspect_db.database import open_database, read_only_uri, schema_objects, schema_scripts
+from inspect_db.database import (
+    empty_database,
+    open_database,
+    read_only_uri,
+    schema_objects,
+)
 
 
 class AnyValue(TypeDecorator[Any]):
@@ -54,11 +59,8 @@ _TYPES: Final[dict[str, type[TypeEngine[Any]]]] = {
 }
 
 
-def _tables() -> tuple[sa.MetaData, dict[str, sa.Table]]:
+def _tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str, sa.Table]]:
     metadata = sa.MetaData()
-    connection = apsw.Connection(":memory:")
-    for _, script in schema_scripts():
-        connection.execute(script)
     found = {}
     for item in schema_objects().values():
         rows = connection.execute("select name, type, pk from pragma_table_info(?)", (item.name,))
@@ -80,12 +82,12 @@ def _tables() -> tuple[sa.MetaData, dict[str, sa.Table]]:
             for name, declared, pk in rows
         ]
         found[item.name] = sa.Table(item.name, metadata, *columns, comment=item.comment)
-    connection.close()
     return metadata, found
 
 
-#: Tables and views by name.
-metadata, tables = _tables()
+with empty_database() as _empty:
+    #: Tables and views by name.
+    metadata, tables = _tables(_empty)
 
 
 def engine(path: str) -> sa.Engine:

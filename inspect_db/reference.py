@@ -5,9 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 from typing import Final
 
-import apsw
-
-from inspect_db.database import schema_objects, schema_scripts
+from inspect_db.database import empty_database, schema_objects, schema_scripts
 from inspect_db.queries_catalogue import NamedQuery, named_queries
 
 
@@ -48,17 +46,12 @@ Tables whose names begin with an underscore serve `build --update` and may chang
 """
 
 
-def _empty_database() -> apsw.Connection:
-    connection = apsw.Connection(":memory:")
-    for _, script in schema_scripts():
-        connection.execute(script)
-    return connection
-
-
 def schema_page(note: str) -> str:
     """The page that describes all tables, views and columns, grouped by subject."""
-    connection = _empty_database()
     objects = schema_objects()
+    with empty_database() as connection:
+        sql = "select name, type from pragma_table_info(?)"
+        types = {name: dict(connection.execute(sql, (name,))) for name in objects}
     lines = ["# Tables and views\n", note, _INTRODUCTION]
     for script, text in schema_scripts():
         shown = [item for item in objects.values() if f"create {item.type} {item.name} (" in text]
@@ -68,11 +61,8 @@ def schema_page(note: str) -> str:
         for item in shown:
             lines.append(f"### `{item.name}`\n\n{item.comment}\n")
             lines.append("| Column | Type | Meaning |\n|---|---|---|")
-            types = dict(
-                connection.execute("select name, type from pragma_table_info(?)", (item.name,))
-            )
             for column, meaning in item.columns.items():
-                declared = str(types[column]).lower() if item.type == "table" else ""
+                declared = str(types[item.name][column]).lower() if item.type == "table" else ""
                 lines.append(f"| `{column}` | {declared} | {_cell(meaning)} |")
             lines.append("")
     return "\n".join(lines)

@@ -18,7 +18,7 @@ import shutil
 import threading
 from bisect import bisect_left
 from collections.abc import Iterable
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
@@ -31,7 +31,12 @@ from cursus.replay.interfaces import Entry
 from cursus.replay.partition_files import SegmentFiles
 from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey import Survey
-from inspect_db.database import SCHEMA_VERSION, DatabaseFileError, open_database, schema_scripts
+from inspect_db.database import (
+    SCHEMA_VERSION,
+    DatabaseFileError,
+    empty_database,
+    open_database,
+)
 from inspect_db.load.digests import BlockDigester, digest_up_to, read_blocks
 from inspect_db.load.files import Content
 from inspect_db.load.options import BuildOptions, config_text
@@ -130,7 +135,8 @@ def check(target: str, log_dir: str, options: BuildOptions) -> None:
             "select schema_version, tool_version, log_dir, records, payload_bytes, hashed, "
             "config from build"
         ).fetchone()
-        same = schema_of(connection) == schema_of(None)
+        with empty_database() as empty:
+            same = _schema(connection) == _schema(empty)
     except apsw.Error:
         raise NotUpdatable("the database cannot be read") from None
     finally:
@@ -157,16 +163,8 @@ def check(target: str, log_dir: str, options: BuildOptions) -> None:
         raise NotUpdatable("the database was made with another configuration")
 
 
-def schema_of(connection: apsw.Connection | None) -> set[tuple[object, ...]]:
-    """The definitions of all tables, views and triggers.
-
-    If ``connection`` is ``None``, the result is the schema of this release.
-    """
-    if connection is None:
-        with closing(apsw.Connection(":memory:")) as fresh:
-            for _, text in schema_scripts():
-                fresh.execute(text)
-            return schema_of(fresh)
+def _schema(connection: apsw.Connection) -> set[tuple[object, ...]]:
+    """The definitions of all tables, views and triggers."""
     return set(
         connection.execute(
             "select type, name, sql from sqlite_schema where name not like 'sqlite_%'"

@@ -16,6 +16,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from queue import SimpleQueue
 from typing import IO, Any, Final
 
@@ -23,7 +24,7 @@ import apsw
 
 from cursus.evidence.collector import collect_rarely
 from cursus.evidence.walk import LogDirectoryError
-from inspect_db.database import schema_scripts
+from inspect_db.database import empty_database
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildOptions
 from inspect_db.load.records import RecordHeaders
@@ -141,20 +142,12 @@ class _Worker:
         self.answers.flush()
 
 
-def _shard_tables() -> list[str]:
-    memory = apsw.Connection(":memory:")
-    for _, text in schema_scripts():
-        memory.execute(text)
-    found = [
-        str(
-            memory.execute("select sql from sqlite_schema where name = ?", (table,)).fetchall()[0][
-                0
-            ]
-        )
-        for table in TABLES
-    ]
-    memory.close()
-    return found
+@cache
+def _shard_tables() -> tuple[str, ...]:
+    """The statements that create the tables of a shard."""
+    with empty_database() as empty:
+        statements = dict(empty.execute("select name, sql from sqlite_schema"))
+    return tuple(str(statements[table]) for table in TABLES)
 
 
 def _failure(error: BaseException) -> Failed:

@@ -21,13 +21,13 @@ from typing import Any, Final
 import msgspec
 
 from cursus import layout
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import canonical_json
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
 from cursus.replay.survey import survey
 from inspect_db.failure import Failure
+from inspect_db.reading import open_directory
 
 _UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")
 _MANIFEST_BYTES: Final = 64 << 20
@@ -88,11 +88,7 @@ def plan(log_dir: str, settings: Mapping[str, Any] | None = None) -> BootstrapPl
         raise Failure(f"{log_dir} has a variable or a wildcard in it; name the directory itself")
     resolved = os.path.realpath(log_dir)
     _refuse_places(resolved)
-    try:
-        evidence = LogDirectory.at(resolved)
-    except LogDirectoryError as error:
-        raise Failure.of(error) from error
-    with evidence:
+    with open_directory(resolved) as evidence:
         parts = tuple(_parts(evidence))
         unit = tuple(part for part in parts if part.kind not in _NOT_OURS)
         others = tuple(part for part in parts if part.kind in _NOT_OURS)

@@ -44,6 +44,7 @@ from cursus.replay.interfaces import RecordBatch, SegmentRef
 from cursus.replay.journal_scan import JournalFrame, scan_journal
 from cursus.replay.transactions import problem_finding
 from inspect_db.failure import Failure
+from inspect_db.reading import read_fully
 
 #: Maximum size in bytes of files that are read all at once, such as checkpoints.
 MAX_WHOLE_FILE: Final = 256 << 20
@@ -339,23 +340,11 @@ def _whole(source: EvidenceFile, path: Path, kind: FileKind, emit: Emit) -> None
         raise DumpError(
             f"{path} has {source.size:,} bytes, which is too much for this kind of file"
         )
-    data = _read(source)
+    data = read_fully(source, source.size, 0)
     try:
         _READERS[kind](data, path, emit)
     except FormatError as error:
         emit(_problem(error.code, path, error.position, error.message))
-
-
-def _read(source: EvidenceFile) -> bytes:
-    parts = []
-    position = 0
-    while position < source.size:
-        data = source.pread(min(1 << 20, source.size - position), position)
-        if not data:
-            break
-        parts.append(data)
-        position += len(data)
-    return b"".join(parts)
 
 
 def _problem(code: str, path: Path, position: int | None, message: str) -> Finding:

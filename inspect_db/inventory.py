@@ -9,7 +9,7 @@ from cursus.evidence.walk import LogDirectory
 from cursus.layout import FileKind, file_class
 from inspect_db import judging
 from inspect_db.database import reading
-from inspect_db.reading import Rows
+from inspect_db.reading import Rows, open_directory
 from inspect_db.values import from_name, from_number
 
 COLUMNS: Final = (
@@ -23,7 +23,7 @@ def inventory(path: str) -> list[dict[str, Any]]:
     if judging.is_database(path):
         with reading(path) as rows:
             return list(stored_entries(rows))
-    with judging.opened(path) as evidence:
+    with open_directory(path) as evidence:
         return list(entries(evidence))
 
 

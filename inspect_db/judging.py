@@ -89,17 +89,6 @@ def is_database(path: str) -> bool:
 
 
 @contextmanager
-def opened(log_dir: str) -> Iterator[LogDirectory]:
-    """Open a log directory for inspection, without changing it. Raises :class:`Failure`."""
-    try:
-        evidence = LogDirectory.at(log_dir)
-    except LogDirectoryError as error:
-        raise Failure.of(error) from None
-    with evidence:
-        yield evidence
-
-
-@contextmanager
 def examined(
     log_dir: str, config: StartupConfig | None = None, as_of: int = 0
 ) -> Iterator[tuple[LogDirectory, Plan]]:

@@ -8,12 +8,10 @@ from typing import Any
 
 import apsw
 
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from inspect_db import functions
 from inspect_db.database import reading
-from inspect_db.failure import Failure
 from inspect_db.queries_catalogue import attach
-from inspect_db.reading import EvidenceReader
+from inspect_db.reading import EvidenceReader, open_directory
 
 
 @contextmanager
@@ -42,10 +40,7 @@ def questioned(
 def _reader(log_dir: str | None) -> closing[EvidenceReader] | nullcontext[None]:
     if log_dir is None:
         return nullcontext()
-    try:
-        LogDirectory.at(log_dir, walk=False).close()
-    except LogDirectoryError as error:
-        raise Failure.of(error) from None
+    open_directory(log_dir, walk=False).close()
     return closing(EvidenceReader(log_dir))
 
 

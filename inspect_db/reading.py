@@ -30,6 +30,7 @@ from cursus.findings import FormatError
 from cursus.formats import record as codec
 from cursus.formats.display import safe_text
 from cursus.replay.interfaces import UnreadableError
+from inspect_db.failure import Failure
 from inspect_db.values import from_name, from_number, name_or_none
 
 #: Default limit for the size of a result, in bytes.
@@ -47,6 +48,17 @@ class Rows(Protocol):
 
     def execute(self, sql: str, values: Sequence[Any] = (), /) -> Any:
         """Run one statement. The result has ``fetchone`` and ``fetchall``."""
+
+
+def open_directory(log_dir: str, *, walk: bool = True) -> LogDirectory:
+    """Open a log directory for inspection, without changing it. Raises :class:`Failure`.
+
+    If ``walk`` is false, the files in the directory are not listed.
+    """
+    try:
+        return LogDirectory.at(log_dir, walk=walk)
+    except LogDirectoryError as error:
+        raise Failure.of(error) from None
 
 
 class EvidenceReader:
@@ -201,7 +213,7 @@ def _read(rows: Rows, file: KnownFile, source: EvidenceFile, position: int, leng
             proven = True
         else:
             _same_file(file, source, grown)
-            data = _pread(source, length, position)
+            data = read_fully(source, length, position)
         grown = _look(file, source)
     except OSError as error:
         raise ReadRefused(f"{file.shown}: {error.strerror or error}") from None
@@ -246,7 +258,7 @@ def _proven(
     for start, size, digest in blocks:
         if start > at or not 0 < size <= MAX_LIMIT:
             break
-        block = _pread(source, size, start)
+        block = read_fully(source, size, start)
         if hashlib.sha256(block).digest() != digest:
             raise ReadRefused(
                 f"{file.shown} was changed since the database was built, between byte {start:,} "
@@ -259,7 +271,7 @@ def _proven(
     return b"".join(parts)
 
 
-def _pread(source: EvidenceFile, length: int, position: int) -> bytes:
+def read_fully(source: EvidenceFile, length: int, position: int) -> bytes:
     """Read ``length`` bytes, or fewer at the end of the file. Raises ``OSError``."""
     parts = []
     while length > 0:

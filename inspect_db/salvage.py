@@ -32,7 +32,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus import layout
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats import checkpoints, record_lines
 from cursus.formats.record import Record
@@ -42,6 +41,7 @@ from cursus.replay.interfaces import Evidence, RecordBatch, SegmentScan, Unreada
 from cursus.replay.partition_files import SurveyedPartition
 from cursus.replay.survey import survey
 from inspect_db.failure import Failure
+from inspect_db.reading import open_directory
 
 #: ``expired`` means that retention deleted the record, and ``missing`` means that the reason is
 #: unknown.
@@ -104,11 +104,7 @@ def salvage(log_dir: str, output: str, topic: str | None = None) -> list[Salvage
 
     ``output`` is the path of a new or empty directory outside the log directory.
     """
-    try:
-        evidence = LogDirectory.at(log_dir)
-    except LogDirectoryError as error:
-        raise Failure.of(error) from error
-    with evidence:
+    with open_directory(log_dir) as evidence:
         found = survey(evidence)
         wanted = [
             item for item in found.partitions if not item.internal and topic in {None, item.topic}

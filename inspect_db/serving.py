@@ -10,9 +10,9 @@ import sqlite3
 from contextlib import closing
 from typing import Any, Final
 
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from inspect_db.database import open_database
 from inspect_db.failure import Failure
+from inspect_db.reading import open_directory
 
 #: Datasette's default is one second, which is too short for queries that read all records.
 TIME_LIMIT_MS: Final = 5000
@@ -24,12 +24,9 @@ EVIDENCE: Final = "CURSUS_EVIDENCE"
 
 def check(database: str, evidence: str | None) -> None:
     """Check that the database and the log directory can be opened. Raises :class:`Failure`."""
-    try:
-        open_database(database).close()
-        if evidence is not None:
-            LogDirectory.at(evidence, walk=False).close()
-    except LogDirectoryError as error:
-        raise Failure.of(error) from None
+    open_database(database).close()
+    if evidence is not None:
+        open_directory(evidence, walk=False).close()
 
 
 def limit_memory() -> None:

@@ -144,23 +144,12 @@ def _outcomes(detail: str) -> tuple[FileOutcome, ...]:
 
 def _stored_findings(rows: Rows) -> Iterator[Finding]:
     """Findings in the order in which a broker would find them."""
-    for (
-        code,
-        path,
-        severity,
-        effect,
-        step,
-        message,
-        action,
-        at,
-        length,
-        detail,
-        *lost,
-    ) in rows.execute(
+    found = rows.execute(
         "select code, path, severity, effect, step, message, action, position, length, "
         "detail, lost_bytes, lost_records, lost_first_offset, lost_last_offset "
         "from findings order by finding_id"
-    ):
+    )
+    for code, path, severity, effect, step, message, action, at, length, detail, *lost in found:
         known = any(value is not None for value in lost)
         yield Finding(
             code=code,

@@ -15,6 +15,7 @@ from cursus.replay.plan import Plan
 from inspect_db.database import SCHEMA_VERSION
 from inspect_db.load.options import BuildOptions, config_text
 from inspect_db.load.writer import Row, Writer
+from inspect_db.verdict import finding_row, outcome_json
 
 
 def load_findings(writer: Writer, judged: Plan) -> None:
@@ -41,7 +42,7 @@ def load_findings(writer: Writer, judged: Plan) -> None:
                 "file_id": action.path,
                 "position": action.position,
                 "message": action.message,
-                "detail": json.dumps({"files": [asdict(outcome) for outcome in action.files]}),
+                "detail": json.dumps({"files": [outcome_json(item) for item in action.files]}),
             }
             for number, action in enumerate(judged.actions, 1)
         ),
@@ -51,23 +52,9 @@ def load_findings(writer: Writer, judged: Plan) -> None:
 
 def _rows(findings: Iterable[Finding], start: int) -> Iterator[Row]:
     for number, item in enumerate(findings, start):
-        lost = item.lost
-        yield {
+        yield finding_row(item) | {
             "finding_id": number,
-            "code": item.code,
-            "severity": item.severity,
-            "effect": item.effect,
-            "step": item.step,
-            "path": item.path,
             "file_id": item.path,
-            "position": item.position,
-            "length": item.length,
-            "message": item.message,
-            "action": item.action,
-            "lost_bytes": lost.bytes if lost else None,
-            "lost_records": lost.records if lost else None,
-            "lost_first_offset": lost.first_offset if lost else None,
-            "lost_last_offset": lost.last_offset if lost else None,
             "detail": _detail(item.detail),
         }
 

@@ -32,6 +32,7 @@ from typing import Any, Final
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding
 from cursus.formats import timestamps
+from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.interfaces import Entry
 from cursus.replay.plan import Plan
 from inspect_db.failure import Failure
@@ -291,7 +292,7 @@ def _facts(plan: Plan) -> dict[str, Any]:
         "records_on_disk": {
             f"{topic}/{partition}": found.log.record_count
             for (topic, partition), found in plan.partitions.items()
-            if topic != "__consumer_offsets"
+            if topic != INTERNAL_TOPIC
         },
         "groups": {
             group.name: {

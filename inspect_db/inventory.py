@@ -10,7 +10,7 @@ from cursus.layout import FileKind, file_class
 from inspect_db import judging
 from inspect_db.database import reading
 from inspect_db.reading import Rows, open_directory
-from inspect_db.values import from_name, from_number
+from inspect_db.values import DIGITS, from_name, from_number
 
 COLUMNS: Final = (
     *("path", "type", "kind", "class", "size", "mtime_ns", "mode"),
@@ -69,7 +69,7 @@ def _name_number(value: int | str | None) -> int | None:
     """A number from a file name. It can have any number of digits."""
     if value is None or isinstance(value, int):
         return value
-    return int(value) if len(value) > 20 else from_number(value)
+    return int(value) if len(value) > DIGITS else from_number(value)
 
 
 def reference_inventory(rows: Rows) -> bytes | None:

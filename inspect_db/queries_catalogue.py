@@ -33,7 +33,7 @@ import apsw
 from cursus.formats import timestamps
 from inspect_db.database import NO_TEMPORARY_SPACE, DatabaseFileError, open_database, read_only_uri
 from inspect_db.failure import Failure
-from inspect_db.values import SqlValue, name, number, time_text
+from inspect_db.values import DIGITS, SqlValue, name, number, time_text
 
 #: Subjects of the queries, in the order in which an investigator needs them.
 OCCASIONS: Final = (
@@ -169,7 +169,7 @@ def moment(what: str, text: str) -> SqlValue:
 
 def integer(what: str, text: str) -> SqlValue:
     """Convert a number from text to its stored form. Raises :class:`QueryError`."""
-    if not (text.isascii() and text.isdigit()) or len(text) > 20:
+    if not (text.isascii() and text.isdigit()) or len(text) > DIGITS:
         raise QueryError(f"{what} needs a number, not {text[:40]!r}")
     return number(int(text))
 

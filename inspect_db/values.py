@@ -26,6 +26,7 @@ from cursus.formats import timestamps
 
 SIGNED_MAX: Final = 2**63 - 1
 SIGNED_MIN: Final = -(2**63)
+#: Number of decimal digits of the largest unsigned 64-bit number.
 DIGITS: Final = 20
 
 SqlNumber = int | str

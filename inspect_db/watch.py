@@ -21,6 +21,7 @@ from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from inspect_db.database import DatabaseFileError, open_database
 from inspect_db.load import BuildError, BuildOptions, build
+from inspect_db.load.files import stamp
 from inspect_db.values import from_name
 
 #: Maximum number of findings or topics to list. The others are only counted.
@@ -136,6 +137,4 @@ def watch(
 
 def _stamps(log_dir: str) -> object:
     with LogDirectory.at(log_dir) as evidence:
-        return [
-            (e.path, e.type, e.dev, e.ino, e.size, e.mtime_ns, e.ctime_ns) for e in evidence.entries
-        ], evidence.in_use
+        return [(entry.path, stamp(entry)) for entry in evidence.entries], evidence.in_use

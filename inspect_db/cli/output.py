@@ -178,8 +178,7 @@ def _write_csv(columns: Sequence[str], rows: Iterable[Row], out: IO[str]) -> int
 
 
 def _csv_cell(value: Any) -> str:
-    if isinstance(value, bytes):
-        value = value.decode("utf-8", "surrogateescape")
+    value = _plain(value)
     return cell_text(value) if isinstance(value, str) else _cell(value)
 
 

@@ -33,7 +33,7 @@ from inspect_db.documents import Object, groups, overview, records, topics
 from inspect_db.inventory import reference_inventory
 from inspect_db.judging import stored_judgement
 from inspect_db.reading import EvidenceReader, Rows
-from inspect_db.values import number
+from inspect_db.values import DIGITS, number
 
 HEADERS: Final = {
     "content-security-policy": (
@@ -44,10 +44,6 @@ HEADERS: Final = {
     "referrer-policy": "no-referrer",
     "cache-control": "no-cache",
 }
-#: Maximum number of digits of a number in a URL. No number in a database has more.
-_DIGITS: Final = 20
-
-
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -96,7 +92,7 @@ class Page:
     def number(self, part: str) -> int:
         """Parse a number in the URL."""
         text = self.given[part]
-        if len(text) > _DIGITS or int(text) >= 1 << 64:
+        if len(text) > DIGITS or int(text) >= 1 << 64:
             raise _Absent("no number in the database is that large")
         return int(text)
 

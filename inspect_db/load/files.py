@@ -9,6 +9,7 @@ from typing import Final
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import timestamps
 from cursus.layout import FileClass, file_class
+from cursus.replay.interfaces import Entry
 from inspect_db.load.digests import read_blocks
 from inspect_db.load.writer import Row, Writer
 
@@ -80,3 +81,11 @@ def _read(writer: Writer, evidence: LogDirectory, path: str, hashes: bool) -> Co
     if hashes:
         writer.insert("_file_blocks", blocks.rows(path))
     return Content(blocks.content if wanted else None, blocks.whole)
+
+
+def stamp(entry: Entry) -> tuple[object, ...]:
+    """The values that show whether a file has changed.
+
+    The modification time alone is not enough, because programs can set it.
+    """
+    return (entry.type, entry.dev, entry.ino, entry.size, entry.mtime_ns, entry.ctime_ns)

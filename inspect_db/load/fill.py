@@ -30,7 +30,7 @@ from cursus.replay.survey import Survey, survey
 from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION, schema_scripts
 from inspect_db.load.consumers import load_consumers, replay_all
 from inspect_db.load.digests import DigestingDirectory
-from inspect_db.load.files import Content, load_files
+from inspect_db.load.files import Content, load_files, stamp
 from inspect_db.load.findings import load_build, load_changes, load_findings
 from inspect_db.load.largest import load_largest
 from inspect_db.load.logs import judge_logs, load_partitions, load_topics
@@ -293,18 +293,10 @@ def _changed(log_dir: str, entries: Iterable[Entry]) -> tuple[tuple[str, ...], t
         for entry in entries:
             known.add(entry.path)
             now = again.get(entry.path)
-            if entry.type == "file" and (now is None or _stamp(now) != _stamp(entry)):
+            if entry.type == "file" and (now is None or stamp(now) != stamp(entry)):
                 changed.append(entry.path)
         appeared = [entry.path for entry in again.entries if entry.path not in known]
     return tuple(changed), tuple(appeared)
-
-
-def _stamp(entry: Entry) -> tuple[object, ...]:
-    """The values that show whether a file has changed.
-
-    The modification time alone is not enough, because programs can set it.
-    """
-    return (entry.type, entry.dev, entry.ino, entry.size, entry.mtime_ns, entry.ctime_ns)
 
 
 def read_once(scan: SegmentScan) -> bool:

@@ -22,12 +22,12 @@ from typing import Final, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import SegmentScan
 from inspect_db.load.intervals import Intervals, Tail
 from inspect_db.load.offset_runs import OffsetRuns
 
 Kind = Literal["missing", "unreachable", "damaged"]
-_MAX_OFFSET: Final = 2**64 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +152,7 @@ def partition_offsets(
     places = Intervals.from_pairs(_damaged_places(segments))
     damaged = places.without(Intervals.union(reachable, behind))
     base, last_base = segments[0].scan.segment.base, segments[-1].scan.segment.base
-    log_end = min(max(_after(reachable), last_base), _MAX_OFFSET)
+    log_end = min(max(_after(reachable), last_base), MAX_OFFSET)
     ends = [hwm or 0, _after(reachable), _after(behind), _after(damaged)]
     if not segments[-1].scan.segment.size:
         ends.append(last_base)

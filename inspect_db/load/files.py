@@ -34,7 +34,7 @@ def load_files(
     contents = {
         entry.path: known[entry.path]
         if entry.path in known
-        else _read(writer, evidence, entry.path, hashes)
+        else _read(writer, evidence, entry, hashes)
         for entry in evidence.entries
         if entry.type == "file"
     }
@@ -69,9 +69,7 @@ def _rows(evidence: LogDirectory, contents: Mapping[str, Content]) -> Iterator[R
         )
 
 
-def _read(writer: Writer, evidence: LogDirectory, path: str, hashes: bool) -> Content:
-    entry = evidence.get(path)
-    assert entry is not None
+def _read(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: bool) -> Content:
     wanted = file_class(entry.kind) in _HASHED_CLASSES
     if not (wanted or hashes):
         return Content()
@@ -79,7 +77,7 @@ def _read(writer: Writer, evidence: LogDirectory, path: str, hashes: bool) -> Co
     if blocks is None:
         return Content()
     if hashes:
-        writer.insert("_file_blocks", blocks.rows(path))
+        writer.insert("_file_blocks", blocks.rows(entry.path))
     return Content(blocks.content if wanted else None, blocks.whole)
 
 

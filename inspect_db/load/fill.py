@@ -12,7 +12,7 @@ import os
 import time
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 import apsw
@@ -89,79 +89,62 @@ def fill(
         full = ""
         if options.update:
             try:
-                check(target, evidence.log_dir, options)
-                writing_out = copy_database(target, unfinished)
-                try:
-                    return _Fill(evidence, target, unfinished, options, progress, looks).update()
-                finally:
-                    writing_out.join()
+                return _Fill(evidence, target, unfinished, options, progress, looks).update()
             except NotUpdatable as reason:
                 full = str(reason)
             except _SPOILED:
                 full = "the database is damaged"
             os.truncate(unfinished, 0)
-        filling = _Fill(evidence, target, unfinished, options, progress, looks, full)
-        return filling.from_nothing()
+        result = _Fill(evidence, target, unfinished, options, progress, looks).from_nothing()
+        return replace(result, full=full)
 
 
+@dataclass(slots=True)
 class _Fill:
-    def __init__(
-        self,
-        evidence: DigestingDirectory,
-        target: str,
-        unfinished: str,
-        options: BuildOptions,
-        progress: Progress | None,
-        looks: Looks,
-        full: str = "",
-    ) -> None:
-        self.evidence = evidence
-        self.target = target
-        self.unfinished = unfinished
-        self.options = options
-        self.progress = progress
-        self.looks = looks
-        self.full = full
-        self.connection = open_for_writing(unfinished)
-        self._done = 0
-        self._to_scan = 0
-        self._read_again: set[str] = set()
+    """One attempt to fill the database. ``_done`` and ``_to_scan`` count bytes of logs."""
+
+    evidence: DigestingDirectory
+    target: str
+    unfinished: str
+    options: BuildOptions
+    progress: Progress | None
+    looks: Looks
+    _done: int = 0
+    _to_scan: int = 0
 
     def from_nothing(self) -> BuildResult:
         """Run a full build."""
-        try:
-            create_schema(self.connection)
+        with closing(open_for_writing(self.unfinished)) as connection:
+            create_schema(connection)
             names = survey(self.evidence)
-            return self._run(names, from_nothing(self.evidence, names))
-        finally:
-            self.connection.close()
+            return self._run(connection, names, from_nothing(self.evidence, names))
 
     def update(self) -> BuildResult:
-        """Update a copy of the old database."""
+        """Update a copy of the old database. Raises :class:`NotUpdatable`."""
+        check(self.target, self.evidence.log_dir, self.options)
+        writing_out = copy_database(self.target, self.unfinished)
         try:
-            try:
+            with closing(open_for_writing(self.unfinished)) as connection:
                 names = survey(self.evidence)
-                start = from_database(self.connection, self.evidence, names)
-            except (ValueError, TypeError, apsw.SQLError):
-                raise NotUpdatable("the database is damaged") from None
-            return self._run(names, start)
+                return self._run(connection, names, from_database(connection, self.evidence, names))
         finally:
-            self.connection.close()
+            writing_out.join()
 
-    def _run(self, names: Survey, start: Start) -> BuildResult:
-        connection, evidence, options = self.connection, self.evidence, self.options
+    def _run(self, connection: apsw.Connection, names: Survey, start: Start) -> BuildResult:
+        evidence, options = self.evidence, self.options
         writer = Writer(connection, start.ids)
         known = KnownSegments(connection)
         self._to_scan = sum(item.bytes for item in start.items)
         for file_id, files, cached in start.cached:
             known.add(file_id, files, cached.report, cached.summary)
+        read_again: set[str] = set()
         # Close the scan after any error, so that no worker continues after the build.
-        with closing(self._scan(start)) as scans:
+        with closing(self._scan(connection, start)) as scans:
             for scanned in scans:
                 item = scanned.item
-                self._write_down(writer, scanned)
+                _store_scan(writer, scanned)
                 if not read_once(scanned.report.scan):
-                    self._read_again.add(item.entry.path)
+                    read_again.add(item.entry.path)
                 known.add(item.file_id, item.files, scanned.report, scanned.summary)
                 blocks = scanned.blocks
                 if blocks is not None:
@@ -175,7 +158,7 @@ class _Fill:
         load_plan(writer, evidence, replace(judged, consumers=consumers), known.summaries)
         document, refusal = _inventory(evidence, known)
         changed, appeared = _changed(evidence.log_dir, evidence.entries)
-        self._forget(writer, self._read_again.intersection(changed))
+        _forget_scans(writer, read_again.intersection(changed))
         if evidence.in_use is not False:
             # The build has completely read every file that it kept open. Later changes to these
             # files do not matter.
@@ -191,14 +174,15 @@ class _Fill:
             bytes=os.path.getsize(self.unfinished),
             changed=(*changed, *appeared),
             scanned=self._to_scan,
-            full=self.full,
         )
 
-    def _scan(self, start: Start) -> Generator[ScannedItem, None, None]:
+    def _scan(
+        self, connection: apsw.Connection, start: Start
+    ) -> Generator[ScannedItem, None, None]:
         jobs = processes(self.options, start.items)
         if jobs > 1:
             yield from scan_shared(
-                self.connection,
+                connection,
                 self.evidence,
                 f"{self.unfinished}.shard",
                 self.options,
@@ -207,37 +191,37 @@ class _Fill:
                 self._advanced,
             )
             return
-        self.connection.execute("begin")
-        yield from scan_here(
-            self.connection, self.evidence, self.options, start.items, self._advanced
-        )
-        self.connection.execute("commit")
+        connection.execute("begin")
+        yield from scan_here(connection, self.evidence, self.options, start.items, self._advanced)
+        connection.execute("commit")
 
     def _advanced(self, size: int) -> None:
         self._done += size
         if self.progress is not None:
             self.progress(self._done, self._to_scan)
 
-    def _write_down(self, writer: Writer, scanned: ScannedItem) -> None:
-        """Write the result of a scan, but not the rows for its records."""
-        if scanned.blocks is None:
-            return
-        files = scanned.item.files
-        writer.insert("_file_blocks", scanned.blocks.rows(files.ref.path))
-        cached = CachedScan(
-            files.ref, scanned.report, files.index is not None, files.aggregates, scanned.summary
-        )
-        data = encode_scan(cached)
-        if data is not None:
-            writer.insert("_scans", [{"file_id": files.ref.path, "scan": data}])
 
-    def _forget(self, writer: Writer, paths: Iterable[str]) -> None:
-        """Delete the stored scans of files that may have changed between two reads.
+def _store_scan(writer: Writer, scanned: ScannedItem) -> None:
+    """Write the result of a scan, but not the rows for its records."""
+    if scanned.blocks is None:
+        return
+    files = scanned.item.files
+    writer.insert("_file_blocks", scanned.blocks.rows(files.ref.path))
+    cached = CachedScan(
+        files.ref, scanned.report, files.index is not None, files.aggregates, scanned.summary
+    )
+    data = encode_scan(cached)
+    if data is not None:
+        writer.insert("_scans", [{"file_id": files.ref.path, "scan": data}])
 
-        The next update scans these files again.
-        """
-        for path in paths:
-            self.connection.execute("delete from _scans where file_id = ?", (writer.ids.get(path),))
+
+def _forget_scans(writer: Writer, paths: Iterable[str]) -> None:
+    """Delete the stored scans of files that may have changed between two reads.
+
+    The next update scans these files again.
+    """
+    for path in paths:
+        writer.connection.execute("delete from _scans where file_id = ?", (writer.ids.get(path),))
 
 
 def create_schema(connection: apsw.Connection) -> None:

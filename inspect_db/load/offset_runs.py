@@ -8,6 +8,7 @@ without reading the records again.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -72,7 +73,9 @@ class SequenceRun(msgspec.Struct, array_like=True):
 class RunCollector:
     """Collects the runs of a segment, batch by batch."""
 
-    def __init__(self, before: OffsetRuns | None = None, sequences: list[SequenceRun] = []) -> None:  # noqa: B006
+    def __init__(
+        self, before: OffsetRuns | None = None, sequences: Iterable[SequenceRun] = ()
+    ) -> None:
         """Create a collector.
 
         If an earlier scan is continued, ``before`` and ``sequences`` are its results.

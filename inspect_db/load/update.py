@@ -240,13 +240,14 @@ class _Old:
         start = Start(ids)
         for files in survey.segments:
             self.logs.add(files.ref.path)
-            cached = self._cached(files)
-            if cached is not None and self._holds(cached, files):
-                start.cached.append((ids[files.ref.path], files, cached))
-                continue
-            resume = self._resume_point(cached, files) if cached is not None else None
             item = _item(self.evidence, ids, files)
-            start.items.append(replace(item, resume=resume))
+            cached = self._cached(files)
+            if cached is None:
+                start.items.append(item)
+            elif self._holds(cached, item):
+                start.cached.append((item.file_id, files, cached))
+            else:
+                start.items.append(replace(item, resume=self._resume_point(cached, item)))
         start.items.sort(key=lambda item: item.file_id)
         scanned = {item.entry.path for item in start.items}
         for entry in self.evidence.entries:
@@ -264,17 +265,18 @@ class _Old:
         except CacheError:
             return None
 
-    def _holds(self, cached: CachedScan, files: SegmentFiles) -> bool:
+    def _holds(self, cached: CachedScan, item: Item) -> bool:
         """Would a scan of the segment have the same result?"""
         return (
-            still_fits(cached, files)
-            and self._unchanged(self._entry(files))
-            and (files.index is None or self._unchanged(files.index))
+            still_fits(cached, item.files)
+            and self._unchanged(item.entry)
+            and (item.files.index is None or self._unchanged(item.files.index))
         )
 
-    def _resume_point(self, cached: CachedScan, files: SegmentFiles) -> ResumePoint | None:
+    def _resume_point(self, cached: CachedScan, item: Item) -> ResumePoint | None:
         """Where to continue the scan of a segment, if records were only appended to it."""
-        old, entry = self.files[files.ref.path], self._entry(files)
+        files, entry = item.files, item.entry
+        old = self.files[entry.path]
         scan, index = cached.report.scan, files.index
         # If the file changed during the last build, ``fill`` has deleted inconsistent results.
         if entry.size <= old.size or not may_go_on(cached, files):
@@ -314,11 +316,6 @@ class _Old:
         except OSError:
             return None
         return known if digester.close().content == old.content.content else None
-
-    def _entry(self, files: SegmentFiles) -> Entry:
-        entry = self.evidence.get(files.ref.path)
-        assert entry is not None
-        return entry
 
     def _unchanged(self, entry: Entry) -> bool:
         found = self._same.get(entry.path)

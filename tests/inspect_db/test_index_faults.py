@@ -19,7 +19,6 @@ import pytest
 from cursus import layout
 from inspect_db import digest, fixtures, load
 from inspect_db.database import open_database
-from inspect_db.load import fill
 
 OLD = "small-healthy"
 LARGE = "shop-healthy"
@@ -316,7 +315,7 @@ def test_a_failure_between_two_segments_ends_the_workers(
         seen.extend(workers_of(os.getpid()))
         raise apsw.FullError("full")
 
-    monkeypatch.setattr(fill._Fill, "_write_down", fail)
+    monkeypatch.setattr(load.Writer, "insert", fail)
     with pytest.raises(load.BuildError, match="no space left"):
         load.build(str(index_help.log_dir(LARGE)), str(target), options(LARGE, jobs=3))
     assert len(seen) == 2

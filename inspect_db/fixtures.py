@@ -181,7 +181,7 @@ def _socket(path: Path) -> None:
 # -- create a fixture ---------------------------------------------------------------
 
 
-def draft(log_dir: str, name: str, root: Path, plan: Plan, evidence: LogDirectory) -> Path:
+def draft(name: str, root: Path, plan: Plan, evidence: LogDirectory) -> Path:
     """Create the fixture ``root``/``name`` from a log directory and its findings.
 
     ``plan`` and ``evidence`` belong to that directory. Regular files are copied, and ``prepare``

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
-from typing import Any
 
 import apsw
 
@@ -24,11 +23,7 @@ def questioned(
     ``log_dir``. Without ``log_dir``, they raise an error. Raises :class:`Failure`.
     """
     with reading(path) as connection, _reader(log_dir) as reader:
-
-        def create(name: str, function: Callable[..., Any], arguments: int) -> None:
-            connection.create_scalar_function(name, function, arguments)
-
-        functions.register(connection, reader, create)
+        functions.register(connection, reader, connection.create_scalar_function)
         for name, other in (attached or {}).items():
             attach(connection, name, other)
         connection.authorizer = _allow

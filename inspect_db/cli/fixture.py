@@ -46,6 +46,6 @@ def new(log_dir: str, name: str, into: str, as_of: int) -> None:
     from inspect_db import fixtures, judging
 
     with judging.examined(log_dir, as_of=as_of) as (evidence, plan):
-        folder = fixtures.draft(log_dir, name, Path(into), plan, evidence)
+        folder = fixtures.draft(name, Path(into), plan, evidence)
     click.echo(safe_text(str(folder)))
     say("drafted; now confirm every line of case.json")

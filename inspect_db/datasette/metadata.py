@@ -22,7 +22,6 @@ from urllib.parse import quote
 
 from cursus.replay.verdict_text import HEADLINES
 from inspect_db.database import hidden_tables, reading, schema_objects
-from inspect_db.datasette.addresses import QUERY as QUERY
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.queries_catalogue import NamedQuery, Parameter, named_queries
 
@@ -168,14 +167,14 @@ def queries(
     return found
 
 
-def form_sql(query: NamedQuery, given: Given | None) -> str:
+def form_sql(query: NamedQuery, given: Given) -> str:
     """The SQL of a query, adapted for use in a form.
 
     A form sends an empty string for each field that is left blank.
     """
     sql = query.sql
     for item in query.parameters:
-        sql = re.sub(rf"(?<![:\w]):{item.name}\b", (given or _given)(item), sql)
+        sql = re.sub(rf"(?<![:\w]):{item.name}\b", given(item), sql)
     return sql
 
 

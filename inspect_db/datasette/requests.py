@@ -21,6 +21,7 @@ from datasette.utils import await_me_maybe, tilde_decode
 
 from inspect_db.database import schema_objects
 from inspect_db.datasette import databases, metadata, pages
+from inspect_db.datasette.addresses import QUERY
 from inspect_db.datasette.connections import Cost, Lane, counted, current_cost
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
@@ -49,7 +50,7 @@ class Place:
     def cost(self) -> Cost:
         """The threads that may handle the request, and the limits that apply to it."""
         lane: Lane = "page" if self.page else "sql" if self.sql else "table"
-        return Cost(lane, self.sql or self.table.startswith(metadata.QUERY), self.format == "csv")
+        return Cost(lane, self.sql or self.table.startswith(QUERY), self.format == "csv")
 
 
 def guard(datasette: Any) -> Callable[[App], App]:

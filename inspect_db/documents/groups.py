@@ -120,7 +120,7 @@ def _marked(item: Object) -> Object:
     mark = _MARKS.get(item["disposition"], item["disposition"])
     if item["code"] in {"lifecycle_conflict", "offset_snapshot_conflict"}:
         mark = "conflict"
-    if item["state"] != "live" and mark != "not read":
+    if item["state"] != "live":
         mark = "not read"
     return {**item, "mark": mark, "reason": _REASONS.get(item["disposition"])}
 

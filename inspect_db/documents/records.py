@@ -111,8 +111,8 @@ def _neighbours(rows: Rows, file: Object, position: int) -> Object:
             "next": _near(rows, "journal_frames", file["file_id"], position, back=False),
         }
     return {
-        "previous": _before(rows, file, position),
-        "next": _behind(rows, file, position),
+        "previous": _in_partition(rows, file, position, back=True),
+        "next": _in_partition(rows, file, position, back=False),
     }
 
 
@@ -133,22 +133,15 @@ def _in_file(rows: Rows, file_id: int, position: int, *, back: bool) -> Object |
     )
 
 
-def _before(rows: Rows, file: Object, position: int) -> Object | None:
-    found = _in_file(rows, file["file_id"], position, back=True)
-    for other in _segments(rows, file, back=True) if found is None else ():
-        found = _in_file(rows, other["file_id"], 1 << 62, back=True)
-        if found is not None:
-            break
-    return found
-
-
-def _behind(rows: Rows, file: Object, position: int) -> Object | None:
-    found = _in_file(rows, file["file_id"], position, back=False)
-    for other in _segments(rows, file, back=False) if found is None else ():
-        found = _in_file(rows, other["file_id"], -1, back=False)
-        if found is not None:
-            break
-    return found
+def _in_partition(rows: Rows, file: Object, position: int, *, back: bool) -> Object | None:
+    """The nearest record before or after a position, in this segment or in another one."""
+    if found := _in_file(rows, file["file_id"], position, back=back):
+        return found
+    edge = 1 << 62 if back else -1
+    for other in _segments(rows, file, back=back):
+        if found := _in_file(rows, other["file_id"], edge, back=back):
+            return found
+    return None
 
 
 def _segments(rows: Rows, file: Object, *, back: bool) -> list[Object]:

@@ -53,7 +53,7 @@ def test_a_draft_has_one_entry_for_many_findings_of_a_file(tmp_path: Path) -> No
     name = "case-colliding-topics"
     log_dir, as_of = str(index_help.log_dir(name)), index_help.FIXTURES[name].as_of
     with judging.examined(log_dir, as_of=as_of) as (evidence, plan):
-        drafted = fixtures.load(fixtures.draft(log_dir, "drafted", tmp_path, plan, evidence))
+        drafted = fixtures.load(fixtures.draft("drafted", tmp_path, plan, evidence))
     entries = drafted.case["inspector"]["findings"]
     (entry,) = [item for item in entries if item["code"] == "record_identity_mismatch"]
     assert entry["count"] == 4

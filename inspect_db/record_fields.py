@@ -16,7 +16,7 @@ from cursus.formats import record as codec
 
 #: Fields that newer formats add after the fields of ``CDM2``. The key is the magic number of the
 #: format.
-_BEHIND: Final[dict[bytes, tuple[str, ...]]] = {
+_ADDED: Final[dict[bytes, tuple[str, ...]]] = {
     codec.MAGIC: (),
     b"CDM3": ("event_id", "payload_digest"),
     b"CDM4": ("event_id", "payload_digest", "checksum"),
@@ -46,13 +46,13 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
     names = tuple(codec.FIELDS)
     if not unversioned:
         magic = frame[at : at + 4]
-        if magic not in _BEHIND:
+        if magic not in _ADDED:
             if at < end:
                 yield Field("not a record that is known", at, end, frame[at:])
             return
         yield Field("magic", at, at + 4, magic)
         at += 4
-        names += _BEHIND[magic]
+        names += _ADDED[magic]
     for name in names:
         if unversioned and at == end:
             return  # the last fields are optional

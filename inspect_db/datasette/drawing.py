@@ -63,12 +63,14 @@ class _Span:
     row: int = 0
 
 
-def partition(document: dict[str, Any], shape: dict[str, Any]) -> Markup:
+def partition(document: dict[str, Any], outline: dict[str, Any]) -> Markup:
     """The diagram of a partition. It is empty if there are no segments."""
-    segments = shape["segments"]
+    segments = outline["segments"]
     spans = list(_spans(segments))
-    damage = [(item["kind"], item["first_offset"], item["last_offset"]) for item in shape["damage"]]
-    commits = [item["committed_offset"] for item in shape["committed"]]
+    damage = [
+        (item["kind"], item["first_offset"], item["last_offset"]) for item in outline["damage"]
+    ]
+    commits = [item["committed_offset"] for item in outline["committed"]]
     checkpoint = document["hwm_checkpoint"]
     marks = [
         (name, value)

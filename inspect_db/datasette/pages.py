@@ -155,7 +155,7 @@ def _json(text: str, status: int = 200) -> Any:
 View = Callable[[Page], Any]
 
 
-def _on_index(view: View) -> Callable[..., Any]:
+def _on_database(view: View) -> Callable[..., Any]:
     """Create the request handler for a view of one database.
 
     The handler finds the database, checks the permissions, and calls the view with a connection
@@ -253,7 +253,7 @@ def _partition(page: Page) -> Any:
     found = topics.partition(page.rows, *address)
     image = None
     if found is not None and not page.json:
-        image = drawing.partition(found, topics.shape(page.rows, *address))
+        image = drawing.partition(found, topics.outline(page.rows, *address))
     return page.answer("partition.html", found, image=image)
 
 
@@ -288,21 +288,21 @@ def _place(page: Page) -> Any:
 _BASE: Final = r"^/-/cursus/(?P<database>[^/]+)"
 ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (r"^/-/cursus/?$", _list),
-    (rf"{_BASE}/?$", _on_index(_overview)),
-    (rf"{_BASE}/verdict\.json$", _on_index(_verdict)),
-    (rf"{_BASE}/overview(?P<json>\.json)$", _on_index(_overview)),
-    (rf"{_BASE}/inventory\.json$", _on_index(_inventory)),
-    (rf"{_BASE}/group/(?P<group>[^/.]+)(?P<json>\.json)?$", _on_index(_group)),
-    (rf"{_BASE}/topic/(?P<topic>[^/.]+)(?P<json>\.json)?$", _on_index(_topic)),
+    (rf"{_BASE}/?$", _on_database(_overview)),
+    (rf"{_BASE}/verdict\.json$", _on_database(_verdict)),
+    (rf"{_BASE}/overview(?P<json>\.json)$", _on_database(_overview)),
+    (rf"{_BASE}/inventory\.json$", _on_database(_inventory)),
+    (rf"{_BASE}/group/(?P<group>[^/.]+)(?P<json>\.json)?$", _on_database(_group)),
+    (rf"{_BASE}/topic/(?P<topic>[^/.]+)(?P<json>\.json)?$", _on_database(_topic)),
     (
         rf"{_BASE}/topic/(?P<topic>[^/.]+)/(?P<partition>[0-9]+)(?P<json>\.json)?$",
-        _on_index(_partition),
+        _on_database(_partition),
     ),
     (
         rf"{_BASE}/record/(?P<file>[0-9]+)/(?P<position>[0-9]+)(?P<json>\.json)?$",
-        _on_index(_record),
+        _on_database(_record),
     ),
-    (rf"{_BASE}/at/(?P<path>[^/.]+)$", _on_index(_place)),
-    (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", _on_index(_place)),
+    (rf"{_BASE}/at/(?P<path>[^/.]+)$", _on_database(_place)),
+    (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", _on_database(_place)),
     (r"^/-/cursus/", _unknown),
 ]

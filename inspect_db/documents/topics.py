@@ -157,7 +157,7 @@ def _expected(rows: Rows, name: SqlName, number: int | str) -> bool:
 DRAWN: Final = 5000
 
 
-def shape(rows: Rows, name: SqlName, number: int | str) -> Object:
+def outline(rows: Rows, name: SqlName, number: int | str) -> Object:
     """The segments, damaged ranges and committed offsets that the diagram of a partition shows."""
     address = (name, number)
     where = f"where topic = ? and partition = ? order by {{}} limit {DRAWN}"

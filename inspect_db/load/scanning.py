@@ -38,7 +38,7 @@ class ResumePoint:
     bytes are the same as in the earlier scan.
     """
 
-    after: SegmentScan
+    scan: SegmentScan
     known: tuple[bytes, ...]
     summary: Summary
     batches: int
@@ -56,7 +56,7 @@ class Item:
     @property
     def bytes(self) -> int:
         """The number of bytes to scan."""
-        before = self.resume.after.end_position if self.resume is not None else 0
+        before = self.resume.scan.end_position if self.resume is not None else 0
         return self.files.ref.size - before
 
 
@@ -149,7 +149,7 @@ class SegmentLoader:
             self.evidence,
             item.files,
             lambda batch: self._take(item, batch, summary),
-            resume.after if resume is not None else None,
+            resume.scan if resume is not None else None,
         )
         return ScannedItem(item, report, summary.close(), self.evidence.blocks)
 

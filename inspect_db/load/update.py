@@ -279,9 +279,9 @@ class _Old:
         old = self.files[entry.path]
         scan, index = cached.report.scan, files.index
         # If the file changed during the last build, ``fill`` has deleted inconsistent results.
-        if entry.size <= old.size or not may_go_on(cached, files):
+        if entry.size <= old.size or not can_resume(cached, files):
             return None
-        if index is not None and not self._index_goes_on(cached, index):
+        if index is not None and not self._index_only_grew(cached, index):
             return None
         known = self._begins_with(entry, old, scan.end_position)
         if known is None:
@@ -291,7 +291,7 @@ class _Old:
         ).fetchall()
         return ResumePoint(scan, known, cached.summary, int(str(batches)))
 
-    def _index_goes_on(self, cached: CachedScan, index: Entry) -> bool:
+    def _index_only_grew(self, cached: CachedScan, index: Entry) -> bool:
         """Are the index entries before the end of the last scan unchanged?"""
         compared, end = cached.report.compared, cached.report.scan.end_position
         prefix = index_prefix(self.evidence, index)
@@ -355,7 +355,7 @@ class _Old:
                 self.connection.execute(f"delete from {table} where file_id = ?", (file.file_id,))
 
 
-def may_go_on(cached: CachedScan, files: SegmentFiles) -> bool:
+def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
     """Can a scan continue after the last valid record of the earlier scan?
 
     Only the active segment grows. Problems at its end are checked again. If there are problems

@@ -24,6 +24,7 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
+from itertools import groupby
 from pathlib import Path
 from typing import IO, Final, Literal
 
@@ -264,31 +265,31 @@ class _Partition:
         identical copies of a record, only one copy is included.
         """
         topic = os.fsencode(self._surveyed.topic)
-        segments = self._surveyed.segments
-        with ExitStack() as stack:
-            sources = [
-                stack.enter_context(self._evidence.open(item.ref.path))
-                if scan.record_count or scan.unreachable
-                else None
-                for item, scan in zip(segments, self._scans, strict=True)
-            ]
-            current, seen = -1, set[bytes]()
-            rows = zip(offsets.tolist(), places.tolist(), lengths.tolist(), strict=True)
-            for offset, place, length in rows:
-                source = sources[place >> _SEGMENT_SHIFT]
-                data = source.pread(length, place & _POSITION)[4:]
-                if offset != current:
-                    current, seen = offset, set()
-                elif data in seen:
-                    continue
-                seen.add(data)
-                try:
-                    record = decode_any(data, topic, self._surveyed.partition).record
-                except FormatError as error:
-                    raise Failure(f"a record changed while it was being read: {error}") from error
-                if record is not None:
-                    kind = self._kind(record)
-                    yield kind if len(seen) == 1 or kind == "marker" else _CONFLICTING, record
+        current, seen = -1, set[bytes]()
+        for offset, data in zip(offsets.tolist(), self._read(places, lengths), strict=True):
+            if offset != current:
+                current, seen = offset, set()
+            elif data in seen:
+                continue
+            seen.add(data)
+            try:
+                record = decode_any(data, topic, self._surveyed.partition).record
+            except FormatError as error:
+                raise Failure(f"a record changed while it was being read: {error}") from error
+            if record is not None:
+                kind = self._kind(record)
+                yield kind if len(seen) == 1 or kind == "marker" else _CONFLICTING, record
+
+    def _read(self, places: NDArray[np.uint64], lengths: NDArray[np.uint32]) -> Iterator[bytes]:
+        """Yield the bytes of each record, without the length prefix.
+
+        Only one file is open at a time, because a partition can have thousands of segments.
+        """
+        frames = zip(places.tolist(), lengths.tolist(), strict=True)
+        for number, run in groupby(frames, key=lambda frame: frame[0] >> _SEGMENT_SHIFT):
+            with self._evidence.open(self._surveyed.segments[number].ref.path) as source:
+                for place, length in run:
+                    yield source.pread(length, place & _POSITION)[4:]
 
     def _kind(self, record: Record) -> str:
         if record.transaction_marker or record.control_type:

@@ -6,6 +6,8 @@ import errno
 import glob
 import json
 import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -119,6 +121,17 @@ def test_different_records_with_one_offset_are_all_saved(tmp_path: Path) -> None
     assert {raw(line.event_type) for line in lines} == {b"\xff"}
     assert found.conflicting_file is not None
     assert decode((saved / found.conflicting_file).read_bytes()).value == "before"
+
+
+def test_a_partition_may_have_more_segments_than_a_process_can_open(tmp_path: Path) -> None:
+    for base in range(100):
+        _segment(tmp_path / "logs", 0, base, b"one")
+    limited = ["sh", "-c", 'ulimit -n 64 && exec "$@"', "sh"]
+    words = [sys.executable, "-m", "inspect_db", "salvage", "logs", "-o", "saved"]
+    done = subprocess.run([*limited, *words], cwd=tmp_path, capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr
+    lines = (tmp_path / "saved" / "t-0.jsonl").read_bytes().splitlines()
+    assert [decode(line).offset for line in lines] == list(range(100))
 
 
 def test_a_segment_that_is_a_link_or_a_directory_is_not_complete(tmp_path: Path) -> None:

@@ -297,8 +297,10 @@ class _Partition:
         if not record.transactional_id:
             return "record"
         decisions = self._decisions.get((record.transactional_id, record.epoch), ())
-        later = [commits for offset, commits in decisions if offset > record.offset]
-        return "record" if later and later[0] else "undecided"
+        # Deleted segments are scanned last, so the markers are not in the order of their offsets.
+        later = [(offset, commits) for offset, commits in decisions if offset > record.offset]
+        _, committed = min(later, key=lambda marker: marker[0], default=(None, False))
+        return "record" if committed else "undecided"
 
     # -- accounting ------------------------------------------------------------------------
 

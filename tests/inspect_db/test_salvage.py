@@ -134,6 +134,23 @@ def test_a_partition_may_have_more_segments_than_a_process_can_open(tmp_path: Pa
     assert [decode(line).offset for line in lines] == list(range(100))
 
 
+@pytest.mark.parametrize("deleted", [False, True])
+def test_the_next_marker_decides_also_in_a_deleted_segment(tmp_path: Path, deleted: bool) -> None:
+    """A transactional ID can get the same epoch again, for example after its journal is lost."""
+    topic = tmp_path / "logs" / "t"
+    topic.mkdir(parents=True)
+    for base, marker in ((0, b"abort"), (2, b"commit")):
+        record = Record(b"t", 0, base, payload=marker, transactional_id=b"id")
+        end = Record(b"t", 0, base + 1, transactional_id=b"id", transaction_marker=marker)
+        (topic / layout.segment_log(0, base)).write_bytes(encode_frame(record) + encode_frame(end))
+    if deleted:
+        first = layout.segment_log(0, 0)
+        (topic / first).rename(topic / layout.deleted(first))
+    (found,) = salvage(str(topic.parent), str(tmp_path / "saved"))
+    assert (found.records, found.undecided) == (1, 1)
+    assert decode((tmp_path / "saved" / found.file).read_bytes()).value == "commit"
+
+
 def test_a_segment_that_is_a_link_or_a_directory_is_not_complete(tmp_path: Path) -> None:
     logs = tmp_path / "logs"
     _segment(logs, 0, 0, b"one")

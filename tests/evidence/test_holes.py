@@ -6,7 +6,7 @@ import os
 import random
 from pathlib import Path
 
-import index_help
+import database_help
 import pytest
 import test_column_scan as scans
 from sources import Positioned
@@ -142,7 +142,7 @@ LARGE = {
 
 @pytest.mark.parametrize("name", LARGE)
 def test_a_terabyte_in_a_directory(name: str, tmp_path: Path) -> None:
-    fixture = index_help.FIXTURES[NAME]
+    fixture = database_help.FIXTURES[NAME]
     log_dir = fixtures.materialise(fixture, tmp_path)
     with (log_dir / name).open("ab") as file:
         try:
@@ -159,7 +159,7 @@ def test_a_terabyte_in_a_directory(name: str, tmp_path: Path) -> None:
 
 def test_a_hole_and_its_zeros_have_the_same_digest(tmp_path: Path) -> None:
     """Copying may fill holes or make them: nothing in the index shows it."""
-    fixture = index_help.FIXTURES[NAME]
+    fixture = database_help.FIXTURES[NAME]
     digests = []
     for sparse in (True, False):
         place = tmp_path / str(sparse)
@@ -174,5 +174,5 @@ def test_a_hole_and_its_zeros_have_the_same_digest(tmp_path: Path) -> None:
                     file.write(bytes(5_000_000))
         load.build(str(log_dir), str(place / "index.db"), load.BuildOptions(fixture.as_of))
         listing = "select path, content from files order by path"
-        digests.append(index_help.rows(place / "index.db", listing))
+        digests.append(database_help.rows(place / "index.db", listing))
     assert digests[0] == digests[1]

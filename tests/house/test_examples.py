@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-import index_help as help_
+import database_help as help_
 import pytest
 from demo import on_a_terminal
 from house.warm_commands import warm_commands

@@ -16,7 +16,7 @@ import venv
 import zipfile
 from pathlib import Path
 
-import index_help as help_
+import database_help as help_
 import pytest
 from client import typed_examples
 

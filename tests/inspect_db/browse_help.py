@@ -1,4 +1,4 @@
-"""Datasette instances over indexes of fixtures, and answers of their own client."""
+"""Datasette instances over databases of fixtures, and answers of their own client."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+import database_help
 import httpx
-import index_help
 from datasette.app import Datasette
 
 from inspect_db.datasette.databases import PLUGIN
@@ -25,7 +25,7 @@ class Site:
 
     def __init__(
         self,
-        indexes: Mapping[str, Path],
+        paths: Mapping[str, Path],
         evidence: Mapping[str, Path] | None = None,
         files: Iterable[Path] = (),
         **options: Any,
@@ -42,7 +42,7 @@ class Site:
         )
         from datasette.database import Database
 
-        for name, path in indexes.items():
+        for name, path in paths.items():
             self.datasette.add_database(Database(self.datasette, path=str(path)), name=name)
         self._run(self.datasette.invoke_startup())
 
@@ -78,9 +78,9 @@ class Site:
 
 @cache
 def site(*names: str) -> Site:
-    """One instance over the indexes of fixtures, with the evidence of each."""
+    """One instance over the databases of fixtures, with the evidence of each."""
     return Site(
-        {name: index_help.built(name) for name in names},
-        {name: index_help.log_dir(name) for name in names},
+        {name: database_help.built(name) for name in names},
+        {name: database_help.log_dir(name) for name in names},
         settings={"sql_time_limit_ms": 5000},
     )

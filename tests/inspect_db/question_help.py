@@ -9,12 +9,12 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-import index_help
+import database_help
 
 from cursus.formats import timestamps
 from inspect_db import load
 
-ROOT = index_help.ROOT / "questions"
+ROOT = database_help.ROOT / "questions"
 #: Every answer is that of a start at this moment.
 AS_OF = timestamps.parse("2026-10-02T00:00:00Z")
 
@@ -49,13 +49,13 @@ CASES = [(name, where) for name, question in QUESTIONS.items() for where in ques
 def log_dir(name: str) -> Path:
     """The directory that a question is about; nobody writes there."""
     own = ROOT / "directories" / name / "log_dir"
-    return own if own.exists() else index_help.log_dir(name)
+    return own if own.exists() else database_help.log_dir(name)
 
 
 @cache
 def database(name: str) -> Path:
     """Its database, with payloads."""
-    target = index_help.temporary_folder("cursus-questions-") / f"{name}.db"
+    target = database_help.temporary_folder("cursus-questions-") / f"{name}.db"
     load.build(str(log_dir(name)), str(target), load.BuildOptions(AS_OF, payload_bytes=65_535))
     return target
 

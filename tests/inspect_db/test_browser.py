@@ -15,8 +15,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import database_help as help_
 import httpx
-import index_help as help_
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, sync_playwright
 
@@ -47,7 +47,7 @@ def serve(name: str, packages: Path | None = None) -> Iterator[str]:
             line = process.stderr.readline()
             match = re.search(r"at (http://127\.0\.0\.1:\d+/-/cursus)", line)
             assert match, line
-            yield f"{match[1]}/index/"
+            yield f"{match[1]}/broker/"
         finally:
             process.send_signal(signal.SIGINT)
             assert (process.wait(60), process.stderr.read() if process.stderr else "") == (0, "")
@@ -146,7 +146,7 @@ def walk(visitor: Visitor, how: str, refused: str) -> None:
     assert page.locator("ol.steps > li.refuses").count() == 1
 
     follow("snapshot_offset_regression", ".cause")
-    assert "/index/findings/1" in page.url
+    assert "/broker/findings/1" in page.url
     assert "back from offset 52 to offset 12" in page.locator("body").inner_text()
     follow("1126")
     assert visitor.heading() == "Record 3 of __consumer_offsets / 1"

@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import index_help
+import database_help
 import pytest
 import question_help
 import test_fixtures
@@ -21,7 +21,7 @@ import test_fixtures
 from inspect_db import fixtures, judging, queries_catalogue
 from inspect_db.database import open_database
 
-ASKED = [name for name, fixture in index_help.FIXTURES.items() if "queries" in fixture.case]
+ASKED = [name for name, fixture in database_help.FIXTURES.items() if "queries" in fixture.case]
 
 
 def answer(connection: Any, item: dict[str, Any]) -> list[list[Any]]:
@@ -38,20 +38,20 @@ def answer(connection: Any, item: dict[str, Any]) -> list[list[Any]]:
 @pytest.mark.parametrize("name", ASKED)
 def test_the_database_gives_the_rows_that_the_case_expects(name: str) -> None:
     with closing(open_database(str(question_help.database(name)))) as connection:
-        for item in index_help.FIXTURES[name].case["queries"]:
+        for item in database_help.FIXTURES[name].case["queries"]:
             found = question_help.unordered(answer(connection, item))
             assert found == question_help.unordered(item["rows"]), item
 
 
-@pytest.mark.parametrize("name", list(index_help.FIXTURES))
+@pytest.mark.parametrize("name", list(database_help.FIXTURES))
 def test_no_case_is_a_draft(name: str) -> None:
-    assert "DRAFT" not in json.dumps(index_help.FIXTURES[name].case)
+    assert "DRAFT" not in json.dumps(database_help.FIXTURES[name].case)
 
 
 def test_a_draft_has_one_entry_for_many_findings_of_a_file(tmp_path: Path) -> None:
     """Four records name another topic. The draft holds on the directory that it was made of."""
     name = "case-colliding-topics"
-    log_dir, as_of = str(index_help.log_dir(name)), index_help.FIXTURES[name].as_of
+    log_dir, as_of = str(database_help.log_dir(name)), database_help.FIXTURES[name].as_of
     with judging.examined(log_dir, as_of=as_of) as (evidence, plan):
         drafted = fixtures.load(fixtures.draft("drafted", tmp_path, plan, evidence))
     entries = drafted.case["inspector"]["findings"]

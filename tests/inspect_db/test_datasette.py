@@ -1,4 +1,4 @@
-"""Tables and named queries of an index in Datasette, and databases that are none."""
+"""Tables and named queries of a database in Datasette, and databases that are none."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import database_help
 import httpx
-import index_help
 import pytest
 import rich
 import rich.console
@@ -81,7 +81,7 @@ SERVED = sorted(
 def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
     """It gives the rows that the catalogue gives, with its help on the page."""
     query = named_queries()[name]
-    connection = sqlite3.connect(index_help.built(SMALL))
+    connection = sqlite3.connect(database_help.built(SMALL))
     wanted = connection.execute(query.sql, query.bind(given(query))).fetchall()
     connection.close()
     found = small.get(f"/{SMALL}/query-{name}.json", params={"_shape": "arrays", **given(query)})
@@ -138,7 +138,7 @@ def test_figures_carry_their_unit(small: Site) -> None:
 
 @pytest.fixture
 def mixed(tmp_path: Path) -> Site:
-    """An index, a database of somebody else, and an index of another schema version."""
+    """A database, a database of somebody else, and a database of another schema version."""
     foreign, older = tmp_path / "foreign.db", tmp_path / "older.db"
     connection = sqlite3.connect(foreign)
     connection.executescript(
@@ -146,11 +146,11 @@ def mixed(tmp_path: Path) -> Site:
         "insert into files values ('http://example.org/', 5, 'orders');"
     )
     connection.close()
-    shutil.copy(index_help.built(SMALL), older)
+    shutil.copy(database_help.built(SMALL), older)
     connection = sqlite3.connect(older)
     connection.execute("pragma user_version = 99")
     connection.close()
-    return Site({"small": index_help.built(SMALL), "foreign": foreign, "older": older})
+    return Site({"small": database_help.built(SMALL), "foreign": foreign, "older": older})
 
 
 def test_other_databases_are_left_alone(mixed: Site) -> None:
@@ -185,77 +185,77 @@ def test_an_unknown_address_stays_one_where_rich_is_installed(
 # -- the file is replaced -------------------------------------------------------------------
 
 
-def test_a_replaced_index_is_noticed(tmp_path: Path) -> None:
-    index = tmp_path / "index.db"
-    shutil.copy(index_help.built(SMALL), index)
-    own = Site({"index": index})
+def test_a_replaced_database_is_noticed(tmp_path: Path) -> None:
+    database = tmp_path / "broker.db"
+    shutil.copy(database_help.built(SMALL), database)
+    own = Site({"broker": database})
     sql = "select verdict from build"
-    assert own.rows("index", sql) == [["starts_clean"]]
-    other = index_help.log_dir("offset-goes-backwards")
-    options = load.BuildOptions(index_help.FIXTURES["offset-goes-backwards"].as_of, force=True)
-    load.build(str(other), str(index), options)
-    assert own.rows("index", sql) == [["refuses"]]
+    assert own.rows("broker", sql) == [["starts_clean"]]
+    other = database_help.log_dir("offset-goes-backwards")
+    options = load.BuildOptions(database_help.FIXTURES["offset-goes-backwards"].as_of, force=True)
+    load.build(str(other), str(database), options)
+    assert own.rows("broker", sql) == [["refuses"]]
 
 
-def test_a_replaced_index_is_noticed_without_threads(tmp_path: Path) -> None:
+def test_a_replaced_database_is_noticed_without_threads(tmp_path: Path) -> None:
     """And whatever the name of its file is."""
-    index = tmp_path / "a?b #1%20'é.db"
-    shutil.copy(index_help.built(SMALL), index)
-    own = Site({}, files=[index], settings={"num_sql_threads": 0})
+    database = tmp_path / "a?b #1%20'é.db"
+    shutil.copy(database_help.built(SMALL), database)
+    own = Site({}, files=[database], settings={"num_sql_threads": 0})
     (home,) = re.findall(r'href="(/-/cursus/[^"]+)"', own.page("/-/cursus"))
     assert "STARTS CLEAN" in own.page(home)
-    shutil.copy(index_help.built("offset-goes-backwards"), tmp_path / "new.db")
-    (tmp_path / "new.db").replace(index)
+    shutil.copy(database_help.built("offset-goes-backwards"), tmp_path / "new.db")
+    (tmp_path / "new.db").replace(database)
     assert "REFUSES" in own.page(home)
 
 
 @pytest.mark.parametrize("what", ["pipe", "directory", "nothing", "empty file"])
-def test_what_is_no_file_takes_the_place_of_an_index(what: str, tmp_path: Path) -> None:
-    """Nobody waits for the other end of a pipe, and other indexes are served on."""
-    index = tmp_path / "index.db"
-    shutil.copy(index_help.built(SMALL), index)
-    own = Site({"index": index, "other": index_help.built("offset-goes-backwards")})
-    assert own.rows("index", "select verdict from build") == [["starts_clean"]]
-    index.unlink()
+def test_what_is_no_file_takes_the_place_of_a_database(what: str, tmp_path: Path) -> None:
+    """Nobody waits for the other end of a pipe, and other databases are served on."""
+    database = tmp_path / "broker.db"
+    shutil.copy(database_help.built(SMALL), database)
+    own = Site({"broker": database, "other": database_help.built("offset-goes-backwards")})
+    assert own.rows("broker", "select verdict from build") == [["starts_clean"]]
+    database.unlink()
     if what == "pipe":
-        os.mkfifo(index)
+        os.mkfifo(database)
     elif what == "directory":
-        index.mkdir()
+        database.mkdir()
     elif what == "empty file":
-        index.touch()
+        database.touch()
     for _ in range(6):  # whichever thread answers
-        assert own.get("/-/cursus/index/").status_code == 404
-        assert own.get("/index/files").status_code == 404
-        assert own.get("/index").status_code == 200
+        assert own.get("/-/cursus/broker/").status_code == 404
+        assert own.get("/broker/files").status_code == 404
+        assert own.get("/broker").status_code == 200
         assert "REFUSES" in own.page("/-/cursus/other/")
         assert own.get("/other/files").status_code == 200
 
 
-def test_a_foreign_database_in_the_place_of_an_index_gets_no_more_rights(tmp_path: Path) -> None:
-    index = tmp_path / "index.db"
-    shutil.copy(index_help.built(SMALL), index)
-    own = Site({"index": index})
-    assert own.rows("index", "select verdict from build") == [["starts_clean"]]
+def test_a_foreign_database_in_the_place_of_a_database_gets_no_more_rights(tmp_path: Path) -> None:
+    database = tmp_path / "broker.db"
+    shutil.copy(database_help.built(SMALL), database)
+    own = Site({"broker": database})
+    assert own.rows("broker", "select verdict from build") == [["starts_clean"]]
     connection = sqlite3.connect(tmp_path / "new.db")
     connection.execute("create table t (a)")
     connection.close()
-    (tmp_path / "new.db").replace(index)
-    assert own.rows("index", "select count(*) from t") == [[0]]
-    assert "not authorized" in own.refusal("index", "select load_extension('x')")
+    (tmp_path / "new.db").replace(database)
+    assert own.rows("broker", "select count(*) from t") == [[0]]
+    assert "not authorized" in own.refusal("broker", "select load_extension('x')")
 
 
-def test_an_index_takes_the_place_of_one_of_another_version(tmp_path: Path) -> None:
-    index = tmp_path / "index.db"
-    shutil.copy(index_help.built(SMALL), index)
-    connection = sqlite3.connect(index)
+def test_a_database_takes_the_place_of_one_of_another_version(tmp_path: Path) -> None:
+    database = tmp_path / "broker.db"
+    shutil.copy(database_help.built(SMALL), database)
+    connection = sqlite3.connect(database)
     connection.execute("pragma user_version = 99")
     connection.close()
-    own = Site({"index": index})
-    assert own.json("/index.json")["queries"] == []
-    shutil.copy(index_help.built(SMALL), tmp_path / "new.db")
-    (tmp_path / "new.db").replace(index)
+    own = Site({"broker": database})
+    assert own.json("/broker.json")["queries"] == []
+    shutil.copy(database_help.built(SMALL), tmp_path / "new.db")
+    (tmp_path / "new.db").replace(database)
     assert (
-        len(own.json("/index.json")["queries"]) == len(SERVED) + 1
+        len(own.json("/broker.json")["queries"]) == len(SERVED) + 1
     )  # payload_search answers with a sentence
 
 

@@ -6,7 +6,7 @@ import io
 import re
 from contextlib import redirect_stdout
 
-import index_help
+import database_help
 import pytest
 from screen import shown
 
@@ -37,7 +37,7 @@ def piped(*words: str) -> str:
 
 @pytest.mark.parametrize("words", WIDEST, ids=lambda words: words[0])
 def test_a_wide_table_fits_80_columns(words: list[str]) -> None:
-    database = str(index_help.built("damaged-length-bit-flip"))
+    database = str(database_help.built("damaged-length-bit-flip"))
     whole = piped("query", database, *words).splitlines()
     names = whole[0].split()
     assert len(whole[1]) > 80, "the query is no longer wide"
@@ -53,7 +53,7 @@ def test_a_wide_table_fits_80_columns(words: list[str]) -> None:
 
 
 def test_a_path_is_whole_in_a_pipe_and_shortened_on_a_terminal() -> None:
-    log_dir = str(index_help.log_dir("small-healthy"))
+    log_dir = str(database_help.log_dir("small-healthy"))
     path = "__consumer_offsets/partition_0_segment_00000000000000000000.log.compacted-1823"
     assert f"  {path}\n" in piped("inventory", log_dir)
     assert f"  {path}\n" in shown("inventory", log_dir, columns=120)
@@ -64,7 +64,12 @@ def test_a_path_is_whole_in_a_pipe_and_shortened_on_a_terminal() -> None:
 
 @pytest.mark.parametrize("command", ["verdict", "findings"])
 def test_text_is_wrapped_between_words_on_a_terminal_only(command: str) -> None:
-    words = [command, "--as-of", "2026-09-15", str(index_help.log_dir("damaged-length-bit-flip"))]
+    words = [
+        command,
+        "--as-of",
+        "2026-09-15",
+        str(database_help.log_dir("damaged-length-bit-flip")),
+    ]
     screen = shown(*words)
     out = io.StringIO()
     with redirect_stdout(out):
@@ -75,7 +80,7 @@ def test_text_is_wrapped_between_words_on_a_terminal_only(command: str) -> None:
 
 
 def test_the_words_that_matter_have_a_colour_on_a_terminal() -> None:
-    log_dir = str(index_help.log_dir("damaged-length-bit-flip"))
+    log_dir = str(database_help.log_dir("damaged-length-bit-flip"))
     coloured = shown("verdict", log_dir, NO_COLOR="")
     assert coloured.startswith("\x1b[31m\x1b[1mREFUSES\x1b[0m: ")
     assert set(re.findall(r"\x1b\[3\dm\x1b\[1m([A-Z a-z]+)", coloured)) == {"REFUSES"}
@@ -86,5 +91,5 @@ def test_the_words_that_matter_have_a_colour_on_a_terminal() -> None:
 
 def test_a_closed_stderr_disturbs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stderr", None)  # as Python has it after 2>&-
-    assert piped("query", str(index_help.built("damaged-length-bit-flip")), "unread")
+    assert piped("query", str(database_help.built("damaged-length-bit-flip")), "unread")
     assert run(["nonsense"]) == 2

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import index_help as help_
+import database_help as help_
 import pytest
 from browse_help import Site
 
@@ -65,9 +65,9 @@ def opened() -> list[str]:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An index, its evidence, and something beside them that nobody may read."""
+    """A database, its evidence, and something beside them that nobody may read."""
     found = tmp_path_factory.mktemp("hostile")
-    shutil.copy(help_.built(SMALL), found / "index.db")
+    shutil.copy(help_.built(SMALL), found / "broker.db")
     shutil.copytree(help_.log_dir(SMALL), found / "evidence", symlinks=True)
     connection = sqlite3.connect(found / "secret.db")
     connection.execute("create table secret as select 'SECRET' as word")
@@ -79,7 +79,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def own(folder: Path) -> Site:
-    return Site({"index": folder / "index.db"}, {"index": folder / "evidence"})
+    return Site({"broker": folder / "broker.db"}, {"broker": folder / "evidence"})
 
 
 @pytest.fixture(autouse=True)
@@ -127,13 +127,13 @@ STATEMENTS = [
 
 
 @pytest.mark.parametrize("statement", STATEMENTS)
-def test_only_this_index_is_read(own: Site, folder: Path, statement: str) -> None:
-    response = own.get("/index.json", params={"sql": statement.format(folder=folder)})
+def test_only_this_database_is_read(own: Site, folder: Path, statement: str) -> None:
+    response = own.get("/broker.json", params={"sql": statement.format(folder=folder)})
     assert response.status_code == 400, response.text
     assert "SECRET" not in response.text
-    page = own.get("/index", params={"sql": statement.format(folder=folder)})
+    page = own.get("/broker", params={"sql": statement.format(folder=folder)})
     assert page.status_code == 400
-    assert own.rows("index", "select count(*) from sqlite_schema where name = 't'") == [[0]]
+    assert own.rows("broker", "select count(*) from sqlite_schema where name = 't'") == [[0]]
 
 
 def test_the_authorizer_refuses_on_the_connection_itself(own: Site, folder: Path) -> None:
@@ -141,7 +141,7 @@ def test_the_authorizer_refuses_on_the_connection_itself(own: Site, folder: Path
 
     async def ask(sql: str) -> str:
         try:
-            await own.datasette.get_database("index").execute_fn(
+            await own.datasette.get_database("broker").execute_fn(
                 lambda connection: connection.execute(sql).fetchall()
             )
         except sqlite3.DatabaseError as error:
@@ -162,7 +162,7 @@ def test_a_query_that_does_not_end_is_ended(own: Site) -> None:
     endless = (
         "with recursive n (n) as (select 1 union all select n + 1 from n) select count(*) from n"
     )
-    response = own.get("/index.json", params={"sql": endless})
+    response = own.get("/broker.json", params={"sql": endless})
     assert response.status_code == 400
     assert "interrupted" in response.text.lower() or "too long" in response.text.lower()
 
@@ -202,16 +202,16 @@ TRICKS = [
 PLACES = [
     "/-/cursus/{}",
     "/-/cursus/{}/verdict.json",
-    "/-/cursus/index/{}",
-    "/-/cursus/index/group/{}",
-    "/-/cursus/index/group/{}.json",
-    "/-/cursus/index/topic/{}",
-    "/-/cursus/index/topic/orders/{}",
-    "/-/cursus/index/record/{}/0",
-    "/-/cursus/index/record/9/{}",
-    "/-/cursus/index/record/{}/{}",
-    "/-/cursus/index/at/{}",
-    "/-/cursus/index/at/{}/0",
+    "/-/cursus/broker/{}",
+    "/-/cursus/broker/group/{}",
+    "/-/cursus/broker/group/{}.json",
+    "/-/cursus/broker/topic/{}",
+    "/-/cursus/broker/topic/orders/{}",
+    "/-/cursus/broker/record/{}/0",
+    "/-/cursus/broker/record/9/{}",
+    "/-/cursus/broker/record/{}/{}",
+    "/-/cursus/broker/at/{}",
+    "/-/cursus/broker/at/{}/0",
     "/-/static-plugins/cursus-storage/{}",
     "/-/static-plugins/cursus-storage/../../../{}",
 ]
@@ -219,7 +219,7 @@ PLACES = [
 
 @pytest.mark.parametrize("place", PLACES)
 def test_no_address_leads_elsewhere(own: Site, folder: Path, opened: list[str], place: str) -> None:
-    own.page("/-/cursus/index/")
+    own.page("/-/cursus/broker/")
     opened.clear()
     for trick in TRICKS:
         if "static" in place and len(trick) > 300:
@@ -236,7 +236,7 @@ def test_no_address_leads_elsewhere(own: Site, folder: Path, opened: list[str], 
         if response.status_code == 302:
             assert response.headers["location"].startswith("/")
             assert not response.headers["location"].startswith("//")
-    allowed = (str(folder / "index.db"), str(folder / "evidence"))
+    allowed = (str(folder / "broker.db"), str(folder / "evidence"))
     outside = {
         path
         for path in opened
@@ -253,12 +253,12 @@ def _own_code(path: str) -> bool:
 
 @pytest.mark.parametrize("method", ["post", "put", "delete", "patch"])
 def test_other_methods_change_nothing(own: Site, method: str) -> None:
-    for path in ("/-/cursus/index/", "/-/cursus/index/record/9/0", "/-/cursus"):
+    for path in ("/-/cursus/broker/", "/-/cursus/broker/record/9/0", "/-/cursus"):
         response = own._run(getattr(own.datasette.client, method)(path))
         assert response.status_code in {200, 403, 405}
 
 
-# -- what stands in the index --------------------------------------------------------------------
+# -- what stands in the database --------------------------------------------------------------------
 
 HOSTILE_COLUMNS = {
     *("group_name", "topic", "key", "producer", "transactional_id", "path", "message"),
@@ -267,9 +267,9 @@ HOSTILE_COLUMNS = {
 
 @pytest.fixture(scope="module")
 def forged(folder: Path) -> Site:
-    """An index in which every name of every table is one of the hostile ones."""
+    """A database in which every name of every table is one of the hostile ones."""
     path = folder / "forged.db"
-    shutil.copy(folder / "index.db", path)
+    shutil.copy(folder / "broker.db", path)
     connection = sqlite3.connect(path)
     for item in schema_objects().values():
         if item.type != "table":
@@ -364,31 +364,31 @@ def test_documents_keep_hostile_names_whole(forged: Site) -> None:
         "alter table files rename column path to other",
     ],
 )
-def test_an_index_that_no_build_makes_gets_an_answer(
+def test_a_database_that_no_build_makes_gets_an_answer(
     folder: Path, tmp_path: Path, statement: str
 ) -> None:
     """No page fails without words, and none shows what stands there as markup."""
-    path = tmp_path / "index.db"
-    shutil.copy(folder / "index.db", path)
+    path = tmp_path / "broker.db"
+    shutil.copy(folder / "broker.db", path)
     connection = sqlite3.connect(path)
     connection.execute("pragma legacy_alter_table = 1")
     connection.execute(statement)
     connection.commit()
     connection.close()
-    own = Site({"index": path}, {"index": folder / "evidence"})
+    own = Site({"broker": path}, {"broker": folder / "evidence"})
     for page in ("", "group/billing", "topic/orders", "topic/orders/0", "record/9/0", "at/orders"):
         for twin in ("", ".json"):
             response = own.get(
-                f"/-/cursus/index/{page or 'overview'}{twin}"
+                f"/-/cursus/broker/{page or 'overview'}{twin}"
                 if page or twin
-                else "/-/cursus/index/"
+                else "/-/cursus/broker/"
             )
             assert response.status_code in {200, 302, 404, 500, 503}, response.text[:300]
             assert "Traceback" not in response.text
             assert "<script>" not in response.text.replace("<script>", "", 0) or twin
             if response.status_code in {500, 503}:
                 assert "build the database again" in response.text or "SQLite says" in response.text
-    own.get("/-/cursus/index/verdict.json")
+    own.get("/-/cursus/broker/verdict.json")
 
 
 # -- the policy ----------------------------------------------------------------------------------
@@ -398,18 +398,18 @@ def test_an_index_that_no_build_makes_gets_an_answer(
     "path",
     [
         "/-/cursus",
-        "/-/cursus/index/",
-        "/-/cursus/index/group/billing",
-        "/-/cursus/index/group/billing.json",
-        "/-/cursus/index/topic/orders",
-        "/-/cursus/index/topic/orders/0",
-        "/-/cursus/index/record/9/0",
-        "/-/cursus/index/verdict.json",
-        "/-/cursus/index/inventory.json",
-        "/-/cursus/index/group/nobody",
+        "/-/cursus/broker/",
+        "/-/cursus/broker/group/billing",
+        "/-/cursus/broker/group/billing.json",
+        "/-/cursus/broker/topic/orders",
+        "/-/cursus/broker/topic/orders/0",
+        "/-/cursus/broker/record/9/0",
+        "/-/cursus/broker/verdict.json",
+        "/-/cursus/broker/inventory.json",
+        "/-/cursus/broker/group/nobody",
         "/-/cursus/nothing",
-        "/-/cursus/index/no/such/page",
-        "/-/cursus/index/at/nowhere",
+        "/-/cursus/broker/no/such/page",
+        "/-/cursus/broker/at/nowhere",
     ],
 )
 def test_every_answer_of_ours_has_the_policy(own: Site, path: str) -> None:
@@ -433,16 +433,16 @@ def test_permissions_of_datasette_are_kept(folder: Path) -> None:
     """Whoever may not see the database sees no page of it."""
     own = Site(
         {},
-        files=[folder / "index.db"],
-        metadata={"databases": {"index": {"allow": {"id": "root"}}}},
+        files=[folder / "broker.db"],
+        metadata={"databases": {"broker": {"allow": {"id": "root"}}}},
     )
     for path in ("", "group/billing", "verdict.json", "record/9/0"):
-        assert own.get(f"/-/cursus/index/{path}").status_code == 403
-    assert "index" not in re.findall(r'href="/-/cursus/(\w+)"', own.page("/-/cursus"))
+        assert own.get(f"/-/cursus/broker/{path}").status_code == 403
+    assert "broker" not in re.findall(r'href="/-/cursus/(\w+)"', own.page("/-/cursus"))
     cookie = {"ds_actor": own.datasette.sign({"a": {"id": "root"}}, "actor")}
-    assert own.get("/-/cursus/index/", cookies=cookie).status_code == 200
+    assert own.get("/-/cursus/broker/", cookies=cookie).status_code == 200
 
 
 def test_errors_in_json_are_json(own: Site) -> None:
-    response = own.get("/-/cursus/index/group/nobody.json")
+    response = own.get("/-/cursus/broker/group/nobody.json")
     assert (response.status_code, json.loads(response.text)["ok"]) == (404, False)

@@ -1,4 +1,4 @@
-"""Building an index: equality of content, faults on the way, memory and size."""
+"""Building a database: equality of content, faults on the way, memory and size."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import apsw
-import index_help as help_
+import database_help as help_
 import pytest
 
 from cursus.formats.record import Record, decode, encode_frame
@@ -101,10 +101,10 @@ def test_one_byte_of_a_payload_changes_the_digest(
 
 @pytest.fixture
 def old(evidence: Path, tmp_path: Path) -> tuple[Path, bytes]:
-    """An older index and its bytes, alone in a directory."""
+    """An older database and its bytes, alone in a directory."""
     folder = tmp_path / "out"
     folder.mkdir()
-    target = folder / "index.db"
+    target = folder / "broker.db"
     load.build(str(evidence), str(target), options(records="none"))
     return target, target.read_bytes()
 
@@ -112,7 +112,7 @@ def old(evidence: Path, tmp_path: Path) -> tuple[Path, bytes]:
 def unharmed(old: tuple[Path, bytes]) -> None:
     target, data = old
     assert target.read_bytes() == data
-    assert [path.name for path in target.parent.iterdir()] == ["index.db"]
+    assert [path.name for path in target.parent.iterdir()] == ["broker.db"]
 
 
 def test_full_disk(evidence: Path, old: tuple[Path, bytes]) -> None:
@@ -168,7 +168,7 @@ def test_interruption(evidence: Path, old: tuple[Path, bytes]) -> None:
     unharmed(old)
 
 
-def test_killed_worker_leaves_the_old_index_and_the_next_build_cleans_up(
+def test_killed_worker_leaves_the_old_database_and_the_next_build_cleans_up(
     evidence: Path, old: tuple[Path, bytes]
 ) -> None:
     target, data = old
@@ -181,15 +181,15 @@ def test_killed_worker_leaves_the_old_index_and_the_next_build_cleans_up(
     assert target.read_bytes() == data
     assert len(list(target.parent.iterdir())) == 2
     load.build(str(evidence), str(target), options())
-    assert [path.name for path in target.parent.iterdir()] == ["index.db"]
+    assert [path.name for path in target.parent.iterdir()] == ["broker.db"]
 
 
-def test_leftovers_of_an_older_index_go(evidence: Path, old: tuple[Path, bytes]) -> None:
+def test_leftovers_of_an_older_database_go(evidence: Path, old: tuple[Path, bytes]) -> None:
     target, _ = old
     for suffix in ("-wal", "-shm", "-journal"):
         Path(f"{target}{suffix}").write_bytes(b"old")
     load.build(str(evidence), str(target), options())
-    assert [path.name for path in target.parent.iterdir()] == ["index.db"]
+    assert [path.name for path in target.parent.iterdir()] == ["broker.db"]
 
 
 def a_log(evidence: Path) -> Path:
@@ -215,7 +215,7 @@ def replace(path: Path) -> None:
 def test_evidence_that_changes_is_told(
     evidence: Path, tmp_path: Path, change: Callable[[Path], None]
 ) -> None:
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     log = a_log(evidence)
     result = load.build(str(evidence), str(target), options(), once(lambda: change(log)))
     path = log.relative_to(evidence).as_posix()
@@ -247,7 +247,7 @@ def test_nothing_is_written_into_the_log_directory(evidence: Path, tmp_path: Pat
             load.build(str(evidence), str(place), options())
 
 
-def test_what_is_not_an_index_is_not_overwritten(evidence: Path, tmp_path: Path) -> None:
+def test_what_is_not_a_database_is_not_overwritten(evidence: Path, tmp_path: Path) -> None:
     target = tmp_path / "thesis.txt"
     target.write_text("years of work")
     with pytest.raises(load.BuildError, match="not overwritten"):
@@ -255,8 +255,8 @@ def test_what_is_not_an_index_is_not_overwritten(evidence: Path, tmp_path: Path)
     assert target.read_text() == "years of work"
 
 
-def test_an_index_of_another_version_names_the_command(evidence: Path, tmp_path: Path) -> None:
-    target = tmp_path / "index.db"
+def test_a_database_of_another_version_names_the_command(evidence: Path, tmp_path: Path) -> None:
+    target = tmp_path / "broker.db"
     load.build(str(evidence), str(target), options(records="none"))
     connection = sqlite3.connect(target)
     connection.execute("pragma user_version = 99")
@@ -270,7 +270,7 @@ def test_an_index_of_another_version_names_the_command(evidence: Path, tmp_path:
 
 
 def test_payloads_and_hashes(evidence: Path, tmp_path: Path) -> None:
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     load.build(str(evidence), str(target), options(payload_bytes=5, hashes=True))
     lengths = help_.rows(target, "select max(length(payload)) from records")
     assert lengths == [(5,)]
@@ -295,7 +295,7 @@ def test_a_time_outside_the_calendar_stands_beside_as_it_was_written() -> None:
 
 
 def test_records_internal(evidence: Path, tmp_path: Path) -> None:
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     load.build(str(evidence), str(target), options(records="internal"))
     assert help_.rows(target, "select distinct topic from records") == [("__consumer_offsets",)]
 
@@ -303,7 +303,7 @@ def test_records_internal(evidence: Path, tmp_path: Path) -> None:
 def test_functions_read_the_evidence_and_only_where_told(
     evidence: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     load.build(str(evidence), str(target), options())
     sql = (
         "select json_extract(record_json(file_id, position), '$.offset') as found, "
@@ -472,7 +472,7 @@ def test_bytes_and_memory_of_many_records(tmp_path: Path) -> None:
                 key=b"order-%07d" % (offset % 50_000),
             )
             log.write(encode_frame(record))
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     program = (
         "import sys\n"
         "from inspect_db.cli import program as cli\n"
@@ -493,8 +493,8 @@ def test_bytes_and_memory_of_many_records(tmp_path: Path) -> None:
     assert int(done.stdout) * 1024 < 300 << 20
 
 
-def test_a_pipe_is_no_index_and_nobody_waits_for_it(tmp_path: Path) -> None:
-    pipe = tmp_path / "index.db"
+def test_a_pipe_is_no_database_and_nobody_waits_for_it(tmp_path: Path) -> None:
+    pipe = tmp_path / "broker.db"
     os.mkfifo(pipe)
     assert not is_database_file(str(pipe))
     with pytest.raises(DatabaseFileError, match="is not a database"):

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import apsw
-import index_help as help_
+import database_help as help_
 import pytest
 from test_consumer_replay_vectors import VECTORS, replay
 

@@ -1,4 +1,4 @@
-"""The digest of an index is that of its evidence, and of nothing else."""
+"""The digest of a database is that of its evidence, and of nothing else."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
-import index_help
+import database_help
 import pytest
 from click.testing import CliRunner
 
@@ -31,7 +31,7 @@ DAY = 86_400 * 10**9
 
 def copy(name: str, place: Path) -> Path:
     place.mkdir(parents=True)
-    return fixtures.materialise(index_help.FIXTURES[name], place)
+    return fixtures.materialise(database_help.FIXTURES[name], place)
 
 
 def digest_of(path: Path) -> str:
@@ -55,30 +55,30 @@ def test_a_copy_elsewhere_on_another_day_has_the_same_digest(name: str, tmp_path
     for folder, directories, files in os.walk(log_dir):
         for item in (*directories, *files):
             os.utime(Path(folder, item), ns=(DAY, 400 * DAY), follow_symlinks=False)
-    as_of = index_help.FIXTURES[name].as_of
+    as_of = database_help.FIXTURES[name].as_of
     for at, later in enumerate((0, DAY, 400 * DAY)):
         other = make(log_dir, tmp_path / f"{at}.db", as_of + later)
-        assert tables_of(other) == tables_of(index_help.built(name))
-        assert digest_of(other) == digest_of(index_help.built(name))
+        assert tables_of(other) == tables_of(database_help.built(name))
+        assert digest_of(other) == digest_of(database_help.built(name))
 
 
 def test_a_plain_copy_has_the_same_digest(tmp_path: Path) -> None:
     log_dir = tmp_path / "copied"
-    shutil.copytree(index_help.log_dir("small-healthy"), log_dir)
-    as_of = index_help.FIXTURES["small-healthy"].as_of
-    built = make(log_dir, tmp_path / "index.db", as_of)
-    assert digest_of(built) == digest_of(index_help.built("small-healthy"))
+    shutil.copytree(database_help.log_dir("small-healthy"), log_dir)
+    as_of = database_help.FIXTURES["small-healthy"].as_of
+    built = make(log_dir, tmp_path / "broker.db", as_of)
+    assert digest_of(built) == digest_of(database_help.built("small-healthy"))
 
 
 def test_jobs_and_the_command_change_nothing(tmp_path: Path) -> None:
-    log_dir = str(index_help.log_dir("small-healthy"))
+    log_dir = str(database_help.log_dir("small-healthy"))
     said = set()
     for jobs in ("1", "2", "7"):
         target = str(tmp_path / f"{jobs}.db")
         made = CliRunner().invoke(cli, ["build", log_dir, "-o", target, "--jobs", jobs])
         assert made.exit_code == 0, made.output
         said.add(CliRunner().invoke(cli, ["digest", target]).stdout.strip())
-    assert said == {digest_of(index_help.built("small-healthy"))}
+    assert said == {digest_of(database_help.built("small-healthy"))}
 
 
 def segments_with_payload(log_dir: Path) -> list[Path]:
@@ -116,9 +116,9 @@ def test_one_byte_of_a_payload_changes_it(which: int, tmp_path: Path) -> None:
         if not flip_payload(path, which):
             continue
         tried += 1
-        changed = make(log_dir, tmp_path / f"{at}.db", index_help.FIXTURES[name].as_of)
-        assert digest_of(changed) != digest_of(index_help.built(name)), path.name
-        assert tables_of(changed)["files"] != tables_of(index_help.built(name))["files"]
+        changed = make(log_dir, tmp_path / f"{at}.db", database_help.FIXTURES[name].as_of)
+        assert digest_of(changed) != digest_of(database_help.built(name)), path.name
+        assert tables_of(changed)["files"] != tables_of(database_help.built(name))["files"]
         path.write_bytes(before)
     assert tried > 2
 
@@ -129,7 +129,7 @@ def test_a_payload_counts_without_rows_for_records(
 ) -> None:
     name = "small-healthy"
     log_dir = copy(name, tmp_path / "evidence")
-    options = load.BuildOptions(index_help.FIXTURES[name].as_of, records=records)
+    options = load.BuildOptions(database_help.FIXTURES[name].as_of, records=records)
     load.build(str(log_dir), str(tmp_path / "before.db"), options)
     user = [p for p in segments_with_payload(log_dir) if not p.parent.name.startswith("__")]
     assert flip_payload(user[0], 0)
@@ -141,7 +141,7 @@ def test_any_other_file_that_a_start_reads_counts(tmp_path: Path) -> None:
     """A file of the same size with one other byte, of every kind that is there."""
     name = "small-healthy"
     log_dir = copy(name, tmp_path / "evidence")
-    reference = digest_of(index_help.built(name))
+    reference = digest_of(database_help.built(name))
     seen = set()
     with LogDirectory.at(str(log_dir)) as evidence:
         entries = [entry for entry in evidence.entries if entry.type == "file" and entry.size]
@@ -152,7 +152,7 @@ def test_any_other_file_that_a_start_reads_counts(tmp_path: Path) -> None:
         path = log_dir / entry.path
         before = path.read_bytes()
         path.write_bytes(before[:-1] + bytes([before[-1] ^ 1]))
-        changed = make(log_dir, tmp_path / f"{at}.db", index_help.FIXTURES[name].as_of)
+        changed = make(log_dir, tmp_path / f"{at}.db", database_help.FIXTURES[name].as_of)
         assert digest_of(changed) != reference, entry.kind
         path.write_bytes(before)
     assert len(seen) > 3

@@ -66,7 +66,7 @@ def test_edited_between_its_scan_and_its_digests(
     with monkeypatch.context() as patch:
         patch.setattr(FrameWindow, "drain", drain)
         options = load.BuildOptions(updates.AS_OF)
-        assert load.build(str(bench.log_dir), str(bench.index), options).changed
+        assert load.build(str(bench.log_dir), str(bench.database), options).changed
     assert done
     bench.update()
     bench.agrees()

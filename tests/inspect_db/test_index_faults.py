@@ -1,4 +1,4 @@
-"""A build that something goes wrong with: one clear outcome, and the old index intact."""
+"""A build that something goes wrong with: one clear outcome, and the old database intact."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 import apsw
-import index_help
+import database_help
 import pytest
 
 from cursus import layout
@@ -35,15 +35,15 @@ def command(before: str = "") -> list[str]:
     ]
 
 
-def old_index(place: Path) -> tuple[Path, bytes]:
-    """An index where the next one goes, and its bytes."""
-    target = place / "index.db"
-    target.write_bytes(index_help.built(OLD).read_bytes())
+def old_database(place: Path) -> tuple[Path, bytes]:
+    """A database where the next one goes, and its bytes."""
+    target = place / "broker.db"
+    target.write_bytes(database_help.built(OLD).read_bytes())
     return target, target.read_bytes()
 
 
 def intact(target: Path, before: bytes) -> bool:
-    """The old index stands as it was, and nothing stands beside it."""
+    """The old database stands as it was, and nothing stands beside it."""
     return target.read_bytes() == before and os.listdir(target.parent) == [target.name]
 
 
@@ -60,24 +60,24 @@ def test_orders_and_answers_larger_than_their_pipes(tmp_path: Path) -> None:
 
 
 def options(name: str, jobs: int | None = None) -> load.BuildOptions:
-    """``force``: the old index is of another directory."""
-    return load.BuildOptions(index_help.FIXTURES[name].as_of, jobs=jobs, force=True)
+    """``force``: the old database is of another directory."""
+    return load.BuildOptions(database_help.FIXTURES[name].as_of, jobs=jobs, force=True)
 
 
 # -- the destination -----------------------------------------------------------------------
 
 
 def test_full_disk(small_disk: Path) -> None:
-    target, before = old_index(small_disk)
+    target, before = old_database(small_disk)
     with pytest.raises(load.BuildError, match="no space left for the database"):
-        load.build(str(index_help.log_dir(LARGE)), str(target), options(LARGE))
+        load.build(str(database_help.log_dir(LARGE)), str(target), options(LARGE))
     assert intact(target, before)
     open_database(str(target)).close()
 
 
 def test_full_disk_by_the_command(small_disk: Path) -> None:
-    target, before = old_index(small_disk)
-    words = [*command(), str(index_help.log_dir(LARGE)), "-o", str(target)]
+    target, before = old_database(small_disk)
+    words = [*command(), str(database_help.log_dir(LARGE)), "-o", str(target)]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1
@@ -86,9 +86,9 @@ def test_full_disk_by_the_command(small_disk: Path) -> None:
 
 
 def test_limit_of_a_file(tmp_path: Path) -> None:
-    target, before = old_index(tmp_path)
+    target, before = old_database(tmp_path)
     limit = "import resource as r; r.setrlimit(r.RLIMIT_FSIZE, (1 << 20, 1 << 20)); "
-    words = [*command(limit), str(index_help.log_dir(LARGE)), "-o", str(target)]
+    words = [*command(limit), str(database_help.log_dir(LARGE)), "-o", str(target)]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "the database cannot be written" in done.stderr
@@ -98,10 +98,10 @@ def test_limit_of_a_file(tmp_path: Path) -> None:
 
 @pytest.fixture
 def read_only(tmp_path: Path) -> Iterator[Path]:
-    """A directory with an old index where nothing can be written, for root neither."""
+    """A directory with an old database where nothing can be written, for root neither."""
     place = tmp_path / "read only"
     place.mkdir()
-    old_index(place)
+    old_database(place)
     libc = ctypes.CDLL(None, use_errno=True)
     mounted = False
     if os.geteuid() == 0:
@@ -120,10 +120,10 @@ def read_only(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_read_only_destination(read_only: Path) -> None:
-    target = read_only / "index.db"
+    target = read_only / "broker.db"
     before = target.read_bytes()
     with pytest.raises(load.BuildError, match=r"Read-only file system|Permission denied"):
-        load.build(str(index_help.log_dir(OLD)), str(target), options(OLD))
+        load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
     assert intact(target, before)
 
 
@@ -133,20 +133,20 @@ def test_destination_that_cannot_be_listed(tmp_path: Path) -> None:
     place.mkdir(mode=0o300)
     try:
         with pytest.raises(load.BuildError, match="Permission denied"):
-            load.build(str(index_help.log_dir(OLD)), str(place / "i.db"), options(OLD))
+            load.build(str(database_help.log_dir(OLD)), str(place / "i.db"), options(OLD))
     finally:
         place.chmod(0o700)
 
 
 def test_destination_that_is_not_there(tmp_path: Path) -> None:
     with pytest.raises(load.BuildError, match="no such directory"):
-        load.build(str(index_help.log_dir(OLD)), str(tmp_path / "no" / "i.db"), options(OLD))
+        load.build(str(database_help.log_dir(OLD)), str(tmp_path / "no" / "i.db"), options(OLD))
     assert not list(tmp_path.iterdir())
 
 
 def fresh(place: Path, name: str = OLD) -> Path:
     place.mkdir(exist_ok=True)
-    return fixtures.materialise(index_help.FIXTURES[name], place)
+    return fixtures.materialise(database_help.FIXTURES[name], place)
 
 
 def listing(log_dir: Path) -> list[tuple[str, int]]:
@@ -160,13 +160,13 @@ def test_destination_inside_the_log_directory(way: str, tmp_path: Path) -> None:
     outside.mkdir()
     topic = next(item for item in sorted(log_dir.iterdir()) if item.is_dir())
     (outside / "link").symlink_to(topic)
-    (outside / "index.db").symlink_to(log_dir / "index.db")
+    (outside / "broker.db").symlink_to(log_dir / "broker.db")
     target = {
-        "plainly": str(log_dir / "index.db"),
-        "deeper": str(topic / "index.db"),
-        "dots": f"{outside}/../evidence/log_dir/index.db",
-        "linked directory": str(outside / "link" / "index.db"),
-        "linked file": str(outside / "index.db"),
+        "plainly": str(log_dir / "broker.db"),
+        "deeper": str(topic / "broker.db"),
+        "dots": f"{outside}/../evidence/log_dir/broker.db",
+        "linked directory": str(outside / "link" / "broker.db"),
+        "linked file": str(outside / "broker.db"),
     }[way]
     before = listing(log_dir)
     with pytest.raises(load.BuildError, match="inside the log directory"):
@@ -175,29 +175,29 @@ def test_destination_inside_the_log_directory(way: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["text", "other database", "directory"])
-def test_what_is_no_index_is_not_overwritten(kind: str, tmp_path: Path) -> None:
-    target = tmp_path / "index.db"
+def test_what_is_no_database_is_not_overwritten(kind: str, tmp_path: Path) -> None:
+    target = tmp_path / "broker.db"
     if kind == "directory":
         target.mkdir()
     else:
         target.write_bytes(b"my thesis" if kind == "text" else b"SQLite format 3\0" + bytes(84))
     with pytest.raises(load.BuildError, match=r"not overwritten|is a directory"):
-        load.build(str(index_help.log_dir(OLD)), str(target), options(OLD))
-    assert os.listdir(tmp_path) == ["index.db"]
+        load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
+    assert os.listdir(tmp_path) == ["broker.db"]
 
 
 # -- the process -----------------------------------------------------------------------------
 
 
 def unfinished(place: Path) -> list[Path]:
-    return sorted(place.glob(".index.db.building-*"))
+    return sorted(place.glob(".broker.db.building-*"))
 
 
 def started(target: Path) -> subprocess.Popen[str]:
     """A build of a larger directory that has begun to write."""
     # A shell in the background starts its children deaf to interrupts.
     hearing = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
-    words = [*command(hearing), str(index_help.log_dir(LARGE)), "-o", str(target), "--hash"]
+    words = [*command(hearing), str(database_help.log_dir(LARGE)), "-o", str(target), "--hash"]
     child = subprocess.Popen(words, stderr=subprocess.PIPE, text=True)
     until = time.monotonic() + 30
     while not any(path.stat().st_size > 1 << 16 for path in unfinished(target.parent)):
@@ -209,7 +209,7 @@ def started(target: Path) -> subprocess.Popen[str]:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted(number: signal.Signals, tmp_path: Path) -> None:
-    target, before = old_index(tmp_path)
+    target, before = old_database(tmp_path)
     child = started(target)
     child.send_signal(number)
     _, said = child.communicate(timeout=30)
@@ -219,30 +219,30 @@ def test_interrupted(number: signal.Signals, tmp_path: Path) -> None:
 
 
 def test_killed(tmp_path: Path) -> None:
-    target, before = old_index(tmp_path)
+    target, before = old_database(tmp_path)
     child = started(target)
     child.kill()
     child.communicate(timeout=30)
     assert target.read_bytes() == before
     assert len(unfinished(tmp_path)) == 1
-    load.build(str(index_help.log_dir(OLD)), str(target), options(OLD))
-    assert os.listdir(tmp_path) == ["index.db"]
+    load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
+    assert os.listdir(tmp_path) == ["broker.db"]
     open_database(str(target)).close()
 
 
 def test_the_unfinished_file_of_a_running_build_stays(tmp_path: Path) -> None:
-    target, _ = old_index(tmp_path)
-    running = tmp_path / f".index.db.building-{os.getpid()}-abcd0123"
+    target, _ = old_database(tmp_path)
+    running = tmp_path / f".broker.db.building-{os.getpid()}-abcd0123"
     running.write_bytes(b"")
-    load.build(str(index_help.log_dir(OLD)), str(target), options(OLD))
-    assert sorted(os.listdir(tmp_path)) == sorted([running.name, "index.db"])
+    load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
+    assert sorted(os.listdir(tmp_path)) == sorted([running.name, "broker.db"])
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, MemoryError, OSError(5, "I/O error")])
 def test_anything_raised_in_the_middle(
     error: type[BaseException] | BaseException, tmp_path: Path
 ) -> None:
-    target, before = old_index(tmp_path)
+    target, before = old_database(tmp_path)
 
     def fail(_: int, __: int) -> None:
         raise error
@@ -250,7 +250,7 @@ def test_anything_raised_in_the_middle(
     wanted = load.BuildError if isinstance(error, OSError) else error
     assert isinstance(wanted, type)
     with pytest.raises(wanted):
-        load.build(str(index_help.log_dir(OLD)), str(target), options(OLD), fail)
+        load.build(str(database_help.log_dir(OLD)), str(target), options(OLD), fail)
     assert intact(target, before)
 
 
@@ -289,7 +289,7 @@ def gone(processes: list[int]) -> bool:
 
 
 def test_a_killed_worker_ends_the_build(tmp_path: Path) -> None:
-    target, before = old_index(tmp_path)
+    target, before = old_database(tmp_path)
     seen: list[int] = []
 
     def kill(_: int, __: int) -> None:
@@ -298,7 +298,7 @@ def test_a_killed_worker_ends_the_build(tmp_path: Path) -> None:
             os.kill(seen[0], signal.SIGKILL)
 
     with pytest.raises(load.BuildError, match="killed by signal 9"):
-        load.build(str(index_help.log_dir(LARGE)), str(target), options(LARGE, jobs=3), kill)
+        load.build(str(database_help.log_dir(LARGE)), str(target), options(LARGE, jobs=3), kill)
     assert len(seen) == 2
     assert gone(seen)
     assert intact(target, before)
@@ -307,8 +307,8 @@ def test_a_killed_worker_ends_the_build(tmp_path: Path) -> None:
 def test_a_failure_between_two_segments_ends_the_workers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The index cannot take what a scan left, while others are still scanning."""
-    target, before = old_index(tmp_path)
+    """The database cannot take what a scan left, while others are still scanning."""
+    target, before = old_database(tmp_path)
     seen: list[int] = []
 
     def fail(*_: object) -> None:
@@ -317,25 +317,25 @@ def test_a_failure_between_two_segments_ends_the_workers(
 
     monkeypatch.setattr(load.Writer, "insert", fail)
     with pytest.raises(load.BuildError, match="no space left"):
-        load.build(str(index_help.log_dir(LARGE)), str(target), options(LARGE, jobs=3))
+        load.build(str(database_help.log_dir(LARGE)), str(target), options(LARGE, jobs=3))
     assert len(seen) == 2
     assert not workers_of(os.getpid())
     assert intact(target, before)
 
 
 def test_full_disk_of_a_worker(small_disk: Path) -> None:
-    target, before = old_index(small_disk)
+    target, before = old_database(small_disk)
     given = load.BuildOptions(
-        index_help.FIXTURES[LARGE].as_of, payload_bytes=1000, jobs=3, force=True
+        database_help.FIXTURES[LARGE].as_of, payload_bytes=1000, jobs=3, force=True
     )
     with pytest.raises(load.BuildError, match="no space left for the database"):
-        load.build(str(index_help.log_dir(LARGE)), str(target), given)
+        load.build(str(database_help.log_dir(LARGE)), str(target), given)
     assert intact(target, before)
     assert not workers_of(os.getpid())
 
 
 def test_evidence_that_a_worker_cannot_reach(tmp_path: Path) -> None:
-    target, before = old_index(tmp_path)
+    target, before = old_database(tmp_path)
     log_dir = fresh(tmp_path / "evidence")
     left = [log_dir]
 
@@ -353,7 +353,7 @@ def test_evidence_that_a_worker_cannot_reach(tmp_path: Path) -> None:
 def shared(target: Path) -> tuple[subprocess.Popen[str], list[int]]:
     """A build with workers that have begun, and their processes."""
     hearing = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
-    words = [*command(hearing), str(index_help.log_dir(LARGE)), "-o", str(target), "--jobs", "3"]
+    words = [*command(hearing), str(database_help.log_dir(LARGE)), "-o", str(target), "--jobs", "3"]
     child = subprocess.Popen(words, stderr=subprocess.PIPE, text=True, start_new_session=True)
     until = time.monotonic() + 30
     while not any(".shard-" in path.name for path in unfinished(target.parent)):
@@ -367,7 +367,7 @@ def shared(target: Path) -> tuple[subprocess.Popen[str], list[int]]:
 @pytest.mark.parametrize("to", ["all", "the first"])
 def test_interrupted_with_workers(number: signal.Signals, to: str, tmp_path: Path) -> None:
     """A terminal interrupts the whole group, a supervisor the first process."""
-    target, before = old_index(tmp_path)
+    target, before = old_database(tmp_path)
     child, workers = shared(target)
     if to == "all":
         os.killpg(child.pid, number)
@@ -381,14 +381,14 @@ def test_interrupted_with_workers(number: signal.Signals, to: str, tmp_path: Pat
 
 
 def test_workers_end_with_a_killed_build(tmp_path: Path) -> None:
-    target, before = old_index(tmp_path)
+    target, before = old_database(tmp_path)
     child, workers = shared(target)
     child.kill()
     child.communicate(timeout=30)
     assert gone(workers)
     assert target.read_bytes() == before
-    load.build(str(index_help.log_dir(OLD)), str(target), options(OLD))
-    assert os.listdir(tmp_path) == ["index.db"]
+    load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
+    assert os.listdir(tmp_path) == ["broker.db"]
 
 
 # -- the evidence ------------------------------------------------------------------------------
@@ -472,7 +472,7 @@ def test_evidence_that_changes_is_said_to(
     log_dir = fresh(tmp_path / "evidence")
     path = chosen(log_dir, which)
     assert path.is_file()
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     left = [path]
 
     def during(_: int, __: int) -> None:
@@ -488,12 +488,12 @@ def test_evidence_that_changes_is_said_to(
         assert digest_of(target) == digest_of(again)
         return
     assert result.changed == (said,)
-    told = index_help.rows(
+    told = database_help.rows(
         target, "select path from findings where code = 'file_changed_while_reading'"
     )
     assert set(told) == {(said,)}
-    assert index_help.rows(target, "select path from files where changed") == [(said,)]
-    assert index_help.rows(target, "select changed_files from build") == [(1,)]
+    assert database_help.rows(target, "select path from files where changed") == [(said,)]
+    assert database_help.rows(target, "select changed_files from build") == [(1,)]
 
 
 @pytest.mark.parametrize("kind", ["directory", "file", "file in a topic"])
@@ -501,7 +501,7 @@ def test_what_appears_is_said_to(kind: str, tmp_path: Path) -> None:
     log_dir = fresh(tmp_path / "evidence")
     topic = next(item for item in sorted(log_dir.iterdir()) if item.is_dir())
     new = topic / "new" if kind == "file in a topic" else log_dir / "new"
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     left = [new]
 
     def during(_: int, __: int) -> None:
@@ -513,24 +513,24 @@ def test_what_appears_is_said_to(kind: str, tmp_path: Path) -> None:
     said = new.relative_to(log_dir).as_posix()
     assert result.changed == (said,)
     sql = "select path, message from findings where code = 'file_changed_while_reading'"
-    ((path, message),) = index_help.rows(target, sql)
+    ((path, message),) = database_help.rows(target, sql)
     assert path == said
     assert message.startswith("The file appeared during the build")
-    assert index_help.rows(target, "select changed_files from build") == [(1,)]
+    assert database_help.rows(target, "select changed_files from build") == [(1,)]
 
 
 def test_quiet_evidence_is_not_said_to_change(tmp_path: Path) -> None:
-    result = load.build(str(fresh(tmp_path / "e")), str(tmp_path / "index.db"), options(OLD))
+    result = load.build(str(fresh(tmp_path / "e")), str(tmp_path / "broker.db"), options(OLD))
     assert result.changed == ()
     sql = "select count(*) from findings where code = 'file_changed_while_reading'"
-    assert index_help.rows(tmp_path / "index.db", sql) == [(0,)]
+    assert database_help.rows(tmp_path / "broker.db", sql) == [(0,)]
 
 
 @pytest.mark.parametrize("to", ["nothing", "a link", "another directory"])
 def test_the_directory_goes_away(to: str, tmp_path: Path) -> None:
     place = tmp_path / "out"
     place.mkdir()
-    target, before = old_index(place)
+    target, before = old_database(place)
     log_dir = fresh(tmp_path / "evidence")
     left = [log_dir.with_name("moved")]
 
@@ -545,7 +545,7 @@ def test_the_directory_goes_away(to: str, tmp_path: Path) -> None:
 
     if to == "another directory":
         result = load.build(str(log_dir), str(target), options(OLD), during)
-        files = index_help.rows(target, "select count(*) from files where type = 'file'")
+        files = database_help.rows(target, "select count(*) from files where type = 'file'")
         assert files == [(len(result.changed),)]
         return
     with pytest.raises(load.BuildError):
@@ -557,7 +557,7 @@ def test_the_command_warns(tmp_path: Path) -> None:
     """A file that grows all the time, under the command itself."""
     log_dir = fresh(tmp_path / "evidence", LARGE)
     path = chosen(log_dir, "last segment")
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     words = [*command(), str(log_dir), "-o", str(target)]
     child = subprocess.Popen(words, stderr=subprocess.PIPE, text=True)
     while not unfinished(tmp_path) and child.poll() is None:

@@ -1,4 +1,4 @@
-"""An index is an ordinary SQLite file: Python's own sqlite3 and apsw read all of it alike."""
+"""A database is an ordinary SQLite file: Python's own sqlite3 and apsw read all of it alike."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import apsw
-import index_help
+import database_help
 import pytest
 from click.testing import CliRunner
 
@@ -34,19 +34,19 @@ ASKED = {
     **{"group": "edge", "key": "k0", "topic": "ledger", "transaction": "tx", "text": "a"},
     "moment": "2026-09-08T08:00:00Z",
 }
-#: Everything that reads an index.
+#: Everything that reads a database.
 COMMANDS = ("query", "digest", "shell", "verdict", "findings", "inventory")
 
 
 @pytest.fixture(params=NAMES)
-def index(request: pytest.FixtureRequest) -> Path:
-    return index_help.built(str(request.param))
+def database(request: pytest.FixtureRequest) -> Path:
+    return database_help.built(str(request.param))
 
 
 @pytest.fixture
-def both(index: Path) -> Iterator[tuple[sqlite3.Connection, apsw.Connection]]:
-    plain = sqlite3.connect(f"file:{index}?mode=ro", uri=True)
-    other = open_database(str(index))
+def both(database: Path) -> Iterator[tuple[sqlite3.Connection, apsw.Connection]]:
+    plain = sqlite3.connect(f"file:{database}?mode=ro", uri=True)
+    other = open_database(str(database))
     yield plain, other
     plain.close()
     other.close()
@@ -103,37 +103,37 @@ def test_every_named_query_runs(
         assert columns
 
 
-def test_the_file_is_sound_and_its_tables_strict(index: Path) -> None:
-    assert index_help.rows(index, "pragma integrity_check") == [("ok",)]
-    assert index_help.rows(index, "pragma foreign_key_check") == []
-    tables = index_help.rows(
-        index,
+def test_the_file_is_sound_and_its_tables_strict(database: Path) -> None:
+    assert database_help.rows(database, "pragma integrity_check") == [("ok",)]
+    assert database_help.rows(database, "pragma foreign_key_check") == []
+    tables = database_help.rows(
+        database,
         "select name, sql from sqlite_schema where type = 'table' and name not like 'sqlite_%'",
     )
     for table, sql in tables:
         assert " strict" in str(sql).rpartition(")")[2].lower(), table
 
 
-def test_the_index_is_not_in_wal_and_stands_alone(index: Path) -> None:
-    assert index_help.rows(index, "pragma journal_mode") == [("delete",)]
+def test_the_database_is_not_in_wal_and_stands_alone(database: Path) -> None:
+    assert database_help.rows(database, "pragma journal_mode") == [("delete",)]
     # Bytes 18 and 19 of the header: 1 is a rollback journal, 2 is WAL.
-    assert index.read_bytes()[18:20] == b"\x01\x01"
-    with closing(open_database(str(index))) as connection:
+    assert database.read_bytes()[18:20] == b"\x01\x01"
+    with closing(open_database(str(database))) as connection:
         connection.execute("select count(*) from files").fetchall()
-        beside = [item.name for item in index.parent.iterdir() if index.name in item.name]
-    assert beside == [index.name]
+        beside = [item.name for item in database.parent.iterdir() if database.name in item.name]
+    assert beside == [database.name]
 
 
-def test_leftovers_of_an_older_index_go(tmp_path: Path) -> None:
-    target = tmp_path / "index.db"
+def test_leftovers_of_an_older_database_go(tmp_path: Path) -> None:
+    target = tmp_path / "broker.db"
     for suffix in ("-wal", "-shm", "-journal"):
-        (tmp_path / f"index.db{suffix}").write_bytes(b"left by another program")
+        (tmp_path / f"broker.db{suffix}").write_bytes(b"left by another program")
     load.build(
-        str(index_help.log_dir("small-healthy")),
+        str(database_help.log_dir("small-healthy")),
         str(target),
-        load.BuildOptions(index_help.FIXTURES["small-healthy"].as_of),
+        load.BuildOptions(database_help.FIXTURES["small-healthy"].as_of),
     )
-    assert [item.name for item in tmp_path.iterdir()] == ["index.db"]
+    assert [item.name for item in tmp_path.iterdir()] == ["broker.db"]
 
 
 # -- another version -----------------------------------------------------------------------
@@ -141,8 +141,8 @@ def test_leftovers_of_an_older_index_go(tmp_path: Path) -> None:
 
 @pytest.fixture(params=[0, SCHEMA_VERSION + 1, 2**31 - 1])
 def other_version(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    target = tmp_path / "the old index.db"
-    shutil.copyfile(index_help.built("small-healthy"), target)
+    target = tmp_path / "the old broker.db"
+    shutil.copyfile(database_help.built("small-healthy"), target)
     connection = sqlite3.connect(target)
     connection.execute(f"pragma user_version = {request.param}")
     connection.commit()
@@ -151,7 +151,7 @@ def other_version(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 def rebuild_command(target: Path) -> str:
-    return f"inspect-db build {index_help.log_dir('small-healthy')} -o '{target}'"
+    return f"inspect-db build {database_help.log_dir('small-healthy')} -o '{target}'"
 
 
 def test_another_version_is_refused_with_the_command(other_version: Path) -> None:
@@ -170,7 +170,7 @@ def test_every_command_refuses_another_version(other_version: Path) -> None:
 
 
 def test_that_command_builds_it(other_version: Path) -> None:
-    log_dir = str(index_help.log_dir("small-healthy"))
+    log_dir = str(database_help.log_dir("small-healthy"))
     result = CliRunner().invoke(cli, ["build", log_dir, "-o", str(other_version)])
     assert result.exit_code == 0, result.output
     open_database(str(other_version)).close()
@@ -180,33 +180,33 @@ def test_that_command_builds_it(other_version: Path) -> None:
 
 
 def test_numbers_at_the_edge_survive_and_sort() -> None:
-    index = index_help.built("values-at-the-edge")
-    revisions = index_help.rows(
-        index, "select revision from snapshots where group_name = 'edge' order by revision"
+    database = database_help.built("values-at-the-edge")
+    revisions = database_help.rows(
+        database, "select revision from snapshots where group_name = 'edge' order by revision"
     )
     found = [from_number(row[0]) for row in revisions if isinstance(row[0], (int, str))]
     assert found[-3:] == [2**63 - 1, 2**63, 2**64 - 1]
-    offsets = index_help.rows(
-        index,
+    offsets = database_help.rows(
+        database,
         "select committed_offset from snapshot_offsets order by committed_offset",
     )
     read = [from_number(row[0]) for row in offsets if isinstance(row[0], (int, str))]
     assert read == [0, 0, 1, 2**53 + 1, 2**63 - 1, 2**63, 2**64 - 1]
-    assert index_help.rows(
-        index,
+    assert database_help.rows(
+        database,
         "select group_name, partition_count from consumer_groups where partition_count > 4",
     ) == [("wide", 2**63 - 1)]
 
 
 @pytest.mark.parametrize("library", ["sqlite3", "apsw"])
 def test_a_number_at_the_edge_is_found_by_a_parameter(library: str) -> None:
-    index = index_help.built("values-at-the-edge")
+    database = database_help.built("values-at-the-edge")
     sql = "select partition from snapshot_offsets where committed_offset = ?"
     for value, partition in ((2**63 - 1, 0), (2**63, 1), (2**64 - 1, 0)):
         if library == "sqlite3":
-            found = index_help.rows(index, sql, number(value))
+            found = database_help.rows(database, sql, number(value))
         else:
-            with closing(open_database(str(index))) as connection:
+            with closing(open_database(str(database))) as connection:
                 found = connection.execute(sql, (number(value),)).fetchall()
         assert found == [(partition,)]
 
@@ -218,7 +218,7 @@ KEYS = (b"plain", "Straße 🚚".encode(), b"a\0b", b"\xff\xfe", b"\xc3(", b"\0"
 def hostile(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Records whose keys are no text, and whose numbers fill 64 bits."""
     place = tmp_path_factory.mktemp("hostile")
-    log_dir = fixtures.materialise(index_help.FIXTURES["values-at-the-edge"], place)
+    log_dir = fixtures.materialise(database_help.FIXTURES["values-at-the-edge"], place)
     path = log_dir / "ledger" / "partition_0_segment_00000000000000000000.log"
     (log_dir / "ledger" / "partition_0.hwm").unlink()
     made: Sequence[tuple[bytes, int]] = [(key, 1) for key in KEYS] + [(b"v", v) for v in EDGES]
@@ -240,30 +240,30 @@ def hostile(tmp_path_factory: pytest.TempPathFactory) -> Path:
         )
     )
     (log_dir / "ledger" / os.fsdecode(b"no\xff utf-8")).write_bytes(b"")
-    target = place / "index.db"
+    target = place / "broker.db"
     load.build(str(log_dir), str(target), load.BuildOptions(0))
     return target
 
 
 def test_names_survive(hostile: Path) -> None:
     where = "where topic = 'ledger' and partition = 0"
-    found = index_help.rows(hostile, f"select key from records {where} order by record_offset")
+    found = database_help.rows(hostile, f"select key from records {where} order by record_offset")
     assert [row[0] for row in found[: len(KEYS)]] == [name(key) for key in KEYS]
-    kinds = index_help.rows(
+    kinds = database_help.rows(
         hostile, f"select typeof(key) from records {where} order by record_offset"
     )
     assert [row[0] for row in kinds[: len(KEYS)]] == ["text", "text", *["blob"] * 4, "text"]
     for key in KEYS:
         sql = f"select count(*) from records {where} and key = ?"
-        assert index_help.rows(hostile, sql, name(key)) == [(1,)]
-    producers = index_help.rows(hostile, f"select distinct producer from records {where}")
+        assert database_help.rows(hostile, sql, name(key)) == [(1,)]
+    producers = database_help.rows(hostile, f"select distinct producer from records {where}")
     assert producers == [(b"p\0\xff",)]
-    paths = index_help.rows(hostile, "select path from files where typeof(path) = 'blob'")
+    paths = database_help.rows(hostile, "select path from files where typeof(path) = 'blob'")
     assert paths == [(b"ledger/no\xff utf-8",)]
 
 
 def test_names_sort_by_their_bytes_text_before_others(hostile: Path) -> None:
-    found = index_help.rows(
+    found = database_help.rows(
         hostile, "select distinct key from records where sequence = 1 and key <> 'v' order by key"
     )
     text = sorted(key for key in KEYS if isinstance(name(key), str))
@@ -273,7 +273,7 @@ def test_names_sort_by_their_bytes_text_before_others(hostile: Path) -> None:
 
 @pytest.mark.parametrize("column", ["sequence", "aggregate_version"])
 def test_numbers_of_records_sort_over_64_bits(hostile: Path, column: str) -> None:
-    found = index_help.rows(
+    found = database_help.rows(
         hostile, f"select {column} from records where key = 'v' order by {column} desc"
     )
     read = [from_number(row[0]) for row in found if isinstance(row[0], (int, str))]
@@ -281,10 +281,12 @@ def test_numbers_of_records_sort_over_64_bits(hostile: Path, column: str) -> Non
 
 
 def test_a_group_name_with_nul_survives() -> None:
-    index = index_help.built("group-names-hostile")
+    database = database_help.built("group-names-hostile")
     sql = "select committed_offset from committed_offsets where group_name = ?"
-    assert index_help.rows(index, sql, b"a\0b") == [(5,)]
-    names = index_help.rows(index, "select group_name from consumer_groups order by group_name")
+    assert database_help.rows(database, sql, b"a\0b") == [(5,)]
+    names = database_help.rows(
+        database, "select group_name from consumer_groups order by group_name"
+    )
     assert names[-1] == (b"a\0b",)
     texts = [row[0] for row in names if isinstance(row[0], str)]
     assert texts == sorted(texts, key=str.encode)

@@ -1,4 +1,4 @@
-"""The index against the ground truth of captures, and against the directory itself."""
+"""The database against the ground truth of captures, and against the directory itself."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from typing import Any
 
-import index_help as help_
+import database_help as help_
 import pytest
 from click.testing import CliRunner
 
@@ -266,7 +266,7 @@ def test_dispositions_of_a_group_met_newest_first() -> None:
 
 @pytest.mark.parametrize("command", ["verdict", "findings"])
 @pytest.mark.parametrize("flag", ["--as-of=2026-09-15T12:00:00Z", "--config=/dev/null"])
-def test_an_index_is_not_judged_anew(command: str, flag: str) -> None:
+def test_a_database_is_not_judged_anew(command: str, flag: str) -> None:
     done = CliRunner().invoke(cli, [command, str(help_.built("small-healthy")), flag])
     assert done.exit_code == 2
     assert f"{flag.partition('=')[0]} needs a log directory" in done.stderr

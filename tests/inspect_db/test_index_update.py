@@ -1,4 +1,4 @@
-"""An updated index says what a full build says, whatever happened in between."""
+"""An updated database says what a full build says, whatever happened in between."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-import index_help
+import database_help
 import pytest
 
 from cursus import layout
@@ -28,7 +28,7 @@ from inspect_db.database import open_database
 from inspect_db.load import fill, scan_cache
 
 NAME = "small-healthy"
-AS_OF = index_help.FIXTURES[NAME].as_of
+AS_OF = database_help.FIXTURES[NAME].as_of
 
 
 def tables(path: Path) -> dict[str, str]:
@@ -37,35 +37,39 @@ def tables(path: Path) -> dict[str, str]:
 
 
 class Bench:
-    """A log directory that changes, and its index."""
+    """A log directory that changes, and its database."""
 
     def __init__(self, place: Path, name: str = NAME, **options: object) -> None:
         (place / "evidence").mkdir(parents=True)
-        self.log_dir = fixtures.materialise(index_help.FIXTURES[name], place / "evidence")
-        self.index = place / "index.db"
-        self.full_index = place / "full.db"
-        self.options = {"as_of": index_help.FIXTURES[name].as_of} | options
+        self.log_dir = fixtures.materialise(database_help.FIXTURES[name], place / "evidence")
+        self.database = place / "broker.db"
+        self.full_database = place / "full.db"
+        self.options = {"as_of": database_help.FIXTURES[name].as_of} | options
         self.build()
 
     def build(self, **changes: object) -> load.BuildResult:
         options = load.BuildOptions(**(self.options | changes))  # type: ignore[arg-type]
-        return load.build(str(self.log_dir), str(self.index), options)
+        return load.build(str(self.log_dir), str(self.database), options)
 
     def update(self, **changes: object) -> load.BuildResult:
         return self.build(update=True, **changes)
 
     def agrees(self) -> None:
-        """Hold the index against one that is built from nothing."""
+        """Hold the database against one that is built from nothing."""
         options = load.BuildOptions(**self.options)  # type: ignore[arg-type]
-        result = load.build(str(self.log_dir), str(self.full_index), options)
-        updated, full = tables(self.index), tables(self.full_index)
+        result = load.build(str(self.log_dir), str(self.full_database), options)
+        updated, full = tables(self.database), tables(self.full_database)
         different = {table for table in full if updated[table] != full[table]}
         assert not different
         stored = "select verdict, inventory, inventory_error from build"
-        assert index_help.rows(self.index, stored) == index_help.rows(self.full_index, stored)
+        assert database_help.rows(self.database, stored) == database_help.rows(
+            self.full_database, stored
+        )
         listing = "select path, size, mtime_ns, ctime_ns, sha256, changed from files order by path"
-        assert index_help.rows(self.index, listing) == index_help.rows(self.full_index, listing)
-        assert index_help.rows(self.index, stored)[0][0] == result.verdict
+        assert database_help.rows(self.database, listing) == database_help.rows(
+            self.full_database, listing
+        )
+        assert database_help.rows(self.database, stored)[0][0] == result.verdict
 
     def logs(self, topic: str = "*") -> list[Path]:
         return sorted(self.log_dir.glob(f"{topic}/partition_*_segment_*.log"))
@@ -292,7 +296,7 @@ def test_a_segment_that_grew_while_it_was_read_is_not_read_again(
             sizes.append(log.stat().st_size)
 
     options = load.BuildOptions(AS_OF, update=True)
-    assert load.build(str(bench.log_dir), str(bench.index), options, grow).changed
+    assert load.build(str(bench.log_dir), str(bench.database), options, grow).changed
     if again:
         append(log)
     result = bench.update()
@@ -306,7 +310,7 @@ def test_a_log_that_was_touched_while_it_was_read_is_compared(tmp_path: Path) ->
     log = max(bench.logs("orders"), key=lambda path: path.name)
     append_large(log, 100_000)
     options = load.BuildOptions(AS_OF, update=True)
-    found = load.build(str(bench.log_dir), str(bench.index), options, lambda *_: touch(log))
+    found = load.build(str(bench.log_dir), str(bench.database), options, lambda *_: touch(log))
     assert found.changed
     assert (bench.update().scanned, bench.update().full) == (0, "")
     bench.agrees()
@@ -398,9 +402,9 @@ def test_after_many_changes(name: str, seed: int, tmp_path: Path) -> None:
 # -- what an update does not go on from ------------------------------------------------------
 
 
-def test_without_an_index_it_is_a_full_build(tmp_path: Path) -> None:
+def test_without_a_database_it_is_a_full_build(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    bench.index.unlink()
+    bench.database.unlink()
     assert bench.update().full == "there is no database yet"
     bench.agrees()
 
@@ -434,7 +438,7 @@ def test_another_directory_is_a_full_build(tmp_path: Path) -> None:
 
 def test_another_version_is_a_full_build(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    with closing(sqlite3.connect(bench.index)) as connection:
+    with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute("pragma user_version = 1")
     assert bench.update().full == "the database is of another version"
     bench.agrees()
@@ -443,16 +447,16 @@ def test_another_version_is_a_full_build(tmp_path: Path) -> None:
 def test_another_version_of_the_program_is_a_full_build(tmp_path: Path) -> None:
     """What its scans did not look for would be missing."""
     bench = Bench(tmp_path)
-    with closing(sqlite3.connect(bench.index)) as connection:
+    with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute("update build set tool_version = '0.0.9'")
         connection.commit()
     assert bench.update().full == "the database was made by another version of this program"
     bench.agrees()
 
 
-def test_an_empty_file_is_no_index_yet(tmp_path: Path) -> None:
+def test_an_empty_file_is_no_database_yet(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    bench.index.write_bytes(b"")
+    bench.database.write_bytes(b"")
     assert bench.update().full == "there is no database yet"
     bench.agrees()
 
@@ -463,7 +467,7 @@ def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
     monkeypatch.setattr(scan_cache, "_MAX_UNPACKED", 1 << 20)
     bench = Bench(tmp_path)
     bomb = b"\1" + zlib.compress(b" " * (4 << 20))
-    with closing(sqlite3.connect(bench.index)) as connection:
+    with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute("update _batches set data = ?", (bomb,))
         connection.commit()
     assert bench.update().full == "the database is damaged"
@@ -488,9 +492,9 @@ def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
     ],
 )
 def test_what_was_kept_is_not_believed_blindly(damage: str, tmp_path: Path) -> None:
-    """An index that somebody spoiled costs time, and nothing else."""
+    """A database that somebody spoiled costs time, and nothing else."""
     bench = Bench(tmp_path)
-    with closing(sqlite3.connect(bench.index)) as connection:
+    with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute(damage)
         connection.commit()
     assert bench.update().full
@@ -508,7 +512,7 @@ def test_a_kept_batch_of_numbers_that_lead_nowhere_is_not_believed(
     forge: Callable[[ProducerRuns], ProducerRuns], tmp_path: Path
 ) -> None:
     bench = Bench(tmp_path)
-    with closing(sqlite3.connect(bench.index)) as connection:
+    with closing(sqlite3.connect(bench.database)) as connection:
         for *key, data in connection.execute(
             "select file_id, batch, data from _batches"
         ).fetchall():
@@ -530,7 +534,7 @@ def test_a_digest_that_could_not_be_made_is_made_when_it_can(tmp_path: Path) -> 
     """The build before was not allowed to read the file, this one is."""
     for hashes in (False, True):
         bench = Bench(tmp_path / str(hashes), hashes=hashes)
-        with closing(sqlite3.connect(bench.index)) as connection:
+        with closing(sqlite3.connect(bench.database)) as connection:
             unread = "(select file_id from files where path like '%.hwm')"
             connection.execute(f"delete from _file_blocks where file_id in {unread}")
             connection.execute(
@@ -552,16 +556,16 @@ def test_a_file_of_the_future_does_not_hide_one_of_now(tmp_path: Path) -> None:
         assert time.time_ns() - entry.ctime_ns >= fill.TICK_NS
 
 
-def test_a_torn_copy_of_an_index_is_a_full_build(tmp_path: Path) -> None:
+def test_a_torn_copy_of_a_database_is_a_full_build(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    os.truncate(bench.index, bench.index.stat().st_size // 2)
+    os.truncate(bench.database, bench.database.stat().st_size // 2)
     assert bench.update().full
     bench.agrees()
 
 
-def test_an_interrupted_update_leaves_the_old_index(tmp_path: Path) -> None:
+def test_an_interrupted_update_leaves_the_old_database(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    before = bench.index.read_bytes()
+    before = bench.database.read_bytes()
     append(bench.logs()[-1])
 
     def stop(_: int, __: int) -> None:
@@ -569,7 +573,7 @@ def test_an_interrupted_update_leaves_the_old_index(tmp_path: Path) -> None:
 
     with pytest.raises(KeyboardInterrupt):
         load.build(
-            str(bench.log_dir), str(bench.index), load.BuildOptions(AS_OF, update=True), stop
+            str(bench.log_dir), str(bench.database), load.BuildOptions(AS_OF, update=True), stop
         )
-    assert bench.index.read_bytes() == before
-    assert sorted(os.listdir(tmp_path)) == ["evidence", "index.db"]
+    assert bench.database.read_bytes() == before
+    assert sorted(os.listdir(tmp_path)) == ["evidence", "broker.db"]

@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import index_help as help_
+import database_help as help_
 import pytest
 from msgspec.structs import replace
 
@@ -118,7 +118,7 @@ def made(fault: Callable[[Path], object]) -> str:
 
 
 @cache
-def index_of(name: str) -> Path:
+def database_of(name: str) -> Path:
     if name not in MADE:
         return help_.built(name)
     folder = help_.temporary_folder("cursus-query-")
@@ -131,7 +131,7 @@ def index_of(name: str) -> Path:
         if waiting:
             waiting.pop()(directory)
 
-    target = folder / "index.db"
+    target = folder / "broker.db"
     options = load.BuildOptions(help_.FIXTURES[SMALL].as_of)
     load.build(str(directory), str(target), options, progress)
     return target
@@ -413,7 +413,7 @@ def one_tail_is_cut() -> Rows:
 
 
 def answer(query: str, fixture: str, columns: str, given: dict[str, str]) -> Rows:
-    connection = open_database(str(index_of(fixture)))
+    connection = open_database(str(database_of(fixture)))
     try:
         names, found = queries_catalogue.run(connection, queries_catalogue.get(query), given)
         places = [names.index(column) for column in columns.split()]

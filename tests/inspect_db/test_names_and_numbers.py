@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-import index_help as help_
+import database_help as help_
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -47,7 +47,7 @@ def test_a_file_may_have_any_time(log_dir: Path, tmp_path: Path, moment: int) ->
         path.mkdir() if path.name == "orders" else path.write_bytes(b"x")
         os.utime(path, ns=(moment, moment))
         assert path.stat().st_mtime_ns == moment
-    target = str(tmp_path / "index.db")
+    target = str(tmp_path / "broker.db")
     for more in ([], ["--update"], ["--update"]):
         assert run(["build", str(log_dir), "-o", target, *more]) == 0
     clamped = max(moment, -(2**63))
@@ -67,7 +67,7 @@ def test_the_inventory_of_both_says_the_same_time(
 ) -> None:
     (log_dir / "notes").write_bytes(b"x")
     os.utime(log_dir / "notes", ns=(2**64 + 5, 2**64 + 5))
-    target = str(tmp_path / "index.db")
+    target = str(tmp_path / "broker.db")
     assert run(["build", str(log_dir), "-o", target]) == 0
     for source in (str(log_dir), target):
         capsys.readouterr()
@@ -118,7 +118,7 @@ def test_csv_of_hostile_names(
         Path(os.fsdecode(os.fsencode(log_dir) + b"/" + name)).write_bytes(b"")
     source, more = str(log_dir), []
     if command == "query":
-        source, more = str(tmp_path / "index.db"), ["--sql", "select path from files"]
+        source, more = str(tmp_path / "broker.db"), ["--sql", "select path from files"]
         assert run(["build", str(log_dir), "-o", source]) == 0
     capsys.readouterr()
     assert run([command, source, *more, "--csv"]) == 0
@@ -147,7 +147,7 @@ def test_a_database_of_another_directory_is_not_replaced(
     first, second = tmp_path / "first", tmp_path / "second"
     first.mkdir()
     second.mkdir()
-    target = tmp_path / "index.db"
+    target = tmp_path / "broker.db"
     assert run(["build", str(first), "-o", str(target)]) == 0
     before = target.read_bytes()
     capsys.readouterr()
@@ -165,7 +165,7 @@ def test_a_database_of_another_directory_is_not_replaced(
 def test_the_same_directory_by_another_way_is_the_same(tmp_path: Path) -> None:
     source = Path(help_.log_dir("small-healthy"))
     (tmp_path / "link").symlink_to(source.parent)
-    target = str(tmp_path / "index.db")
+    target = str(tmp_path / "broker.db")
     assert run(["build", str(source), "-o", target]) == 0
     for again in (f"{source}/", str(tmp_path / "link" / source.name), os.path.relpath(source)):
         assert run(["build", again, "-o", target]) == 0

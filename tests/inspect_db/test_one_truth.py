@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-import index_help as help_
+import database_help as help_
 import pytest
 import second_answers
 from browse_help import site

@@ -6,7 +6,7 @@ import os
 from datetime import UTC, datetime
 from pathlib import Path
 
-import index_help as help_
+import database_help as help_
 import pytest
 
 import inspect_db

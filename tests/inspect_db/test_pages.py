@@ -2,7 +2,7 @@
 
 What is known comes from the ground truth of a fixture (``expected.json``, the findings and the
 verdict of ``case.json``), from the files themselves, or from the startup check of the directory;
-never from the index that the pages show.
+never from the database that the pages show.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import index_help as help_
+import database_help as help_
 import pytest
 from browse_help import Site, site
 
@@ -614,12 +614,12 @@ def test_no_list_is_longer_than_needed() -> None:
 
 def test_a_base_url_is_kept_in_every_link() -> None:
     own = Site(
-        {"index": help_.built("small-healthy")},
+        {"broker": help_.built("small-healthy")},
         settings={"base_url": "/cursus/"},
     )
-    page = own.page("/-/cursus/index/")
+    page = own.page("/-/cursus/broker/")
     links = re.findall(r'(?:href|src|action)="([^"#]+)"', page)
     assert links
     assert [link for link in links if not link.startswith("/cursus/")] == []
-    for link in ("/-/cursus/index/group/billing", "/-/cursus/index/topic/orders/0"):
+    for link in ("/-/cursus/broker/group/billing", "/-/cursus/broker/topic/orders/0"):
         assert f'href="/cursus{link}.json"' in own.page(link)

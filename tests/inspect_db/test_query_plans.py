@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-import index_help
+import database_help
 import pytest
 
 from inspect_db import queries_catalogue
@@ -20,15 +20,15 @@ class _Nulls(dict[str, None]):
 
 def plan(sql: str) -> list[str]:
     """What SQLite says that it does. Parameters without a value are null."""
-    with closing(open_database(str(index_help.built("shop-healthy")))) as connection:
+    with closing(open_database(str(database_help.built("shop-healthy")))) as connection:
         return [str(row[3]) for row in connection.execute(f"explain query plan {sql}", _Nulls())]
 
 
 def opened(sql: str) -> set[str]:
     """Tables of the database that the program of a statement opens."""
-    with closing(open_database(str(index_help.built("shop-healthy")))) as connection:
+    with closing(open_database(str(database_help.built("shop-healthy")))) as connection:
         if "backup." in sql:
-            queries_catalogue.attach(connection, "backup", str(index_help.built("shop-healthy")))
+            queries_catalogue.attach(connection, "backup", str(database_help.built("shop-healthy")))
         roots = {
             int(str(root)): str(table)
             for root, table in connection.execute("select rootpage, tbl_name from sqlite_schema")

@@ -1,4 +1,4 @@
-"""Records are read from the evidence only where they are what was indexed."""
+"""Records are read from the evidence only where they are what was loaded."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import index_help as help_
+import database_help as help_
 import pytest
 from browse_help import Site
 from click.testing import CliRunner
@@ -29,7 +29,7 @@ BLOCK = 1 << 20
 
 
 class Bench:
-    """A log directory of its own with a long active segment, and an index of it."""
+    """A log directory of its own with a long active segment, and a database of it."""
 
     def __init__(self, folder: Path, *, digests: bool) -> None:
         self.log_dir = fixtures.materialise(help_.FIXTURES[SMALL], folder)
@@ -46,10 +46,10 @@ class Bench:
                 )
                 file.write(encode_frame(record))
         os.utime(self.log, ns=(0, 0))
-        self.index = folder / "index.db"
+        self.database = folder / "broker.db"
         options = load.BuildOptions(help_.FIXTURES[SMALL].as_of)
-        load.build(str(self.log_dir), str(self.index), options)
-        self.connection = sqlite3.connect(self.index)
+        load.build(str(self.log_dir), str(self.database), options)
+        self.connection = sqlite3.connect(self.database)
         row = self.connection.execute("select file_id from files where path = ?", (LOG,)).fetchone()
         self.file_id = int(row[0])
         if not digests:
@@ -73,7 +73,7 @@ class Bench:
             os.utime(self.log, ns=(0, 0))
 
     def forge(self, sql: str, *values: Any) -> None:
-        """Change the index behind everybody's back."""
+        """Change the database behind everybody's back."""
         self.connection.execute(sql, values)
         self.connection.commit()
 
@@ -85,7 +85,7 @@ def bench(request: pytest.FixtureRequest, tmp_path: Path) -> Bench:
 
 @pytest.fixture
 def plain(tmp_path: Path) -> Bench:
-    """As for a file that is no log: an index has no digests of its blocks."""
+    """As for a file that is no log: a database has no digests of its blocks."""
     return Bench(tmp_path, digests=False)
 
 
@@ -101,7 +101,7 @@ def test_an_untouched_file_is_read(bench: Bench) -> None:
         assert found.payload == bytes([65 + number]) * BIG
 
 
-def test_a_file_that_only_grew_is_read_as_far_as_it_was_indexed(bench: Bench) -> None:
+def test_a_file_that_only_grew_is_read_as_far_as_it_was_loaded(bench: Bench) -> None:
     end = bench.log.stat().st_size
     with bench.log.open("ab") as file:
         file.write(encode_frame(Record(topic=b"orders", offset=650, payload=b"new")))
@@ -176,7 +176,7 @@ def test_another_record_in_a_file_that_grew_is_refused(plain: Bench) -> None:
 
 @pytest.fixture
 def secret(tmp_path: Path) -> Path:
-    """A record outside of the evidence that a forged index points at."""
+    """A record outside of the evidence that a forged database points at."""
     found = tmp_path / "secret.log"
     found.write_bytes(encode_frame(Record(topic=b"orders", payload=b"SECRET")))
     return found
@@ -281,35 +281,35 @@ def test_forged_digests_read_nothing_huge(hashed: Bench) -> None:
 
 @pytest.fixture
 def own(plain: Bench) -> Site:
-    return Site({"index": plain.index}, {"index": plain.log_dir})
+    return Site({"broker": plain.database}, {"broker": plain.log_dir})
 
 
 def test_answers_are_capped_unless_more_is_asked_for(plain: Bench, own: Site) -> None:
     at = f"{plain.file_id}, {plain.positions[2]}"
     sql = f"select length(payload({at})), length(record_hex({at})), record_json({at})"
-    ((size, digits, text),) = own.rows("index", sql)
+    ((size, digits, text),) = own.rows("broker", sql)
     assert (size, digits) == (65_536, 2 * 65_536)
     cut = json.loads(text)
     assert (len(cut["payload"]), cut["payload_bytes"]) == (65_536, BIG)
     sql = f"select length(payload({at}, 70000)), length(payload({at}, 1000000)), "
     sql += f"length(record_hex({at}, 3)), record_json({at}, 200000)"
-    ((some, whole, three, text),) = own.rows("index", sql)
+    ((some, whole, three, text),) = own.rows("broker", sql)
     assert (some, whole, three) == (70_000, BIG, 6)
     assert "payload_bytes" not in json.loads(text)
 
 
 @pytest.mark.parametrize("limit", ["-1", "1e3", "'9'", "9999999999", "null"])
 def test_a_limit_that_is_none_is_refused(plain: Bench, own: Site, limit: str) -> None:
-    told = own.refusal("index", f"select payload({plain.file_id}, {plain.positions[2]}, {limit})")
+    told = own.refusal("broker", f"select payload({plain.file_id}, {plain.positions[2]}, {limit})")
     assert told == "the limit of payload() is a number of bytes up to 67,108,868"
 
 
 def test_where_no_record_stands_there_is_none(plain: Bench, own: Site) -> None:
     for at in ("0", "-1", "9223372036854775807", "1.5", "'x'", "null", f"{plain.positions[2] + 1}"):
-        assert own.rows("index", f"select payload({plain.file_id}, {at}) is null")[0] == [
+        assert own.rows("broker", f"select payload({plain.file_id}, {at}) is null")[0] == [
             int(at != "0")
         ]
-    assert own.rows("index", "select payload(-1, 0), payload(99999999, 0)") == [[None, None]]
+    assert own.rows("broker", "select payload(-1, 0), payload(99999999, 0)") == [[None, None]]
 
 
 def test_every_door_refuses_with_the_same_words(plain: Bench, own: Site) -> None:
@@ -317,12 +317,14 @@ def test_every_door_refuses_with_the_same_words(plain: Bench, own: Site) -> None
     at = f"{plain.file_id}, {plain.positions[2]}"
     sql = f"select payload({at})"
     os.truncate(plain.log, plain.positions[20])
-    told = own.refusal("index", sql)
+    told = own.refusal("broker", sql)
     assert told.startswith(f"{LOG} is shorter than it was when the database was built")
     evidence = ["--evidence", str(plain.log_dir)]
-    asked = CliRunner().invoke(cli.cli, ["query", str(plain.index), "--sql", sql, *evidence])
+    asked = CliRunner().invoke(cli.cli, ["query", str(plain.database), "--sql", sql, *evidence])
     assert str(asked.exception) == told
-    shell = CliRunner().invoke(cli.cli, ["shell", str(plain.index), *evidence], input=f"{sql};\n")
+    shell = CliRunner().invoke(
+        cli.cli, ["shell", str(plain.database), *evidence], input=f"{sql};\n"
+    )
     assert f"error: {told}" in shell.output
-    page = own.page(f"/-/cursus/index/record/{plain.file_id}/{plain.positions[2]}")
+    page = own.page(f"/-/cursus/broker/record/{plain.file_id}/{plain.positions[2]}")
     assert told.split(" (")[0] in page.replace("&#39;", "'")

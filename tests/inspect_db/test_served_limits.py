@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-import index_help
+import database_help
 import pytest
 from browse_help import Site
 
@@ -33,26 +33,26 @@ GUARD = 300
 def own() -> Site:
     """One thread for each kind of request, and more time for a query than the test has."""
     settings = {"num_sql_threads": 1, "sql_time_limit_ms": 10 * GUARD * 1000}
-    return Site({"index": index_help.built(SMALL)}, settings=settings)
+    return Site({"broker": database_help.built(SMALL)}, settings=settings)
 
 
 # -- bytes ---------------------------------------------------------------------------------
 
 
 def test_a_large_answer_is_cut_and_says_so(own: Site) -> None:
-    document = own.json(f"/index.json?sql={quote(LARGE)}")
+    document = own.json(f"/broker.json?sql={quote(LARGE)}")
     assert document["truncated"] is True
     assert [row[0] for row in document["rows"]] == list(range(1, len(document["rows"]) + 1))
     size = sum(len(row[1]) for row in document["rows"])
     assert connections.ANSWER - 1_000_000 < size <= connections.ANSWER
-    assert "returning more than" in own.page(f"/index?sql={quote(LARGE)}")
+    assert "returning more than" in own.page(f"/broker?sql={quote(LARGE)}")
 
 
 def test_a_large_csv_file_is_refused_because_it_cannot_say_so(own: Site) -> None:
-    response = own.get(f"/index.csv?sql={quote(LARGE)}")
+    response = own.get(f"/broker.csv?sql={quote(LARGE)}")
     assert response.status_code == 400
     assert "The answer has more than 8 MiB. Ask for fewer rows or columns." in response.text
-    assert own.get("/index.csv?sql=select+nothing").status_code == 400
+    assert own.get("/broker.csv?sql=select+nothing").status_code == 400
 
 
 def test_answers_that_are_being_sent_have_a_limit_together(own: Site) -> None:
@@ -71,7 +71,7 @@ def test_answers_that_are_being_sent_have_a_limit_together(own: Site) -> None:
 
     async def crowd() -> list[int]:
         read = asyncio.Event()
-        path = f"/index.json?sql={quote(LARGE)}"
+        path = f"/broker.json?sql={quote(LARGE)}"
         tasks = [asyncio.ensure_future(ask(path, read)) for _ in range(6)]
         while not any(task.done() for task in tasks):  # one is refused: there is no room
             await asyncio.sleep(0.05)
@@ -97,7 +97,7 @@ def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
         return fetch(*given)
 
     async def leave() -> None:
-        database = own.datasette.get_database("index")
+        database = own.datasette.get_database("broker")
         with connections.counted(connections.Cost("sql", query=True)):
             answer = asyncio.ensure_future(database.execute("select 'text'"))
             await asyncio.to_thread(begun.wait, GUARD)
@@ -114,10 +114,10 @@ def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
 
 def test_a_csv_file_has_all_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also those with binary values, and if all pages together exceed the limit."""
-    path = index_help.built(SMALL)
-    small = Site({"index": path}, settings={"default_page_size": 500})
+    path = database_help.built(SMALL)
+    small = Site({"broker": path}, settings={"default_page_size": 500})
     monkeypatch.setattr(connections, "ALL_ANSWERS", 250_000)
-    text = small.page("/index/records.csv?_stream=on")
+    text = small.page("/broker/records.csv?_stream=on")
     connection = sqlite3.connect(path)
     places = connection.execute("select file_id, position from records").fetchall()
     connection.close()
@@ -163,19 +163,19 @@ def test_an_endless_query_keeps_no_page_waiting_and_ends_with_its_client(own: Si
 
     async def story() -> None:
         left = asyncio.Event()
-        path = f"/index.json?sql={quote(ENDLESS)}"
+        path = f"/broker.json?sql={quote(ENDLESS)}"
         endless = asyncio.ensure_future(own.datasette.app()(scope(path), connected(left), send))
         get = own.datasette.client.get
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(asyncio.shield(endless), 0.2)
-        for page in ("/-/cursus/index/inventory.json", "/index/topics.json"):
+        for page in ("/-/cursus/broker/inventory.json", "/broker/topics.json"):
             response = await asyncio.wait_for(get(page), GUARD)
             assert response.status_code == 200
         assert not endless.done()
         left.set()
         await asyncio.wait_for(endless, GUARD)
         # The only thread for SQL of clients is free again.
-        response = await asyncio.wait_for(get("/index.json?sql=select+1"), GUARD)
+        response = await asyncio.wait_for(get("/broker.json?sql=select+1"), GUARD)
         assert response.json()["rows"] == [[1]]
 
     own._run(story())
@@ -199,13 +199,13 @@ def test_an_endless_query_keeps_no_page_waiting_and_ends_with_its_client(own: Si
     ],
 )
 def test_a_mistake_gets_a_sentence(own: Site, path: str, told: str) -> None:
-    response = own.get(f"/index/{path}")
+    response = own.get(f"/broker/{path}")
     assert response.status_code == 400
     assert told in json.loads(response.text)["error"]
 
 
 @pytest.mark.parametrize("method", ["POST", "DELETE", "FOO"])
-@pytest.mark.parametrize("path", ["/index/files", "/index", "/-/cursus/index/"])
+@pytest.mark.parametrize("path", ["/broker/files", "/broker", "/-/cursus/broker/"])
 def test_methods_that_do_not_read_are_not_allowed(own: Site, method: str, path: str) -> None:
     response = own._run(own.datasette.client.request(method, path))
     assert response.status_code == 405
@@ -219,7 +219,7 @@ def test_methods_that_do_not_read_are_not_allowed(own: Site, method: str, path: 
 def foreign(tmp_path: Path) -> tuple[Site, str]:
     """A database that the plugin leaves alone, with what `inspect-db metadata` prints."""
     path = tmp_path / "broker a.db"
-    path.write_bytes(index_help.built(SMALL).read_bytes())
+    path.write_bytes(database_help.built(SMALL).read_bytes())
     document = json.loads(json.dumps(metadata.document(str(path))))
     connection = sqlite3.connect(path)
     connection.execute("pragma application_id = 0")
@@ -236,7 +236,7 @@ def test_metadata_describes_a_database_without_the_plugin(foreign: tuple[Site, s
     assert "The hundred largest records" in table
     assert re.search(r"_segment_[0-9]{20}\.log</a>", table), "a foreign key shows a name"
     given = {"group": "billing", "moment": "2026-09-08T08:00:00Z", "key": "quote-0001"}
-    connection = sqlite3.connect(index_help.built(SMALL))
+    connection = sqlite3.connect(database_help.built(SMALL))
     for name in ("unread", "offsets_at", "largest_records", "records_of_key"):
         query = named_queries()[name]
         values = {item.name: given[item.name] for item in query.parameters if item.required}

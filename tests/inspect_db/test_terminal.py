@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import index_help
+import database_help
 import pytest
 from click.testing import CliRunner, Result
 
@@ -84,7 +84,7 @@ class Terminal:
 
 @pytest.fixture
 def shell() -> Iterator[Terminal]:
-    terminal = Terminal([*INSPECT_DB, "shell", str(index_help.built("small-healthy"))])
+    terminal = Terminal([*INSPECT_DB, "shell", str(database_help.built("small-healthy"))])
     terminal.wait_for("sql>")
     yield terminal
     terminal.close()
@@ -125,7 +125,7 @@ def test_ctrl_c_ends_a_statement_that_would_never_end() -> None:
         raise KeyboardInterrupt
 
     endless = "with recursive n(x) as (select 1 union all select x from n) select count(*) from n"
-    words = ["query", str(index_help.built("small-healthy")), "--sql", endless]
+    words = ["query", str(database_help.built("small-healthy")), "--sql", endless]
     before = signal.signal(signal.SIGALRM, interrupt)
     signal.setitimer(signal.ITIMER_REAL, 0.5)
     try:
@@ -136,7 +136,7 @@ def test_ctrl_c_ends_a_statement_that_would_never_end() -> None:
 
 def ask(text: str) -> Result:
     """What the shell answers to a file of statements and commands."""
-    database = str(index_help.built("small-healthy"))
+    database = str(database_help.built("small-healthy"))
     return CliRunner().invoke(cli, ["shell", database], input=text, standalone_mode=False)
 
 
@@ -161,7 +161,7 @@ def test_the_commands_of_the_shell() -> None:
 
 
 def test_a_build_shows_its_progress_on_a_terminal_only(tmp_path: Path) -> None:
-    words = [*INSPECT_DB, "build", str(index_help.log_dir("shop-healthy")), "-o"]
+    words = [*INSPECT_DB, "build", str(database_help.log_dir("shop-healthy")), "-o"]
     terminal = Terminal([*words, str(tmp_path / "a.db")])
     try:
         assert terminal.end() == 0
@@ -176,7 +176,7 @@ def test_a_build_shows_its_progress_on_a_terminal_only(tmp_path: Path) -> None:
 
 
 def test_a_question_that_is_nearly_named_is_named() -> None:
-    words = [*INSPECT_DB, "query", str(index_help.built("small-healthy")), "unred"]
+    words = [*INSPECT_DB, "query", str(database_help.built("small-healthy")), "unred"]
     done = subprocess.run(words, capture_output=True, check=False, text=True)
     assert done.returncode == 1
     assert "did you mean 'unread'?" in done.stderr

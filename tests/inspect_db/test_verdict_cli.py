@@ -67,9 +67,9 @@ def test_a_directory_that_holds_nothing_is_no_silent_clean_start(
     """The folder above the log directory starts clean; the page asks whether it was meant."""
     question = "STARTS CLEAN (EMPTY): "
     (tmp_path / "empty").mkdir()
-    index = tmp_path / "empty.db"
-    assert inspect("build", tmp_path / "empty", "-o", index).returncode == 0
-    for place in [tmp_path / "empty", index, storage.parent]:
+    database = tmp_path / "empty.db"
+    assert inspect("build", tmp_path / "empty", "-o", database).returncode == 0
+    for place in [tmp_path / "empty", database, storage.parent]:
         result = inspect("verdict", place)
         assert result.returncode == 0
         assert question in result.stdout
@@ -252,7 +252,7 @@ def test_a_missing_directory(words: list[str], tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("words", BAD, ids=" ".join)
 def test_a_file_is_not_a_directory(words: list[str], tmp_path: Path) -> None:
-    (tmp_path / "file").write_bytes(b"not an index")
+    (tmp_path / "file").write_bytes(b"not a database")
     one_line(inspect(*words, tmp_path / "file"), 1)
 
 

@@ -1,4 +1,4 @@
-"""An index that follows a directory that really changes, by the real command."""
+"""A database that follows a directory that really changes, by the real command."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import index_help
+import database_help
 import pytest
 from test_index_update import append, roll, tear
 
@@ -23,10 +23,10 @@ NAME = "small-healthy"
 
 
 class Watching:
-    def __init__(self, log_dir: Path, index: Path) -> None:
+    def __init__(self, log_dir: Path, database: Path) -> None:
         hearing = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
         program = f"{hearing}from inspect_db.cli.program import main; main()"
-        words = [sys.executable, "-u", "-c", program, "watch", str(log_dir), "-o", str(index)]
+        words = [sys.executable, "-u", "-c", program, "watch", str(log_dir), "-o", str(database)]
         self.child = subprocess.Popen(
             [*words, "--interval", "0.05"],
             stdout=subprocess.PIPE,
@@ -62,8 +62,8 @@ class Watching:
 
 
 @contextmanager
-def watching(log_dir: Path, index: Path) -> Iterator[Watching]:
-    found = Watching(log_dir, index)
+def watching(log_dir: Path, database: Path) -> Iterator[Watching]:
+    found = Watching(log_dir, database)
     try:
         yield found
     finally:
@@ -73,11 +73,11 @@ def watching(log_dir: Path, index: Path) -> Iterator[Watching]:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_every_change_gives_a_line_and_it_ends_cleanly(number: int, tmp_path: Path) -> None:
-    log_dir = fixtures.materialise(index_help.FIXTURES[NAME], tmp_path / "evidence")
+    log_dir = fixtures.materialise(database_help.FIXTURES[NAME], tmp_path / "evidence")
     (tmp_path / "out").mkdir()
-    index = tmp_path / "out" / "index.db"
+    database = tmp_path / "out" / "broker.db"
     log = sorted((log_dir / "orders").glob("partition_0_segment_*.log"))[-1]
-    with watching(log_dir, index) as watcher:
+    with watching(log_dir, database) as watcher:
         assert watcher.line() == "verdict: starts_clean; 2,708 records"
         append(log, 5)
         assert watcher.line() == "records: orders +5"
@@ -87,14 +87,14 @@ def test_every_change_gives_a_line_and_it_ends_cleanly(number: int, tmp_path: Pa
         tear(active)
         watcher.until("verdict: starts_clean → starts_with_repairs")
         code, _, said = watcher.end(number)
-    assert (code, said) == (0, "index.db stays as it is\n")
-    assert os.listdir(index.parent) == ["index.db"]
-    assert index_help.rows(index, "select verdict from build") == [("starts_with_repairs",)]
+    assert (code, said) == (0, "broker.db stays as it is\n")
+    assert os.listdir(database.parent) == ["broker.db"]
+    assert database_help.rows(database, "select verdict from build") == [("starts_with_repairs",)]
 
 
 def test_a_directory_that_goes_and_comes_back(tmp_path: Path) -> None:
-    log_dir = fixtures.materialise(index_help.FIXTURES[NAME], tmp_path / "evidence")
-    with watching(log_dir, tmp_path / "index.db") as watcher:
+    log_dir = fixtures.materialise(database_help.FIXTURES[NAME], tmp_path / "evidence")
+    with watching(log_dir, tmp_path / "broker.db") as watcher:
         watcher.line()
         log_dir.rename(tmp_path / "moved")
         assert watcher.line().startswith("trouble: ")
@@ -106,7 +106,7 @@ def test_a_directory_that_goes_and_comes_back(tmp_path: Path) -> None:
 
 
 def test_a_directory_that_is_not_there(tmp_path: Path) -> None:
-    with watching(tmp_path / "nowhere", tmp_path / "index.db") as watcher:
+    with watching(tmp_path / "nowhere", tmp_path / "broker.db") as watcher:
         out, err = watcher.child.communicate(timeout=30)
     assert (watcher.child.returncode, out) == (1, "")
     assert err.count("\n") == 1

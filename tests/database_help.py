@@ -1,4 +1,4 @@
-"""Indexes of fixtures for the tests of the index, each built once a session."""
+"""Databases of fixtures for the tests of the database, each built once a session."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ def temporary_folder(prefix: str) -> Path:
 
 @cache
 def log_dir(name: str) -> Path:
-    return fixtures.materialise(FIXTURES[name], temporary_folder("cursus-index-"))
+    return fixtures.materialise(FIXTURES[name], temporary_folder("cursus-database-"))
 
 
 @cache
 def built(name: str) -> Path:
     directory = log_dir(name)
-    target = directory.parent / "index.db"
+    target = directory.parent / "broker.db"
     load.build(str(directory), str(target), load.BuildOptions(FIXTURES[name].as_of))
     return target
 

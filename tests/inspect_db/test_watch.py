@@ -14,7 +14,7 @@ from pathlib import Path
 
 import database_help
 import pytest
-from test_index_update import append, roll, tear
+from test_update import append, roll, tear
 
 from inspect_db import fixtures
 from inspect_db.watch import State, differences

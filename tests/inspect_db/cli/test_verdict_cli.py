@@ -27,7 +27,7 @@ from inspect_db import fixtures
 from inspect_db.cli import program as cli
 from inspect_db.verdict import EXIT_CODES
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 AS_OF = ["--as-of", "2026-09-15T12:00:00Z"]
 FINDING = ["code", "severity", "effect", "step", "path", "position", "length", "message", "lost"]
 __all__ = ["open_directory"]  # a fixture of pytest

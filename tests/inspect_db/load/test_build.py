@@ -330,7 +330,7 @@ def test_queries_only_read(sql: str, tmp_path: Path, capsys: pytest.CaptureFixtu
 
 
 def test_models_by_the_example() -> None:
-    example = Path(__file__).resolve().parents[2] / "docs" / "examples" / "unread.py"
+    example = Path(__file__).resolve().parents[3] / "docs" / "examples" / "unread.py"
     done = subprocess.run(
         [sys.executable, str(example), str(help_.built(NAME))],
         capture_output=True,

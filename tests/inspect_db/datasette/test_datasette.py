@@ -23,7 +23,7 @@ from inspect_db.queries_catalogue import named_queries
 
 SMALL = "small-healthy"
 DAMAGED = "damaged-missing-segment"
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.fixture(scope="module")

@@ -44,14 +44,15 @@ class Site:
 
         for name, path in paths.items():
             self.datasette.add_database(Database(self.datasette, path=str(path)), name=name)
-        self._run(self.datasette.invoke_startup())
+        self.run(self.datasette.invoke_startup())
 
-    def _run(self, task: Any) -> Any:
+    def run(self, task: Any) -> Any:
+        """Run a coroutine on the event loop of this instance."""
         return self._loop.run_until_complete(task)
 
     def get(self, path: str, **options: Any) -> httpx.Response:
         """What the instance answers."""
-        return self._run(self.datasette.client.get(path, **options))
+        return self.run(self.datasette.client.get(path, **options))
 
     def page(self, path: str) -> str:
         """The text of a page that is there."""

@@ -149,10 +149,10 @@ def test_the_authorizer_refuses_on_the_connection_itself(own: Site, folder: Path
         return "done"
 
     for statement in STATEMENTS[:17]:
-        told = own._run(ask(statement.format(folder=folder)))
+        told = own.run(ask(statement.format(folder=folder)))
         assert told != "done", statement
-    assert own._run(ask("pragma query_only = 0")) == "not authorized"
-    assert own._run(ask(f"attach '{folder}/secret.db' as s")) in {
+    assert own.run(ask("pragma query_only = 0")) == "not authorized"
+    assert own.run(ask(f"attach '{folder}/secret.db' as s")) in {
         "not authorized",
         "too many attached databases - max 0",
     }
@@ -254,7 +254,7 @@ def _own_code(path: str) -> bool:
 @pytest.mark.parametrize("method", ["post", "put", "delete", "patch"])
 def test_other_methods_change_nothing(own: Site, method: str) -> None:
     for path in ("/-/cursus/broker/", "/-/cursus/broker/record/9/0", "/-/cursus"):
-        response = own._run(getattr(own.datasette.client, method)(path))
+        response = own.run(getattr(own.datasette.client, method)(path))
         assert response.status_code in {200, 403, 405}
 
 

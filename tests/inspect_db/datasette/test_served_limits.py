@@ -39,6 +39,18 @@ def own() -> Site:
 # -- bytes ---------------------------------------------------------------------------------
 
 
+def no_answer_takes_room(own: Site) -> bool:
+    """Is there room for an answer that is as large as the limit for all answers together?"""
+
+    async def ask() -> Any:
+        with connections.counted(connections.Cost("sql", query=True)):
+            return await own.datasette.get_database("broker").execute("select 'x'")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(connections, "ALL_ANSWERS", 1)
+        return own.run(ask()).single_value() == "x"
+
+
 def test_a_large_answer_is_cut_and_says_so(own: Site) -> None:
     document = own.json(f"/broker.json?sql={quote(LARGE)}")
     assert document["truncated"] is True
@@ -79,10 +91,10 @@ def test_answers_that_are_being_sent_have_a_limit_together(own: Site) -> None:
         answers = await asyncio.wait_for(asyncio.gather(*tasks), GUARD)
         return [answer[0]["status"] for answer in answers]
 
-    statuses = own._run(crowd())
+    statuses = own.run(crowd())
     assert statuses.count(200) >= 3
     assert 400 in statuses
-    assert connections._memory._held == 0
+    assert no_answer_takes_room(own)
 
 
 def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
@@ -108,8 +120,8 @@ def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
             await database.execute("select 1")  # in the same thread, so after the other
 
     monkeypatch.setattr(connections, "_fetch", slow)
-    own._run(leave())
-    assert connections._memory._held == 0
+    own.run(leave())
+    assert no_answer_takes_room(own)
 
 
 def test_a_csv_file_has_all_records(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,7 +190,7 @@ def test_an_endless_query_keeps_no_page_waiting_and_ends_with_its_client(own: Si
         response = await asyncio.wait_for(get("/broker.json?sql=select+1"), GUARD)
         assert response.json()["rows"] == [[1]]
 
-    own._run(story())
+    own.run(story())
 
 
 # -- mistakes ------------------------------------------------------------------------------
@@ -207,7 +219,7 @@ def test_a_mistake_gets_a_sentence(own: Site, path: str, told: str) -> None:
 @pytest.mark.parametrize("method", ["POST", "DELETE", "FOO"])
 @pytest.mark.parametrize("path", ["/broker/files", "/broker", "/-/cursus/broker/"])
 def test_methods_that_do_not_read_are_not_allowed(own: Site, method: str, path: str) -> None:
-    response = own._run(own.datasette.client.request(method, path))
+    response = own.run(own.datasette.client.request(method, path))
     assert response.status_code == 405
     assert "Databases are read-only: use GET." in response.text
 

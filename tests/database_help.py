@@ -1,4 +1,4 @@
-"""Databases of fixtures for the tests of the database, each built once a session."""
+"""Databases of fixtures, each built once a session."""
 
 from __future__ import annotations
 

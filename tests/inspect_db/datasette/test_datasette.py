@@ -1,4 +1,4 @@
-"""Tables and named queries of a database in Datasette, and databases that are none."""
+"""Tables and named queries of our databases in Datasette, and databases of other programs."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_figures_carry_their_unit(small: Site) -> None:
 
 @pytest.fixture
 def mixed(tmp_path: Path) -> Site:
-    """A database, a database of somebody else, and a database of another schema version."""
+    """Our database, one of another program, and one of another schema version."""
     foreign, older = tmp_path / "foreign.db", tmp_path / "older.db"
     connection = sqlite3.connect(foreign)
     connection.executescript(
@@ -231,7 +231,7 @@ def test_what_is_no_file_takes_the_place_of_a_database(what: str, tmp_path: Path
         assert own.get("/other/files").status_code == 200
 
 
-def test_a_foreign_database_in_the_place_of_a_database_gets_no_more_rights(tmp_path: Path) -> None:
+def test_a_foreign_database_in_the_place_of_ours_gets_no_more_rights(tmp_path: Path) -> None:
     database = tmp_path / "broker.db"
     shutil.copy(database_help.built(SMALL), database)
     own = Site({"broker": database})

@@ -258,7 +258,7 @@ def test_other_methods_change_nothing(own: Site, method: str) -> None:
         assert response.status_code in {200, 403, 405}
 
 
-# -- what stands in the database --------------------------------------------------------------------
+# -- what is in the database -----------------------------------------------------------------
 
 HOSTILE_COLUMNS = {
     *("group_name", "topic", "key", "producer", "transactional_id", "path", "message"),

@@ -38,17 +38,17 @@ async def main(index, evidence):
     plugins = {item["name"]: item for item in (await get("/-/plugins.json")).json()}
     style = await get("/-/static-plugins/cursus-storage/cursus.css")
     sql = "select payload(file_id, position) from largest_records limit 1"
-    rows = (await get("/index.json", params={"sql": sql})).json()
+    rows = (await get("/broker.json", params={"sql": sql})).json()
     print(json.dumps({
         "from": inspect_db.__file__,
         "plugin": plugins["cursus-storage"],
         "style": [style.status_code, style.headers["content-type"]],
         "pages": [
             (await get(path)).status_code
-            for path in ("/-/cursus", "/-/cursus/index/", "/-/cursus/index/verdict.json",
-                         "/-/cursus/index/group/billing", "/-/cursus/index/topic/orders/0")
+            for path in ("/-/cursus", "/-/cursus/broker/", "/-/cursus/broker/verdict.json",
+                         "/-/cursus/broker/group/billing", "/-/cursus/broker/topic/orders/0")
         ],
-        "queries": len((await get("/index.json")).json()["queries"]),
+        "queries": len((await get("/broker.json")).json()["queries"]),
         "read": bool(rows["rows"][0][0]),
     }))
 

@@ -576,4 +576,4 @@ def test_an_interrupted_update_leaves_the_old_database(tmp_path: Path) -> None:
             str(bench.log_dir), str(bench.database), load.BuildOptions(AS_OF, update=True), stop
         )
     assert bench.database.read_bytes() == before
-    assert sorted(os.listdir(tmp_path)) == ["evidence", "broker.db"]
+    assert sorted(os.listdir(tmp_path)) == ["broker.db", "evidence"]

@@ -167,7 +167,7 @@ def test_a_build_shows_its_progress_on_a_terminal_only(tmp_path: Path) -> None:
         assert terminal.end() == 0
         assert "reading" in terminal.seen
         assert re.search(r"\d/\d+\.\d [kM]B", terminal.seen), terminal.seen
-        assert re.search(r"a\.db:\s+starts_\w+, [\d,]+ records", terminal.seen)
+        assert re.search(r"a\.db:\s+starts_\w+,\s+[\d,]+\s+records", terminal.seen)
     finally:
         terminal.close()
     done = subprocess.run([*words, str(tmp_path / "b.db")], capture_output=True, check=True)

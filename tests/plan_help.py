@@ -37,7 +37,7 @@ def plan_with_records(evidence: Evidence, as_of: int, visit: Callable[[RecordBat
 
             def keep(batch: RecordBatch, rows: list[RecordBatch] = rows) -> None:
                 visit(batch)
-                rows.append(batch.for_replay())
+                rows.append(batch.to_rows())
 
             yield Scanned(scan_segment(evidence, files, keep), rows)
 

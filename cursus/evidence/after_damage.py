@@ -44,7 +44,7 @@ class FramesAfterDamage:
     ) -> None:
         self.runs: list[UnreachableRun] = []
         self._window = window
-        self._needle = record_prefix
+        self._record_prefix = record_prefix
         self._send = deliver
         self._batch: list[ScannedRecord] = []
         self._bytes = 0
@@ -58,7 +58,7 @@ class FramesAfterDamage:
             length = self._frame_at(position)
             if length is None:
                 self._end_run()
-                found = self._window.find(self._needle, position + 5)
+                found = self._window.find(self._record_prefix, position + 5)
                 if found is None:
                     break
                 position = found - 4
@@ -94,14 +94,14 @@ class FramesAfterDamage:
         Fast checks come first, so that a file full of false matches does not take long.
         """
         size = self._window.size
-        need = 4 + len(self._needle)
+        need = 4 + len(self._record_prefix)
         if position + need > size:
             return None
         head = self._window.get(position, need)
         (length,) = _U32.unpack_from(head, 0)
         if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES or position + 4 + length > size:
             return None
-        if head[4:] != self._needle:
+        if head[4:] != self._record_prefix:
             return None
         own = record_length(self._window.probe, position + 4, position + 4 + length)
         return length if own == length else None

@@ -103,7 +103,7 @@ class Scan:
         ref: SegmentRef,
         visit: Visit | None,
         index: Prefix | None,
-        after: SegmentScan | None = None,
+        resume_from: SegmentScan | None = None,
     ) -> None:
         self.source = source
         self.ref = ref
@@ -120,16 +120,16 @@ class Scan:
         self.first: int | None = None
         self.last: int | None = None
         deliver = _evidence_for(visit, ref) if visit is not None else None
-        self.after = FramesAfterDamage(self.window, self.record_prefix, deliver)
-        if after is not None:
-            self._go_on(after)
+        self.after_damage = FramesAfterDamage(self.window, self.record_prefix, deliver)
+        if resume_from is not None:
+            self._resume(resume_from)
 
-    def _go_on(self, after: SegmentScan) -> None:
+    def _resume(self, resume_from: SegmentScan) -> None:
         """Continue where another scan found the end of the valid frames."""
-        self.position, self.count = after.end_position, after.record_count
-        self.first, self.last = after.first_offset, after.last_offset
+        self.position, self.count = resume_from.end_position, resume_from.record_count
+        self.first, self.last = resume_from.first_offset, resume_from.last_offset
         if self.index is not None:
-            self.index.skip(after.end_position)
+            self.index.skip(resume_from.end_position)
 
     @property
     def expected(self) -> int:
@@ -162,7 +162,7 @@ class Scan:
             record_count=self.count,
             expected_next=self.expected,
             findings=self.findings.close(),
-            unreachable=tuple(self.after.runs),
+            unreachable=tuple(self.after_damage.runs),
             index=self.index.result() if self.index is not None else None,
         )
 
@@ -213,12 +213,12 @@ class Scan:
                 batch_bytes += length
                 position += 4 + length
                 if len(batch) >= BATCH_RECORDS or batch_bytes >= BATCH_BYTES:
-                    self._settle(batch, position, last)
+                    self._deliver(batch, position, last)
                     batch, batch_bytes = [], 0
         finally:
-            self._settle(batch, position, last)
+            self._deliver(batch, position, last)
 
-    def _settle(self, batch: list[ScannedRecord], position: int, last: int) -> None:
+    def _deliver(self, batch: list[ScannedRecord], position: int, last: int) -> None:
         self.position = position
         self.count += len(batch)
         if last >= 0:
@@ -243,7 +243,7 @@ class Scan:
             )
         (length,) = _U32.unpack_from(self.window.get(position, 4), 0)
         if not 0 < length <= MAX_RECORD_BYTES:
-            self.after.search(position + 1)
+            self.after_damage.search(position + 1)
             return self._damaged(
                 "record_length_invalid",
                 f"the length field says {counted(length, 'byte')}, which no record can have",
@@ -265,10 +265,10 @@ class Scan:
         """
         position = self.position
         own = record_length(self.window.get, position + 4, self.ref.size)
-        self.after.search(position + 1)
+        self.after_damage.search(position + 1)
         says = f"its length field says {length:,} bytes"
         facts = {"expected": self.expected, "found_length": length}
-        if any(run.last_offset > self.expected for run in self.after.runs):
+        if any(run.last_offset > self.expected for run in self.after_damage.runs):
             message = f"{says}, but only {left - 4:,} remain in the file"
             return self._damaged("corrupt_non_tail", message, facts)
         if own is not None:
@@ -319,14 +319,14 @@ class Scan:
                     detail |= {"record_format": magic, "reason": other.code}
             else:
                 return self._of_another_build(foreign.generation)
-        self.after.search(self.position + 1)
+        self.after_damage.search(self.position + 1)
         return self._damaged(error.code, message, detail)
 
     def _of_another_build(self, generation: str) -> End:
         """Report records that an older or newer build wrote, from the current position onwards."""
         position = self.position
-        end = self.after.walk_other_generations(position, self.topic, self.ref.partition)
-        self.after.search(end)
+        end = self.after_damage.walk_other_generations(position, self.topic, self.ref.partition)
+        self.after_damage.search(end)
         lost = self._place(None).lost
         old = generation == "unversioned"
         self.findings.add(
@@ -360,7 +360,7 @@ class Scan:
         return "damaged"
 
     def _place(self, own: int | None) -> Place:
-        runs = self.after.runs
+        runs = self.after_damage.runs
         end = runs[0].position if runs else self.ref.size
         length = min(end - self.position, LOOKED_AT)
         data = self.window.probe(self.position, length)

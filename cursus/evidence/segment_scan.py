@@ -62,7 +62,7 @@ def scan_segment(
     on_bytes: OnBytes | None = None,
     on_hole: OnHole | None = None,
     tuning: Tuning = DEFAULT,
-    after: SegmentScan | None = None,
+    resume_from: SegmentScan | None = None,
 ) -> SegmentScan:
     """Scan ``ref`` from byte 0, and pass its records to ``visit`` in batches.
 
@@ -75,11 +75,11 @@ def scan_segment(
     readable bytes in order, including those that follow a damaged part. The bytes are valid only
     during the call. Holes after a damaged part are not read, and ``on_hole`` is called for them.
 
-    ``after`` is an earlier scan of this file that found no problem before its ``end_position``.
-    This scan continues there, and returns the result for the whole file. The caller guarantees that
-    the earlier bytes and their index entries are unchanged.
+    ``resume_from`` is an earlier scan of this file that found no problem before its
+    ``end_position``. This scan continues there, and returns the result for the whole file. The
+    caller guarantees that the earlier bytes and their index entries are unchanged.
     """
-    return _ColumnScan(source, ref, visit, index, on_bytes, on_hole, tuning, after).run()
+    return _ColumnScan(source, ref, visit, index, on_bytes, on_hole, tuning, resume_from).run()
 
 
 class _ColumnScan(Scan):
@@ -92,9 +92,9 @@ class _ColumnScan(Scan):
         on_bytes: OnBytes | None,
         on_hole: OnHole | None,
         tuning: Tuning,
-        after: SegmentScan | None,
+        resume_from: SegmentScan | None,
     ) -> None:
-        super().__init__(source, ref, visit, index, after)
+        super().__init__(source, ref, visit, index, resume_from)
         self.on_bytes = on_bytes
         self.on_hole = on_hole
         self.tuning = tuning
@@ -186,14 +186,14 @@ class _ColumnScan(Scan):
             )
             count = len(columns)
             if count:
-                self._settle_columns(columns, int(start[0]), alike=alike)
+                self._deliver_columns(columns, int(start[0]), alike=alike)
             if count < len(start):
                 return int(start[count])
         return walked.stop
 
     # -- the checks of a chunk -------------------------------------------------------------
 
-    def _settle_columns(self, columns: RecordColumns, start: int, *, alike: bool) -> None:
+    def _deliver_columns(self, columns: RecordColumns, start: int, *, alike: bool) -> None:
         self._judge(columns, alike=alike)
         end = int(columns.position[-1]) + int(columns.length[-1])
         if self.first is None:

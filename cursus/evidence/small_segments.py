@@ -82,14 +82,14 @@ class SmallSegments:
         )
 
     def scan(
-        self, opens: Open, ref: SegmentRef, visit: Visit | None, index: Prefix | None
+        self, open_file: Open, ref: SegmentRef, visit: Visit | None, index: Prefix | None
     ) -> SegmentScan | None:
         """Return the scan result of a perfect segment, and ``None`` for any other segment.
 
-        ``opens`` opens a file in the log directory, or raises ``UnreadableError``.
+        ``open_file`` opens a file in the log directory, or raises ``UnreadableError``.
         """
         if self._waiting and self._waiting[0].path == ref.path:
-            self._read_on(opens)
+            self._read_on(open_file)
         good = self._ready.pop(ref.path, None)
         if good is None or not good.is_of(ref):
             return None
@@ -106,14 +106,14 @@ class SmallSegments:
             ref, "clean", ref.size, ref.base, last, good.count, last + 1, (), (), compared
         )
 
-    def _read_on(self, opens: Open) -> None:
+    def _read_on(self, open_file: Open) -> None:
         files: list[Entry] = []
         parts: list[bytes] = []
         size = 0
         self._ready = {}
         while self._waiting and size < CHUNK_BYTES and len(files) < CHUNK_FILES:
             entry = self._waiting.popleft()
-            data = _whole(opens, entry)
+            data = _whole(open_file, entry)
             if data is not None:
                 files.append(entry)
                 parts.append(data)
@@ -122,10 +122,10 @@ class SmallSegments:
             self._ready = _judge(files, b"".join((*parts, _BEHIND)))
 
 
-def _whole(opens: Open, entry: Entry) -> bytes | None:
+def _whole(open_file: Open, entry: Entry) -> bytes | None:
     """Return the whole file, or ``None`` if the normal scan must read it."""
     try:
-        source = opens(entry.path)
+        source = open_file(entry.path)
     except UnreadableError:
         return None
     try:

@@ -354,14 +354,14 @@ class LogDirectory:
         *,
         on_bytes: OnBytes | None = None,
         on_hole: OnHole | None = None,
-        after: SegmentScan | None = None,
+        resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
         """Scan one segment. If the file cannot be opened, ``end`` is ``unreadable``.
 
-        For ``index``, ``on_bytes``, ``on_hole`` and ``after``, see
+        For ``index``, ``on_bytes``, ``on_hole`` and ``resume_from``, see
         :func:`cursus.evidence.segment_scan.scan_segment`.
         """
-        if on_bytes is None and after is None:
+        if on_bytes is None and resume_from is None:
             good = self._small.scan(self.open, segment, visit, index)
             if good is not None:
                 return good
@@ -386,5 +386,5 @@ class LogDirectory:
                 index,
                 on_bytes=on_bytes,
                 on_hole=on_hole,
-                after=after,
+                resume_from=resume_from,
             )

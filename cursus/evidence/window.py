@@ -87,23 +87,23 @@ class Window:
             return read_exactly(self._source, length, position)
         return self._buffer[offset : offset + length]
 
-    def find(self, needle: bytes, position: int) -> int | None:
-        """Return the first position of ``needle`` from ``position`` onwards, or ``None``.
+    def find(self, prefix: bytes, position: int) -> int | None:
+        """Return the first position of ``prefix`` from ``position`` onwards, or ``None``.
 
-        ``needle`` must not begin with a zero byte, because holes are skipped.
+        ``prefix`` must not begin with a zero byte, because holes are skipped.
         """
-        while position + len(needle) <= self.size:
+        while position + len(prefix) <= self.size:
             offset = position - self._start
-            if offset < 0 or offset + len(needle) > len(self._buffer):
+            if offset < 0 or offset + len(prefix) > len(self._buffer):
                 position = self._source.data_from(position)
-                if position + len(needle) > self.size:
+                if position + len(prefix) > self.size:
                     break
-                self.fill(position, len(needle))
+                self.fill(position, len(prefix))
                 offset = 0
-            at = self._buffer.find(needle, offset)
+            at = self._buffer.find(prefix, offset)
             if at >= 0:
                 return self._start + at
-            position = self._start + len(self._buffer) - len(needle) + 1
+            position = self._start + len(self._buffer) - len(prefix) + 1
         return None
 
     def fill(self, position: int, length: int) -> tuple[bytes, int]:

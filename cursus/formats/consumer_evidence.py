@@ -26,7 +26,7 @@ from cursus.formats.consumer_keys import (
 )
 from cursus.formats.json_members import Reader
 
-Shape = Literal["single", "bulk", "unrecognised", "invalid_json"]
+Form = Literal["single", "bulk", "unrecognised", "invalid_json"]
 _READER: Final = Reader("invalid_field_type")
 
 
@@ -37,7 +37,7 @@ class UnversionedRecord:
     Source: docs/spec/consumer-metadata.md, section 12.
     """
 
-    shape: Shape
+    form: Form
     group: str = ""
     topic: str = ""
     offsets: tuple[OffsetItem, ...] = ()

@@ -37,7 +37,7 @@ from cursus.replay.interfaces import (
     UnreadableError,
 )
 from cursus.replay.limited import not_a_file
-from cursus.replay.reduced import AggregateEvents
+from cursus.replay.replay_rows import AggregateEvents
 from cursus.replay.segments import PartitionLog
 
 MAX_GAPS: Final = 100
@@ -185,14 +185,14 @@ class AggregateIndex:
                 )
             )
 
-    def finish(self, evidence: Evidence, log: PartitionLog, *, opens: bool) -> AggregateFiles:
+    def finish(self, evidence: Evidence, log: PartitionLog, *, openable: bool) -> AggregateFiles:
         """Compare the files with the log.
 
-        ``opens`` is True if the broker would open this partition.
+        ``openable`` is True if the broker would open this partition.
         """
         directory = f"{self.topic}/{layout.aggregate_directory(self.partition)}"
         # Do not report gaps that are caused by damage, which has its own finding.
-        found = self._told_gaps() if opens else []
+        found = self._told_gaps() if openable else []
         entry = evidence.get(directory)
         rows: list[SnapshotRow] = []
         if entry is not None and entry.type == "directory":
@@ -204,11 +204,11 @@ class AggregateIndex:
             with with_file.open(FileKind.AGGREGATE_INDEX) as file:
                 if file is not None:
                     live = bool(evidence.in_use)
-                    found.extend(self._compare(file, hashes, log, opens=opens, live=live))
+                    found.extend(self._compare(file, hashes, log, openable=openable, live=live))
             with with_file.open(FileKind.AGGREGATE_SNAPSHOTS) as file:
                 if file is not None:
                     rows = _snapshots(file, found)
-                    if self.event_sourcing and opens and not evidence.in_use:
+                    if self.event_sourcing and openable and not evidence.in_use:
                         found.extend(self._ahead_of_log(file.path, rows))
         return AggregateFiles(
             topic=self.topic,
@@ -258,7 +258,7 @@ class AggregateIndex:
         return found
 
     def _compare(
-        self, file: _File, hashes: set[int] | None, log: PartitionLog, *, opens: bool, live: bool
+        self, file: _File, hashes: set[int] | None, log: PartitionLog, *, openable: bool, live: bool
     ) -> Iterable[Finding]:
         """Compare the index with the log. ``hashes`` is ``None`` if some keys are unknown."""
         whole = file.size - file.size % af.INDEX_ENTRY_BYTES
@@ -267,7 +267,7 @@ class AggregateIndex:
                 "stream_index_entry_torn", file.path, position=whole, length=file.size - whole
             )
         unknown = hashes is not None
-        compares = self.event_sourcing and opens
+        compares = self.event_sourcing and openable
         due, count = 0, len(self._entries) // 3
         for at, key_hash, version, offset in _index(file, whole):
             if not version:

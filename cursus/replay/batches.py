@@ -1,7 +1,7 @@
 """The three types of batches: decoded records, columns, and rows for the replay.
 
 ``Batch`` contains decoded records. ``ColumnBatch`` contains columns, and creates record objects
-only when a caller iterates over it. ``ReplayBatch`` contains only the rows that the replay needs.
+only when a caller iterates over it. ``RowBatch`` contains only the rows that the replay needs.
 It can be pickled, and has the same effect on the replay as the original batch.
 """
 
@@ -21,14 +21,14 @@ from cursus.formats.record_columns import (
     from_records,
     record_prefix,
 )
-from cursus.replay import reduced
+from cursus.replay import replay_rows
 from cursus.replay.interfaces import ScannedRecord, SegmentRef
-from cursus.replay.reduced import AggregateEvents, ProducerRuns, TransactionRow
+from cursus.replay.replay_rows import AggregateEvents, ProducerRuns, TransactionRow
 
 #: Empty results, for records that follow a damaged part of a file, and for records in deleted
 #: segments.
-NO_PRODUCERS: Final = reduced.producer_runs_of(())
-NO_EVENTS: Final = reduced.aggregate_events_of(())
+NO_PRODUCERS: Final = replay_rows.producer_runs_of(())
+NO_EVENTS: Final = replay_rows.aggregate_events_of(())
 
 
 class Batch:
@@ -65,17 +65,17 @@ class Batch:
 
     def transaction_rows(self) -> Sequence[TransactionRow]:
         """Return the transaction rows, each an :class:`OpenRun` or a :class:`MarkerRow`."""
-        return reduced.transaction_rows_of(self._records) if self.counts else ()
+        return replay_rows.transaction_rows_of(self._records) if self.counts else ()
 
     def producer_runs(self) -> ProducerRuns:
         """Return runs of records with consecutive sequence numbers, by producer."""
-        return reduced.producer_runs_of(self._records) if self.counts else NO_PRODUCERS
+        return replay_rows.producer_runs_of(self._records) if self.counts else NO_PRODUCERS
 
     def aggregate_events(self) -> AggregateEvents:
         """Return the events of aggregates."""
-        return reduced.aggregate_events_of(self._records) if self.counts else NO_EVENTS
+        return replay_rows.aggregate_events_of(self._records) if self.counts else NO_EVENTS
 
-    def for_replay(self, *, aggregates: bool = True) -> ReplayBatch:
+    def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return a batch with only the data that the replay needs."""
         kept = tuple(self._records) if self.segment.internal else None
         return _reduce(self, kept, aggregates=aggregates)
@@ -112,17 +112,17 @@ class ColumnBatch:
 
     def transaction_rows(self) -> Sequence[TransactionRow]:
         """Return the transaction rows, each an :class:`OpenRun` or a :class:`MarkerRow`."""
-        return reduced.transaction_rows(self._columns) if self.counts else ()
+        return replay_rows.transaction_rows(self._columns) if self.counts else ()
 
     def producer_runs(self) -> ProducerRuns:
         """Return runs of records with consecutive sequence numbers, by producer."""
-        return reduced.producer_runs(self._columns) if self.counts else NO_PRODUCERS
+        return replay_rows.producer_runs(self._columns) if self.counts else NO_PRODUCERS
 
     def aggregate_events(self) -> AggregateEvents:
         """Return the events of aggregates."""
-        return reduced.aggregate_events(self._columns) if self.counts else NO_EVENTS
+        return replay_rows.aggregate_events(self._columns) if self.counts else NO_EVENTS
 
-    def for_replay(self, *, aggregates: bool = True) -> ReplayBatch:
+    def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return a batch with only the data that the replay needs."""
         kept = self._frames() if self.segment.internal else None
         return _reduce(self, kept, aggregates=aggregates)
@@ -172,7 +172,7 @@ class Frames:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class ReplayBatch:
+class RowBatch:
     """Only those rows of a batch that the replay needs.
 
     Implements ``RecordBatch``, and can be pickled.
@@ -224,7 +224,7 @@ class ReplayBatch:
         """Return the events of aggregates."""
         return self.aggregates
 
-    def for_replay(self, *, aggregates: bool = True) -> ReplayBatch:
+    def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return this batch, because it is already reduced."""
         return self
 
@@ -234,8 +234,8 @@ def _reduce(
     records: Frames | tuple[ScannedRecord, ...] | None,
     *,
     aggregates: bool,
-) -> ReplayBatch:
-    return ReplayBatch(
+) -> RowBatch:
+    return RowBatch(
         batch.segment,
         batch.reachable,
         len(batch),

@@ -52,18 +52,18 @@ class HwmCheckpoint:
         return cls(log.topic, log.partition, path, False, None, None, ())
 
 
-def judge_hwm(evidence: Evidence, log: PartitionLog, *, opens: bool) -> HwmCheckpoint:
+def judge_hwm(evidence: Evidence, log: PartitionLog, *, openable: bool) -> HwmCheckpoint:
     """Compare the high watermark of a partition with its log.
 
-    If ``opens`` is False, the broker cannot open the log. The checkpoint is then read, but not
+    If ``openable`` is False, the broker cannot open the log. The checkpoint is then read, but not
     compared with the log.
     """
     path = layout.topic_file(log.topic, layout.hwm(log.partition))
-    effective = log.next_offset if opens else None
+    effective = log.next_offset if openable else None
     entry = evidence.get(path)
     if entry is None:
         found: tuple[Finding, ...] = ()
-        if opens and log.next_offset:
+        if openable and log.next_offset:
             found = (
                 _finding(
                     "hwm_checkpoint_missing",

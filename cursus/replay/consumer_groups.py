@@ -91,7 +91,7 @@ class ConsumerReplay:
                     # An older build wrote this record. If its frame also has an old format, the
                     # scan of the segment stopped at this frame. Add a finding that explains why.
                     text = group_findings.OLD_OFFSETS
-                    self._tell(row, "unversioned_record", text, shape=row.shape)
+                    self._tell(row, "unversioned_record", text, shape=row.form)
 
     def _row(self, segment: SegmentRef, item: ScannedRecord, state: RecordState) -> ConsumerRow:
         return ConsumerRow(
@@ -172,8 +172,8 @@ class ConsumerReplay:
     def _undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
         self._keep_foreign(row, error, payload)
         facts: dict[str, object] = {}
-        if row.shape is not None:
-            facts["shape"] = row.shape
+        if row.form is not None:
+            facts["shape"] = row.form
         row.disposition, row.code = "rejected", error.code
         place = f"partition={row.log_partition} offset={row.log_offset}"
         self._fail(error.code, f"decode internal metadata {place}: {error.message}")

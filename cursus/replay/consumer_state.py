@@ -97,9 +97,9 @@ class ConsumerRow:
     decoded: ConsumerRecord | None = None
 
     @property
-    def shape(self) -> str | None:
+    def form(self) -> str | None:
         """The format of a record without a version, or ``None`` for any other record."""
-        return self.unversioned.shape if self.unversioned else None
+        return self.unversioned.form if self.unversioned else None
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ from cursus.formats.offset_index import Prefix
 from cursus.formats.record import Record
 from cursus.formats.record_columns import RecordColumns
 from cursus.layout import FileKind
-from cursus.replay.reduced import AggregateEvents, ProducerRuns, TransactionRow
+from cursus.replay.replay_rows import AggregateEvents, ProducerRuns, TransactionRow
 
 EntryType = Literal["file", "directory", "symlink", "fifo", "socket", "device", "gone"]
 
@@ -117,11 +117,11 @@ class Evidence(Protocol):
         visit: Callable[[RecordBatch], None] | None = None,
         index: Prefix | None = None,
         *,
-        after: SegmentScan | None = None,
+        resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
         """Scan one segment from position 0 (docs/spec/segments.md, sections 10, 11 and 18).
 
-        If ``after`` is an earlier scan of the same file, the new scan continues it.
+        If ``resume_from`` is an earlier scan of the same file, the new scan continues it.
 
         ``index`` contains the usable entries of the offset index. They are compared with the
         records. They can also help to find records, but every position is checked.
@@ -175,7 +175,7 @@ class RecordBatch(Protocol):
     runs and aggregate events. From ``__consumer_offsets``, it also needs the records. There are no
     rows if ``reachable`` is False or the segment is deleted.
 
-    ``for_replay()`` returns a batch with only the data that the replay needs. This batch is small
+    ``to_rows()`` returns a batch with only the data that the replay needs. This batch is small
     and can be pickled, so a process that scans segments can send it to the process that runs the
     replay. Its ``len()`` is the number of records in the full batch. Iterating over it works only
     for ``__consumer_offsets``, because it does not contain the records of other topics.
@@ -207,7 +207,7 @@ class RecordBatch(Protocol):
     def aggregate_events(self) -> AggregateEvents:
         """Return records with a key and an aggregate version above 0."""
 
-    def for_replay(self, *, aggregates: bool = True) -> Rows:
+    def to_rows(self, *, aggregates: bool = True) -> Rows:
         """Return a batch with only the data that the replay needs."""
 
 

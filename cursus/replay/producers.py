@@ -26,7 +26,7 @@ from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.formats.text_column import UInt64s
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
 from cursus.replay.limited import listed, not_a_file
-from cursus.replay.reduced import ProducerRuns, grouped, spans
+from cursus.replay.replay_rows import ProducerRuns, grouped, spans
 from cursus.replay.segments import PartitionLog
 
 #: If a run has more parts than this in one batch, arrays are faster than a loop.
@@ -197,10 +197,10 @@ class ProducerIndex:
             self._runs[producer, epoch] = run
         return run
 
-    def finish(self, evidence: Evidence, log: PartitionLog, *, opens: bool) -> ProducerState:
+    def finish(self, evidence: Evidence, log: PartitionLog, *, openable: bool) -> ProducerState:
         """Combine the state from the log with the checkpoint.
 
-        If ``opens`` is False, the broker cannot open this partition. The end of its log is then
+        If ``openable`` is False, the broker cannot open this partition. The end of its log is then
         unknown, so the function does not check whether the checkpoint is ahead of the log.
         """
         path = f"{self.topic}/{layout.producers(self.partition)}"
@@ -213,12 +213,12 @@ class ProducerIndex:
             name.decode("utf-8", "surrogateescape"): item for name, item in self._last.items()
         }
         stored = dict(checkpoint.producers) if checkpoint else {}
-        if checkpoint and checkpoint.form == "version_4" and opens:
+        if checkpoint and checkpoint.form == "version_4" and openable:
             stored = _covered(stored, log)
         effective = dict(stored)
         in_gap: list[str] = []
         # While a broker is running, the checkpoint can be newer than the scanned log.
-        if opens and not evidence.in_use:
+        if openable and not evidence.in_use:
             ahead = self._ahead(stored, log)
             if log.gap is not None:
                 in_gap = ahead

@@ -64,7 +64,7 @@ def _scanned(evidence: Evidence, files: SegmentFiles) -> Scanned:
     rows: list[Rows] = []
 
     def keep(batch: RecordBatch) -> None:
-        left = batch.for_replay(aggregates=files.aggregates)
+        left = batch.to_rows(aggregates=files.aggregates)
         if not left.is_empty:
             rows.append(left)
 
@@ -75,12 +75,12 @@ def scan_segment(
     evidence: Evidence,
     files: SegmentFiles,
     visit: Visit | None = None,
-    after: SegmentScan | None = None,
+    resume_from: SegmentScan | None = None,
 ) -> SegmentReport:
     """Scan a segment, and compare its index with the log.
 
-    ``after`` can be an earlier scan of the same files that found no problems. The new scan then
-    continues where the earlier scan ended.
+    ``resume_from`` can be an earlier scan of the same files that found no problems. The new scan
+    then continues where the earlier scan ended.
     """
     ref = files.ref
     if ref.deleted:
@@ -88,10 +88,7 @@ def scan_segment(
     step: Step = 3 if ref.internal else 2
     index = load_index(evidence, files.index, active=ref.active, step=step)
     prefix = index.prefix if index else None
-    if after is None:
-        scan = evidence.scan(ref, visit, prefix)
-    else:
-        scan = evidence.scan(ref, visit, prefix, after=after)
+    scan = evidence.scan(ref, visit, prefix, resume_from=resume_from)
     if index is None:
         # The broker creates a missing index only for the active segment. If a closed segment has no
         # index, the broker reads the segment without one.

@@ -105,7 +105,7 @@ class _Part:
     transactions: TransactionIndex
     producers: ProducerIndex
     aggregates: AggregateIndex
-    opens: bool
+    openable: bool
 
 
 class _Judge:
@@ -144,9 +144,9 @@ class _Judge:
         for key, part in self.parts.items():
             if part.files.live:
                 self.producers[key] = part.producers.finish(
-                    self.evidence, part.log, opens=part.opens
+                    self.evidence, part.log, openable=part.openable
                 )
-                self.hwm[key] = judge_hwm(self.evidence, part.log, opens=part.opens)
+                self.hwm[key] = judge_hwm(self.evidence, part.log, openable=part.openable)
                 self._cut_off(key, part.log)
         journal = replay_journal(self.evidence)
         start = self._start(groups, journal)
@@ -243,8 +243,10 @@ class _Judge:
         if head is not None:
             log = replace(log, findings=(*log.findings, head))
         log = self._softened(log, files)
-        opens = files.live and bool(log.segments) and not any(map(stops, log.findings))
-        self.parts[topic, partition] = _Part(files, log, transactions, producers, aggregates, opens)
+        openable = files.live and bool(log.segments) and not any(map(stops, log.findings))
+        self.parts[topic, partition] = _Part(
+            files, log, transactions, producers, aggregates, openable
+        )
         self._add(log.findings, 3 if files.internal else 2)
 
     def _softened(self, log: PartitionLog, files: SurveyedPartition) -> PartitionLog:
@@ -307,7 +309,7 @@ class _Judge:
         bounds = {
             key: (part.log.log_start, part.log.next_offset)
             for key, part in self.parts.items()
-            if part.opens
+            if part.openable
         }
         result = replay.finish(
             declared=manifest.partitions,
@@ -326,7 +328,7 @@ class _Judge:
             (
                 LogState.of(part.log, self.hwm[key].stored, self.producers[key].effective)
                 for key, part in self.parts.items()
-                if part.opens
+                if part.openable
             ),
             consumers,
             JournalState.of(journal),
@@ -353,7 +355,7 @@ class _Judge:
         written = {
             key: Written(part.transactions, self.producers[key].from_log)
             for key, part in self.parts.items()
-            if part.opens
+            if part.openable
         }
         commits = start.finish_commits(journal, manifest.partitions, written, groups_known=known)
         self._add(commits, 4)
@@ -375,7 +377,7 @@ class _Judge:
         whole = {
             key: part.transactions
             for key, part in self.parts.items()
-            if part.opens and part.log.is_whole and not part.files.internal
+            if part.openable and part.log.is_whole and not part.files.internal
         }
         gaps = {key: part.log.gap for key, part in self.parts.items() if part.log.gap is not None}
         checked = CommittedInLogs(whole, groups)
@@ -446,7 +448,7 @@ class _Judge:
         self._add(producers.findings, 5)
         if log.gap is not None and producers.in_gap:
             self._explain(log.gap, f"the last records of producers: {listed(producers.in_gap)}")
-        aggregates = part.aggregates.finish(self.evidence, log, opens=part.opens)
+        aggregates = part.aggregates.finish(self.evidence, log, openable=part.openable)
         self._add(aggregates.findings, 5)
         return Partition(log, True, part.transactions, producers, aggregates, hwm)
 
@@ -535,7 +537,7 @@ def _openings(
     start.openings += planned
     for key in sorted(start.storage.logs):
         found = partitions.get(key)
-        if key in parts and parts[key].opens:
+        if key in parts and parts[key].openable:
             start.marker(key, parts[key].files.files.markers)
         start.index(key)
         start.hwm(key, found.hwm if found is not None and found.live else None)

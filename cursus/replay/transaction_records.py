@@ -19,7 +19,7 @@ from cursus.formats import canonical_json
 from cursus.formats.record import Record
 from cursus.formats.terminal import counted
 from cursus.replay.interfaces import RecordBatch
-from cursus.replay.reduced import MAX_ADDRESSES, MarkerRow, OpenRun, add_sequences
+from cursus.replay.replay_rows import MAX_ADDRESSES, MarkerRow, OpenRun, add_sequences
 from cursus.replay.transactions import JournalReplay
 
 MAX_SEQUENCE: Final = 2**64 - 1

@@ -11,7 +11,7 @@ import msgspec
 
 from cursus.formats.consumer_keys import REGISTRATION, SNAPSHOT, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord
-from cursus.replay.batches import ReplayBatch
+from cursus.replay.batches import RowBatch
 from cursus.replay.consumer_groups import ConsumerReplay
 from cursus.replay.consumer_state import (
     ConsumerResult,
@@ -43,7 +43,7 @@ def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> 
     replay = ConsumerReplay(max((item.partition for item in partitions), default=0) + 1)
     for scanned in known.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
-            assert isinstance(batch, ReplayBatch)
+            assert isinstance(batch, RowBatch)
             replay.visit(replace(batch, reachable=True))
     return replace(replay.finish(), status=judged.status, failure=judged.failure)
 
@@ -141,7 +141,7 @@ def _consumer_row(row: ConsumerRow, state: str) -> Row:
         "disposition": row.disposition,
         "code": row.code,
         "type": kind or None,
-        "generation": f"version {row.later.version}" if row.later else row.shape,
+        "generation": f"version {row.later.version}" if row.later else row.form,
         "key": row.key or None,
         "payload": row.payload or None if known is None else None,
     }

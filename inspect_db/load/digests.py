@@ -121,16 +121,18 @@ class DigestingDirectory(LogDirectory):
         *,
         on_bytes: OnBytes | None = None,
         on_hole: OnHole | None = None,
-        after: SegmentScan | None = None,
+        resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
         """Scan a segment, and store its digests in ``blocks``.
 
         ``blocks`` is ``None`` if the segment could not be read completely.
         """
         self.blocks = None
-        known = self.known if after is not None else ()
+        known = self.known if resume_from is not None else ()
         digester = BlockDigester(whole=self.hashes, known=known[:-1])
-        seen = after is None or self._before(segment.path, after.end_position, digester, known)
+        seen = resume_from is None or self._before(
+            segment.path, resume_from.end_position, digester, known
+        )
 
         def take(position: int, part: memoryview) -> None:
             digester.update(part)
@@ -143,7 +145,9 @@ class DigestingDirectory(LogDirectory):
                 on_hole(position, length)
 
         skips = skip if on_bytes is None or on_hole is not None else None
-        scan = super().scan(segment, visit, index, on_bytes=take, on_hole=skips, after=after)
+        scan = super().scan(
+            segment, visit, index, on_bytes=take, on_hole=skips, resume_from=resume_from
+        )
         if seen and scan.end != "unreadable" and digester.position == segment.size:
             self.blocks = digester.close()
         return scan

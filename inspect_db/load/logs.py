@@ -110,7 +110,7 @@ def judge_logs(evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary
         log, hwm = partition.log, partition.hwm
         if not partition.live:
             # The broker does not open this partition, but its checkpoint may be readable.
-            hwm = judge_hwm(evidence, log, opens=False)
+            hwm = judge_hwm(evidence, log, openable=False)
         logs.hwm[key] = hwm.stored
         live = [LiveSegment.of(scan, summaries[scan.segment.path].runs) for scan in log.segments]
         logs.reached.update((item.scan.segment.path, item.reached) for item in live)

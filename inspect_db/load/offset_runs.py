@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from cursus.formats.record_columns import RecordColumns
 from cursus.formats.text_column import Int64s, Mask, UInt64s
-from cursus.replay.reduced import ProducerRuns
+from cursus.replay.replay_rows import ProducerRuns
 
 _ONE: Final = np.uint64(1)
 #: Index of the kind for records that are not in a transaction and are not control records.

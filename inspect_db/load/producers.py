@@ -77,7 +77,7 @@ def _checkpoint(evidence: Evidence, partition: Partition) -> ProducerCheckpoint 
     if partition.live:
         return partition.producers.checkpoint
     log = partition.log
-    return ProducerIndex(log.topic, log.partition).finish(evidence, log, opens=False).checkpoint
+    return ProducerIndex(log.topic, log.partition).finish(evidence, log, openable=False).checkpoint
 
 
 def _between(runs: Iterable[SequenceRun], known: int) -> Iterator[Row]:

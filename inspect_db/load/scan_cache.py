@@ -22,7 +22,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.replay.batches import Frames, ReplayBatch
+from cursus.replay.batches import Frames, RowBatch
 from cursus.replay.interfaces import (
     Evidence,
     RecordBatch,
@@ -31,7 +31,7 @@ from cursus.replay.interfaces import (
     SegmentScan,
 )
 from cursus.replay.partition_files import SegmentFiles
-from cursus.replay.reduced import AggregateEvents, MarkerRow, OpenRun, ProducerRuns
+from cursus.replay.replay_rows import AggregateEvents, MarkerRow, OpenRun, ProducerRuns
 from cursus.replay.scan import Scanned, SegmentReport
 from inspect_db.load.offset_runs import OffsetRuns, SequenceRun
 
@@ -84,7 +84,7 @@ class CachedScan(msgspec.Struct, frozen=True, eq=False):
 
 
 class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):
-    """A :class:`ReplayBatch` without its segment."""
+    """A :class:`RowBatch` without its segment."""
 
     reachable: bool
     count: int
@@ -129,7 +129,7 @@ def decode_scan(data: object) -> CachedScan:
     return _read(_SCANS, data)
 
 
-def encode_rows(batch: ReplayBatch) -> bytes:
+def encode_rows(batch: RowBatch) -> bytes:
     """Encode the rows of a batch."""
     rows = CachedRows(
         batch.reachable,
@@ -142,7 +142,7 @@ def encode_rows(batch: ReplayBatch) -> bytes:
     return _pack(_ENCODER.encode(rows))
 
 
-def decode_rows(segment: SegmentRef, data: object) -> ReplayBatch:
+def decode_rows(segment: SegmentRef, data: object) -> RowBatch:
     """Decode a batch. Raises :class:`CacheError`."""
     rows = _read(_ROWS, data)
     runs, events = rows.producers, rows.aggregates
@@ -153,7 +153,7 @@ def decode_rows(segment: SegmentRef, data: object) -> ReplayBatch:
         and np.all(runs.last_sequence - runs.first_sequence < np.uint64(max(rows.count, 0)))
     ):
         raise CacheError("cached runs lead nowhere")
-    return ReplayBatch(segment, *(getattr(rows, name) for name in CachedRows.__struct_fields__))
+    return RowBatch(segment, *(getattr(rows, name) for name in CachedRows.__struct_fields__))
 
 
 def _lead(numbers: NDArray[np.int64], names: Sequence[bytes]) -> bool:
@@ -211,7 +211,7 @@ class KnownSegments:
             file_id, _, report = self._known[files.ref.path]
             yield Scanned(report, self._rows(file_id, files.ref))
 
-    def _rows(self, file_id: int, ref: SegmentRef) -> Iterator[ReplayBatch]:
+    def _rows(self, file_id: int, ref: SegmentRef) -> Iterator[RowBatch]:
         rows = self.connection.execute(
             "select data from _batches where file_id = ? order by batch", (file_id,)
         )

@@ -15,8 +15,8 @@ import msgspec
 import numpy as np
 
 from cursus.formats.record_columns import RecordColumns
-from cursus.replay import reduced
-from cursus.replay.batches import ReplayBatch
+from cursus.replay import replay_rows
+from cursus.replay.batches import RowBatch
 from cursus.replay.interfaces import Entry, RecordBatch, SegmentScan
 from cursus.replay.partition_files import SegmentFiles
 from cursus.replay.scan import SegmentReport, scan_segment
@@ -81,7 +81,7 @@ class _Summariser:
         # Compaction causes gaps between sequences, so compacted segments are omitted.
         self._with_sequences = not (item.files.ref.gaps_allowed or item.files.ref.deleted)
 
-    def take(self, batch: RecordBatch, columns: RecordColumns, replay: ReplayBatch) -> None:
+    def take(self, batch: RecordBatch, columns: RecordColumns, replay: RowBatch) -> None:
         """Add the records of a batch. ``replay`` has the rows that the replay needs."""
         sums = self._sums
         sums.records += len(columns)
@@ -96,7 +96,7 @@ class _Summariser:
         if self._with_sequences:
             reachable = batch.reachable
             self._runs.take_sequences(
-                replay.producers if reachable else reduced.producer_runs(columns)
+                replay.producers if reachable else replay_rows.producer_runs(columns)
             )
 
     def close(self) -> Summary:
@@ -157,8 +157,8 @@ class SegmentLoader:
         if not len(batch):
             return
         columns, options = batch.columns(), self.options
-        replay = batch.for_replay(aggregates=item.files.aggregates)
-        assert isinstance(replay, ReplayBatch)
+        replay = batch.to_rows(aggregates=item.files.aggregates)
+        assert isinstance(replay, RowBatch)
         summary.take(batch, columns, replay)
         if options.records == "all" or (options.records == "internal" and batch.segment.internal):
             insert_rows(

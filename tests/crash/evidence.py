@@ -115,8 +115,10 @@ class MemoryEvidence:
         segment: SegmentRef,
         visit: Callable[[RecordBatch], None] | None = None,
         index: Prefix | None = None,
+        *,
+        resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
-        return scan_segment(self.open(segment.path), segment, visit, index)
+        return scan_segment(self.open(segment.path), segment, visit, index, resume_from=resume_from)
 
     def close(self) -> None:
         """Nothing is held."""

@@ -26,7 +26,6 @@ from cursus.evidence import frame_walk
 from cursus.evidence.plain_scan import scan_plain
 from cursus.evidence.segment_scan import Tuning, scan_segment
 from cursus.evidence.walk import LogDirectory
-from cursus.evidence.window import OnBytes
 from cursus.formats import offset_index
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode_frame
@@ -209,7 +208,7 @@ class Plainly(LogDirectory):
         visit: Callable[[RecordBatch], None] | None = None,
         index: Prefix | None = None,
         *,
-        on_bytes: OnBytes | None = None,
+        resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
         with self.open(segment.path) as source:
             return scan_plain(source, segment, visit, index)
@@ -224,11 +223,11 @@ class ByColumns(LogDirectory):
         visit: Callable[[RecordBatch], None] | None = None,
         index: Prefix | None = None,
         *,
-        on_bytes: OnBytes | None = None,
+        resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
         def reduced(batch: RecordBatch) -> None:
             assert visit is not None
-            visit(batch.for_replay())
+            visit(batch.to_rows())
 
         with self.open(segment.path) as source:
             several = TUNINGS if segment.size < 10_000 else LARGER

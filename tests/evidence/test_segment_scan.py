@@ -27,7 +27,7 @@ from cursus.formats.record_generations import crc32c
 from cursus.replay.interfaces import RecordBatch, ScannedRecord, SegmentRef, SegmentScan
 from cursus.replay.limited import MAX_FINDINGS
 from cursus.replay.manifest import replay_manifest
-from cursus.replay.reduced import MarkerRow, OpenRun
+from cursus.replay.replay_rows import MarkerRow, OpenRun
 from cursus.replay.segments import PartitionLog
 from cursus.replay.topics import judge_topics
 

@@ -225,7 +225,7 @@ def test_internal_partition_count(vector: dict[str, Any]) -> None:
 @each("unversioned_classification")
 def test_unversioned_shape(vector: dict[str, Any]) -> None:
     found = decode_unversioned(payload_of(vector))
-    assert found.shape == vector["shape"]
+    assert found.form == vector["shape"]
     assert [{"partition": i.partition, "offset": i.offset} for i in found.offsets] == vector.get(
         "offsets", []
     )
@@ -236,7 +236,7 @@ def test_unversioned_record_keeps_its_names_and_its_local_time() -> None:
         b'{"group":"reports","topic":"orders","offsets":[{"partition":2,"offset":14}],'
         b'"timestamp":"2026-04-20T10:28:57.416019123+09:00"}'
     )
-    assert (found.shape, found.group, found.topic) == ("bulk", "reports", "orders")
+    assert (found.form, found.group, found.topic) == ("bulk", "reports", "orders")
     assert found.offsets == (OffsetItem(2, 14),)
     assert found.timestamp_text == "2026-04-20T10:28:57.416019123+09:00"
 

@@ -16,9 +16,9 @@ from cursus.formats import text_column
 from cursus.formats.record import VALUES, Record
 from cursus.formats.record_columns import from_records
 from cursus.formats.text_column import TextColumn
-from cursus.replay import reduced
+from cursus.replay import replay_rows
 from cursus.replay.aggregates import AggregateIndex
-from cursus.replay.batches import Batch, ReplayBatch
+from cursus.replay.batches import Batch, RowBatch
 from cursus.replay.interfaces import RecordBatch, ScannedRecord, SegmentRef
 from cursus.replay.producers import ProducerIndex
 from cursus.replay.transaction_records import TransactionIndex
@@ -128,9 +128,9 @@ def test_a_value_outside_of_the_window_is_not_read() -> None:
 def test_rows_from_columns_are_rows_from_records(records: list[Record]) -> None:
     scanned, columns = items(records), batch_of(records).columns()
     pairs = [
-        (reduced.transaction_rows(columns), reduced.transaction_rows_of(scanned)),
-        (reduced.producer_runs(columns), reduced.producer_runs_of(scanned)),
-        (reduced.aggregate_events(columns), reduced.aggregate_events_of(scanned)),
+        (replay_rows.transaction_rows(columns), replay_rows.transaction_rows_of(scanned)),
+        (replay_rows.producer_runs(columns), replay_rows.producer_runs_of(scanned)),
+        (replay_rows.aggregate_events(columns), replay_rows.aggregate_events_of(scanned)),
     ]
     for fast, slow in pairs:
         assert plain(fast) == plain(slow)
@@ -170,7 +170,7 @@ def test_the_replay_does_not_see_how_records_were_cut_into_batches(
     parts = [
         Batch(ref(base=base), scanned[a:b], reachable=True) for a, b in itertools.pairwise(bounds)
     ]
-    reduced_parts = [pickle.loads(pickle.dumps(part.for_replay())) for part in parts]
+    reduced_parts = [pickle.loads(pickle.dumps(part.to_rows())) for part in parts]
     assert replayed([*parts]) == replayed([*one_by_one])
     assert replayed(reduced_parts) == replayed([*one_by_one])
 
@@ -202,8 +202,8 @@ def test_sequences_that_jump_and_repeat_are_counted_one_by_one(
 
 def test_many_records_of_one_producer_are_one_row() -> None:
     records = [Record(b"orders", 0, at, b"p", at + 1, 0, b"x" * 90) for at in range(20_000)]
-    small = batch_of(records).for_replay()
-    assert isinstance(small, ReplayBatch)
+    small = batch_of(records).to_rows()
+    assert isinstance(small, RowBatch)
     assert len(small) == 20_000
     assert len(small.producer_runs()) == 1
     assert len(pickle.dumps(small)) < 5_000
@@ -215,7 +215,7 @@ def test_many_records_of_one_producer_are_one_row() -> None:
 
 def test_consumer_records_stay_whole() -> None:
     records = [Record(b"__consumer_offsets", 0, at, payload=b"{}") for at in range(5)]
-    small = batch_of(records, internal=True).for_replay()
+    small = batch_of(records, internal=True).to_rows()
     again = pickle.loads(pickle.dumps(small))
     assert list(again) == items(records)
     assert [again.columns().record(row) for row in range(5)] == records
@@ -228,7 +228,7 @@ def test_evidence_has_no_rows(changes: dict[str, bool]) -> None:
     )
     segment = ref(deleted=changes.get("deleted", False))
     batch = Batch(segment, items([record]), reachable=changes.get("reachable", True))
-    for each in (batch, batch.for_replay()):
+    for each in (batch, batch.to_rows()):
         assert not each.transaction_rows()
         assert not len(each.producer_runs())
         assert not len(each.aggregate_events())

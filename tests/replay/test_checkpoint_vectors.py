@@ -75,7 +75,7 @@ def hwm_of(tmp_path: Path, data: bytes | None, log: PartitionLog) -> HwmCheckpoi
     if data is not None:
         (tmp_path / log.topic / layout.hwm(0)).write_bytes(data)
     with LogDirectory.at(str(tmp_path)) as evidence:
-        return judge_hwm(evidence, log, opens=True)
+        return judge_hwm(evidence, log, openable=True)
 
 
 @pytest.mark.parametrize("vector", VECTORS["hwm_checkpoints"], ids=lambda v: str(v["data_hex"]))
@@ -118,8 +118,8 @@ def test_what_is_not_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "t" / layout.producers(0)).mkdir()
     log = log_of(3)
     with LogDirectory.at(str(tmp_path)) as evidence:
-        hwm = judge_hwm(evidence, log, opens=True)
-        producers = ProducerIndex("t", 0).finish(evidence, log, opens=True)
+        hwm = judge_hwm(evidence, log, openable=True)
+        producers = ProducerIndex("t", 0).finish(evidence, log, openable=True)
     for item in (*hwm.findings, *producers.findings):
         assert (item.code, item.effect, item.step) == ("checkpoint_not_regular", "refuses", 5)
     assert len(hwm.findings) == len(producers.findings) == 1
@@ -172,7 +172,7 @@ def producers_of(
     index = ProducerIndex("t", 0)
     index.visit(batch_of(records))
     with LogDirectory.at(str(tmp_path)) as evidence:
-        return index.finish(evidence, log, opens=True)
+        return index.finish(evidence, log, openable=True)
 
 
 def batch_of(records: Sequence[Record], base: int = 0) -> Batch:
@@ -325,7 +325,7 @@ def test_aggregate_index_is_judged(vector: dict[str, Any], tmp_path: Path) -> No
     index, keys = bytes.fromhex(vector["index_hex"]), bytes.fromhex(vector["keys_hex"])
     files = {"AGGREGATE_INDEX": index, "AGGREGATE_KEYS": keys}
     with aggregate_directory(tmp_path, **files) as evidence:
-        found = events_of_good().finish(evidence, log_of(7), opens=True)
+        found = events_of_good().finish(evidence, log_of(7), openable=True)
     assert codes(found.findings) == INDEX_FINDINGS[vector["name"]]
     assert all(item.effect == "recovers" for item in found.findings)
 
@@ -358,7 +358,7 @@ def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
     data = bytes.fromhex(vector["hex"])
     assert len(data) == vector["size"]
     with aggregate_directory(tmp_path, AGGREGATE_SNAPSHOTS=data) as evidence:
-        found = AggregateIndex("t", 0).finish(evidence, log_of(0), opens=True)
+        found = AggregateIndex("t", 0).finish(evidence, log_of(0), openable=True)
     decoded, end = af.decode_snapshots(data)
     told = [(item.code, item.position) for item in found.findings]
     assert told == ([("snapshot_record_torn", end)] if end < len(data) else [])
@@ -385,7 +385,7 @@ def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
 def judged(tmp_path: Path, index: AggregateIndex, data: bytes, log: PartitionLog) -> AggregateFiles:
     keys = b"".join(map(af.encode_key, [b"a", b"b"]))
     with aggregate_directory(tmp_path, AGGREGATE_INDEX=data, AGGREGATE_KEYS=keys) as evidence:
-        return index.finish(evidence, log, opens=True)
+        return index.finish(evidence, log, openable=True)
 
 
 def entry(key: bytes, version: int, offset: int) -> bytes:
@@ -445,12 +445,12 @@ def test_a_log_that_does_not_open_has_no_jumps(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([event(0, b"a", 1), event(9, b"a", 9)]))
     with aggregate_directory(tmp_path) as evidence:
-        assert index.finish(evidence, log_of(10), opens=False).findings == ()
+        assert index.finish(evidence, log_of(10), openable=False).findings == ()
 
 
 def test_a_directory_where_an_aggregate_file_should_be(tmp_path: Path) -> None:
     path = tmp_path / "t" / layout.aggregate_directory(0)
     (path / layout.aggregate_file(0, FileKind.AGGREGATE_INDEX)).mkdir(parents=True)
     with LogDirectory.at(str(tmp_path)) as evidence:
-        (found,) = AggregateIndex("t", 0).finish(evidence, log_of(0), opens=True).findings
+        (found,) = AggregateIndex("t", 0).finish(evidence, log_of(0), openable=True).findings
     assert (found.code, found.severity) == ("checkpoint_not_regular", "warning")

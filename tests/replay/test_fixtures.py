@@ -863,7 +863,7 @@ def bare_offset_records(result: Result, expected: list[dict[str, Any]]) -> objec
         {
             "log_partition": row.log_partition,
             "offset": row.log_offset,
-            "shape": row.shape,
+            "shape": row.form,
             "key": row.key.decode(),
         }
         for row in result.plan.consumers.rows

@@ -11,7 +11,6 @@ import pytest
 from plan_help import plan_with_records
 
 from cursus.evidence.walk import LogDirectory
-from cursus.evidence.window import OnBytes
 from cursus.findings import EFFECT_ORDER, finding
 from cursus.formats import timestamps
 from cursus.formats.offset_index import Prefix
@@ -200,10 +199,10 @@ def test_every_segment_is_scanned_once(storage: Callable[[str], Path]) -> None:
             visit: Callable[[RecordBatch], None] | None = None,
             index: Prefix | None = None,
             *,
-            on_bytes: OnBytes | None = None,
+            resume_from: SegmentScan | None = None,
         ) -> SegmentScan:
             scans[segment.path] += 1
-            return super().scan(segment, visit, index, on_bytes=on_bytes)
+            return super().scan(segment, visit, index, resume_from=resume_from)
 
     scans: Counter[str] = Counter()
     handed: Counter[str] = Counter()

@@ -73,7 +73,7 @@ def judged(place: Path, events: list[Event]) -> Judged:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([scanned(offset, key, version) for key, version, offset in events]))
     with LogDirectory.at(str(place)) as evidence:
-        return index.finish(evidence, log_of(100), opens=True)
+        return index.finish(evidence, log_of(100), openable=True)
 
 
 def good() -> tuple[list[Event], bytes, bytes]:

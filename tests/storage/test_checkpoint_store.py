@@ -32,7 +32,7 @@ def test_what_is_written_is_what_a_start_reads(offset: int, tmp_path: Path) -> N
     ]
     assert (tmp_path / HWM).stat().st_mode & 0o777 == 0o600
     with LogDirectory.at(str(tmp_path)) as evidence:
-        found = judge_hwm(evidence, log_of(offset), opens=True)
+        found = judge_hwm(evidence, log_of(offset), openable=True)
     assert (found.stored, found.findings) == (offset, ())
 
 
@@ -45,6 +45,6 @@ def test_producers_are_written_byte_for_byte(tmp_path: Path) -> None:
     write_producers(files(), str(tmp_path), "t", 0, {**given, **unsent})
     assert tree_of(tmp_path / "t") == {layout.producers(0): vector["data"].encode()}
     with LogDirectory.at(str(tmp_path)) as evidence:
-        found = ProducerIndex("t", 0).finish(evidence, log_of(0), opens=True)
+        found = ProducerIndex("t", 0).finish(evidence, log_of(0), openable=True)
     assert found.checkpoint is not None
     assert found.checkpoint.producers == given

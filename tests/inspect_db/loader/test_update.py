@@ -21,7 +21,7 @@ from cursus.evidence.walk import LogDirectory
 from cursus.formats import compaction_marker
 from cursus.formats import record as codec
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.reduced import ProducerRuns
+from cursus.replay.replay_rows import ProducerRuns
 from cursus.replay.startup_config import StartupConfig
 from inspect_db import digest, fixtures, load
 from inspect_db.database import open_database

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from cursus import layout
-from cursus.replay.interfaces import Evidence, RecordBatch
+from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch
 from cursus.replay.partition_files import PartitionFiles, survey_partition
 from cursus.replay.plan import Plan
 from cursus.replay.scan import Scanned, scan_segment
@@ -33,9 +33,9 @@ def plan_with_records(evidence: Evidence, as_of: int, visit: Callable[[RecordBat
 
     def scans() -> Iterator[Scanned]:
         for files in names.segments:
-            rows: list[RecordBatch] = []
+            rows: list[RowBatch] = []
 
-            def keep(batch: RecordBatch, rows: list[RecordBatch] = rows) -> None:
+            def keep(batch: RecordBatch, rows: list[RowBatch] = rows) -> None:
                 visit(batch)
                 rows.append(batch.to_rows())
 

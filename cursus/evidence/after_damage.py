@@ -18,7 +18,8 @@ from cursus.evidence.window import Window
 from cursus.findings import FormatError
 from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES, Record, decode, record_length
 from cursus.formats.record_generations import decode_any
-from cursus.replay.interfaces import ScannedRecord, UnreachableRun
+from cursus.replay.interfaces import UnreachableRun
+from cursus.replay.replay_rows import ScannedRecord
 
 #: A batch ends at this many records or bytes, whichever comes first.
 BATCH_RECORDS: Final = 4096

@@ -41,6 +41,7 @@ from cursus.replay.interfaces import (
     SegmentRef,
     SegmentScan,
     UnreadableError,
+    Visit,
 )
 
 #: The messages for each code of the catalogue. Some codes have more than one message
@@ -180,7 +181,7 @@ class Inventory:
 
 
 #: A function that can be called like ``Evidence.scan``, and returns the same type of result.
-ScanSegment = Callable[[SegmentRef, Callable[[RecordBatch], None] | None], SegmentScan]
+ScanSegment = Callable[[SegmentRef, Visit | None], SegmentScan]
 
 
 def take_inventory(evidence: Evidence, scan: ScanSegment | None = None) -> Inventory:

@@ -39,13 +39,8 @@ from cursus.formats.record_columns import record_prefix
 from cursus.formats.record_generations import decode_any
 from cursus.formats.terminal import counted
 from cursus.replay.batches import Batch
-from cursus.replay.interfaces import (
-    ByteSource,
-    RecordBatch,
-    ScannedRecord,
-    SegmentRef,
-    SegmentScan,
-)
+from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
+from cursus.replay.replay_rows import ScannedRecord
 
 _U32 = struct.Struct(">I")
 
@@ -53,7 +48,6 @@ _U32 = struct.Struct(">I")
 #: bytes.
 KEPT_TOPIC: Final = 256
 
-Visit = Callable[[RecordBatch], None]
 End = Literal["clean", "torn", "in_progress", "damaged", "unreadable"]
 
 

@@ -20,14 +20,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.evidence.frame_walk import LANES, Walked, walk
-from cursus.evidence.plain_scan import KEPT_TOPIC, Scan, Visit, VisitError
+from cursus.evidence.plain_scan import KEPT_TOPIC, Scan, VisitError
 from cursus.evidence.window import FrameWindow, OnBytes, OnHole, ScanBuffer
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES
 from cursus.formats.record_columns import RecordColumns, decode_frames
 from cursus.formats.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
-from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan
+from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
 
 
 @dataclass(frozen=True, slots=True)

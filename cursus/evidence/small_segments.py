@@ -22,20 +22,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.evidence.index_comparison import IndexComparison
-from cursus.evidence.plain_scan import Visit
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES
 from cursus.formats.record_columns import SLACK, RecordColumns, decode_frames, record_prefix
 from cursus.formats.text_column import Bytes, Int64s, UInt64s
-from cursus.replay.batches import Batch, ColumnBatch, scanned
+from cursus.replay.batches import Batch, ColumnBatch
 from cursus.replay.interfaces import (
     ByteSource,
     Entry,
-    ScannedRecord,
     SegmentRef,
     SegmentScan,
     UnreadableError,
+    Visit,
 )
+from cursus.replay.replay_rows import ScannedRecord, scanned
 
 #: Maximum number of bytes and files that are read together. A frame has at least 84 bytes, so a
 #: chunk has no more records than a window of a large segment.

@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
@@ -35,10 +35,10 @@ from cursus.formats.offset_index import Prefix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import (
     Entry,
-    RecordBatch,
     SegmentRef,
     SegmentScan,
     UnreadableError,
+    Visit,
 )
 
 _PATH: Final = attrgetter("path")
@@ -349,7 +349,7 @@ class LogDirectory:
     def scan(
         self,
         segment: SegmentRef,
-        visit: Callable[[RecordBatch], None] | None = None,
+        visit: Visit | None = None,
         index: Prefix | None = None,
         *,
         on_bytes: OnBytes | None = None,

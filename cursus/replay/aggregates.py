@@ -32,7 +32,7 @@ from cursus.layout import FileKind
 from cursus.replay.interfaces import (
     ByteSource,
     Evidence,
-    RecordBatch,
+    RowBatch,
     SegmentRef,
     UnreadableError,
 )
@@ -99,11 +99,11 @@ class AggregateIndex:
         self._events = 0
         self._begins_late = log_start > 0
 
-    def visit(self, batch: RecordBatch) -> None:
+    def visit(self, batch: RowBatch) -> None:
         """Add the events of a batch. Only event-sourcing topics have events."""
-        if not self.event_sourcing or not batch.reachable or batch.segment.deleted:
+        if not self.event_sourcing:
             return
-        events = batch.aggregate_events()
+        events = batch.aggregates
         if len(events) and not self._take_in_order(events, self._begins_late):
             self._take_each(events, batch.segment, self._begins_late)
 

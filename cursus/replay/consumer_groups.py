@@ -39,8 +39,9 @@ from cursus.replay.consumer_state import (
     RecoveryStatus,
     infrastructure_failure,
 )
-from cursus.replay.interfaces import RecordBatch, ScannedRecord, SegmentRef
+from cursus.replay.interfaces import RecordBatch, SegmentRef
 from cursus.replay.limited import Limit
+from cursus.replay.replay_rows import ScannedRecord
 
 _LAST_OFFSET: Final = 2**64 - 1
 _KEPT_PAYLOAD: Final = 4096

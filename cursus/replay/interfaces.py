@@ -11,14 +11,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
-import msgspec
-
 from cursus.findings import Finding
 from cursus.formats.offset_index import Prefix
-from cursus.formats.record import Record
 from cursus.formats.record_columns import RecordColumns
 from cursus.layout import FileKind
-from cursus.replay.replay_rows import AggregateEvents, ProducerRuns, TransactionRow
+from cursus.replay.replay_rows import (
+    NO_EVENTS,
+    NO_PRODUCERS,
+    AggregateEvents,
+    Frames,
+    ProducerRuns,
+    ScannedRecord,
+    TransactionRow,
+    columns_of,
+)
 
 EntryType = Literal["file", "directory", "symlink", "fifo", "socket", "device", "gone"]
 
@@ -114,7 +120,7 @@ class Evidence(Protocol):
     def scan(
         self,
         segment: SegmentRef,
-        visit: Callable[[RecordBatch], None] | None = None,
+        visit: Visit | None = None,
         index: Prefix | None = None,
         *,
         resume_from: SegmentScan | None = None,
@@ -156,29 +162,12 @@ class SegmentRef:
     following: int | None = None
 
 
-class ScannedRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record with the ``position`` and ``length`` of its frame in the file."""
-
-    position: int
-    length: int
-    record: Record
-
-
 class RecordBatch(Protocol):
     """Consecutive records of one segment, in file order.
 
     ``reachable`` is False for records that follow a damaged part of the segment. These records
     never change the state. A batch can have tens of thousands of records. Use ``columns()`` if
     possible, because iterating over a batch is slow: it creates an object for each record.
-
-    From application topics, the replay needs only three types of rows: transaction rows, producer
-    runs and aggregate events. From ``__consumer_offsets``, it also needs the records. There are no
-    rows if ``reachable`` is False or the segment is deleted.
-
-    ``to_rows()`` returns a batch with only the data that the replay needs. This batch is small
-    and can be pickled, so a process that scans segments can send it to the process that runs the
-    replay. Its ``len()`` is the number of records in the full batch. Iterating over it works only
-    for ``__consumer_offsets``, because it does not contain the records of other topics.
     """
 
     @property
@@ -194,29 +183,59 @@ class RecordBatch(Protocol):
     def columns(self) -> RecordColumns:
         """Return the fields as arrays. The values are valid only during the visit."""
 
-    def transaction_rows(self) -> Sequence[TransactionRow]:
-        """Return the transaction rows. The rows of each (ID, epoch) are in file order.
-
-        An :class:`OpenRun` describes records with the transaction state ``open``. A
-        :class:`MarkerRow` describes a marker.
-        """
-
-    def producer_runs(self) -> ProducerRuns:
-        """Return runs of records with a producer ID and a sequence above 0."""
-
-    def aggregate_events(self) -> AggregateEvents:
-        """Return records with a key and an aggregate version above 0."""
-
-    def to_rows(self, *, aggregates: bool = True) -> Rows:
+    def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return a batch with only the data that the replay needs."""
 
 
-class Rows(RecordBatch, Protocol):
-    """A batch that has only the rows for the replay."""
+@dataclass(frozen=True, slots=True, eq=False)
+class RowBatch:
+    """Only those rows of a batch that the replay needs.
+
+    Implements ``RecordBatch``. It is small and can be pickled, so a process that scans segments can
+    send it to the process that runs the replay. There are no rows if ``reachable`` is False or the
+    segment is deleted.
+
+    ``count`` is the number of records in the original batch. Only batches of ``__consumer_offsets``
+    still contain their records, because the replay needs all records of this topic. For any other
+    batch, iterating and :meth:`columns` raise ``TypeError``.
+    """
+
+    segment: SegmentRef
+    reachable: bool
+    count: int
+    records: Frames | tuple[ScannedRecord, ...] | None
+    transactions: tuple[TransactionRow, ...] = ()
+    producers: ProducerRuns = NO_PRODUCERS
+    aggregates: AggregateEvents = NO_EVENTS
+
+    def __len__(self) -> int:
+        return self.count
 
     @property
     def is_empty(self) -> bool:
         """Can the replay skip this batch?"""
+        rows = self.transactions or len(self.producers) or len(self.aggregates)
+        return self.records is None and not rows
+
+    def __iter__(self) -> Iterator[ScannedRecord]:
+        if self.records is None:
+            raise TypeError("a reduced batch has no records")
+        return iter(self.records)
+
+    def columns(self) -> RecordColumns:
+        """Return the columns of a batch of ``__consumer_offsets``.
+
+        Raises ``TypeError`` for any other batch.
+        """
+        return columns_of(list(self))
+
+    def to_rows(self, *, aggregates: bool = True) -> RowBatch:
+        """Return this batch, because it is already reduced."""
+        return self
+
+
+#: Receives each batch of a scan.
+Visit = Callable[[RecordBatch], None]
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from cursus.findings import Finding, FormatError, finding
 from cursus.formats import checkpoints
 from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.formats.text_column import UInt64s
-from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
+from cursus.replay.interfaces import Evidence, RowBatch, UnreadableError
 from cursus.replay.limited import listed, not_a_file
 from cursus.replay.replay_rows import ProducerRuns, grouped, spans
 from cursus.replay.segments import PartitionLog
@@ -129,14 +129,12 @@ class ProducerIndex:
         self._last: dict[bytes, ProducerEntry] = {}
         self._runs: dict[tuple[bytes, int], ProducerRun] = {}
 
-    def visit(self, batch: RecordBatch) -> None:
+    def visit(self, batch: RowBatch) -> None:
         """Add the records of a batch.
 
-        Ignores records in deleted segments, and records that follow a damaged part of a file.
+        There are no rows for deleted segments, or for records that follow a damaged part of a file.
         """
-        if not batch.reachable or batch.segment.deleted:
-            return
-        found = batch.producer_runs()
+        found = batch.producers
         for name in found.producers:  # preserves the order in which producers appear
             self._last.setdefault(name, ProducerEntry(0, 0))
         if len(found) <= _FEW:

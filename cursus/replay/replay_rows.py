@@ -14,33 +14,78 @@ Source: docs/spec/journal.md, sections 5, 6.2 and 7.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.record import Record
-from cursus.formats.record_columns import RecordColumns
+from cursus.formats.record import Record, decode
+from cursus.formats.record_columns import (
+    SLACK,
+    RecordColumns,
+    decode_frames,
+    from_records,
+    record_prefix,
+)
 from cursus.formats.text_column import Int64s, Mask, UInt64s
 
 #: Maximum number of addresses to store for the records of one :class:`OpenRun`.
 MAX_ADDRESSES: Final = 1000
 
 
-class Scanned(Protocol):
-    """A record with its position and length, such as ``ScannedRecord``."""
+class ScannedRecord(msgspec.Struct, frozen=True, gc=False):
+    """A record with the ``position`` and ``length`` of its frame in the file."""
 
-    @property
-    def position(self) -> int: ...
+    position: int
+    length: int
+    record: Record
 
-    @property
-    def length(self) -> int: ...
 
-    @property
-    def record(self) -> Record: ...
+def scanned(columns: RecordColumns) -> Iterator[ScannedRecord]:
+    """Return each row as a record with its position and length."""
+    positions, lengths = columns.position.tolist(), columns.length.tolist()
+    return map(ScannedRecord, positions, lengths, columns.records())
+
+
+def columns_of(items: Sequence[ScannedRecord]) -> RecordColumns:
+    """Convert decoded records to columns. This is slow."""
+    return from_records(
+        [item.record for item in items],
+        [item.position for item in items],
+        [item.length for item in items],
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Frames:
+    """Consecutive complete frames. They are decoded when a caller iterates over them."""
+
+    position: int
+    data: bytes
+    lengths: tuple[int, ...]
+
+    def __len__(self) -> int:
+        return len(self.lengths)
+
+    def __iter__(self) -> Iterator[ScannedRecord]:
+        if not self.lengths:
+            return
+        lengths = np.array(self.lengths, np.int64)
+        starts = np.cumsum(lengths) - lengths
+        first = decode(self.data, 4, self.lengths[0])
+        data = np.frombuffer(self.data + bytes(SLACK), np.uint8)
+        begins = record_prefix(first.topic, first.partition)
+        columns, _ = decode_frames(data, starts, lengths, starts + self.position, begins)
+        yield from scanned(columns)
+        for start, length in zip(
+            starts[len(columns) :].tolist(), self.lengths[len(columns) :], strict=True
+        ):
+            # This record has changed since the scan. The decoder raises an error that explains why.
+            record = decode(self.data, start + 4, start + length)
+            yield ScannedRecord(self.position + start, length, record)
 
 
 class OpenRun(msgspec.Struct, tag=True, array_like=True):
@@ -120,7 +165,7 @@ class AggregateEvents:
 # -- from records --------------------------------------------------------------------------
 
 
-def transaction_rows_of(items: Iterable[Scanned]) -> list[TransactionRow]:
+def transaction_rows_of(items: Iterable[ScannedRecord]) -> list[TransactionRow]:
     """Create the transaction rows from single records."""
     rows: list[TransactionRow] = []
     runs: dict[tuple[bytes, int], OpenRun] = {}
@@ -160,7 +205,7 @@ def add_sequences(held: list[tuple[int, int]], more: Iterable[tuple[int, int]]) 
             held.append((first, last))
 
 
-def producer_runs_of(items: Iterable[Scanned]) -> ProducerRuns:
+def producer_runs_of(items: Iterable[ScannedRecord]) -> ProducerRuns:
     """Create producer runs from single records."""
     runs: list[list[int]] = []
     current: dict[tuple[bytes, int], list[int]] = {}
@@ -191,7 +236,7 @@ def producer_runs_of(items: Iterable[Scanned]) -> ProducerRuns:
     )
 
 
-def aggregate_events_of(items: Iterable[Scanned]) -> AggregateEvents:
+def aggregate_events_of(items: Iterable[ScannedRecord]) -> AggregateEvents:
     """Create events of aggregates from single records."""
     keys: dict[bytes, int] = {}
     rows = [
@@ -214,6 +259,12 @@ def aggregate_events_of(items: Iterable[Scanned]) -> AggregateEvents:
         np.array(columns[3], np.int64),
         np.array(columns[4], np.int64),
     )
+
+
+#: Empty results, for records that follow a damaged part of a file, and for records in deleted
+#: segments.
+NO_PRODUCERS: Final = producer_runs_of(())
+NO_EVENTS: Final = aggregate_events_of(())
 
 
 # -- from columns --------------------------------------------------------------------------
@@ -281,11 +332,11 @@ def _marker_row(columns: RecordColumns, key: tuple[bytes, int], row: int) -> Mar
 def producer_runs(columns: RecordColumns) -> ProducerRuns:
     """Create the same runs as :func:`producer_runs_of`, but from columns."""
     if columns.producer_id.all_empty:
-        return producer_runs_of(())
+        return NO_PRODUCERS
     mask: Mask = columns.producer_id.present & (columns.sequence > 0)
     chosen = np.flatnonzero(mask)
     if not len(chosen):
-        return producer_runs_of(())
+        return NO_PRODUCERS
     producers, codes = columns.producer_id.rows(chosen).distinct()
     epochs, sequences = columns.epoch[chosen], columns.sequence[chosen]
     order, heads = grouped(codes, epochs)
@@ -317,7 +368,7 @@ def aggregate_events(columns: RecordColumns) -> AggregateEvents:
     """Create the same events as :func:`aggregate_events_of`, but from columns."""
     chosen = np.flatnonzero((columns.aggregate_version > 0) & columns.key.present)
     if not len(chosen):
-        return aggregate_events_of(())
+        return NO_EVENTS
     keys, codes = columns.key.rows(chosen).distinct()
     return AggregateEvents(
         tuple(keys),

@@ -9,17 +9,15 @@ Source: docs/spec/segments.md, sections 10, 11 and 18.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import groupby
 
 from cursus.findings import Effect, Finding, Step, finding
 from cursus.formats import offset_index
 from cursus.replay.index_check import load_index
-from cursus.replay.interfaces import Evidence, IndexMatch, RecordBatch, Rows, SegmentScan
+from cursus.replay.interfaces import Evidence, IndexMatch, RecordBatch, RowBatch, SegmentScan, Visit
 from cursus.replay.partition_files import SegmentFiles
-
-Visit = Callable[[RecordBatch], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +45,7 @@ class Scanned:
     """The report about a segment, and the rows of its batches in file order."""
 
     report: SegmentReport
-    rows: Iterable[RecordBatch]
+    rows: Iterable[RowBatch]
 
 
 def scan(evidence: Evidence, segments: Iterable[SegmentFiles]) -> Iterator[Scanned]:
@@ -61,7 +59,7 @@ def scan(evidence: Evidence, segments: Iterable[SegmentFiles]) -> Iterator[Scann
 
 
 def _scanned(evidence: Evidence, files: SegmentFiles) -> Scanned:
-    rows: list[Rows] = []
+    rows: list[RowBatch] = []
 
     def keep(batch: RecordBatch) -> None:
         left = batch.to_rows(aggregates=files.aggregates)

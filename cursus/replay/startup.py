@@ -50,13 +50,14 @@ from cursus.replay.cross_checks import (
     journal_behind_logs,
     times_in_future,
 )
-from cursus.replay.interfaces import Evidence, RecordBatch, ScannedRecord
+from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.limited import listed, not_a_file
 from cursus.replay.manifest import ManifestReplay
 from cursus.replay.openings import Opening
 from cursus.replay.partition_files import SurveyedPartition
 from cursus.replay.plan import Partition, Plan
 from cursus.replay.producers import ProducerIndex, ProducerState
+from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.scan import Scanned, SegmentReport, scan
 from cursus.replay.segments import PartitionLog, judge_partition
 from cursus.replay.start import Start
@@ -399,7 +400,7 @@ class _Judge:
             key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)
             part = self.parts[key]
             if part.files.aggregates:
-                part.aggregates.visit(_as_batch(append, part.log))
+                part.aggregates.visit(_as_batch(append, part.log).to_rows())
 
     def _written_again(self, start: Start) -> None:
         """Find producer checkpoints that are ahead of the log only because of unfinished commits.

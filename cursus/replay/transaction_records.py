@@ -18,7 +18,7 @@ from cursus.findings import Finding, Severity, finding
 from cursus.formats import canonical_json
 from cursus.formats.record import Record
 from cursus.formats.terminal import counted
-from cursus.replay.interfaces import RecordBatch
+from cursus.replay.interfaces import RowBatch
 from cursus.replay.replay_rows import MAX_ADDRESSES, MarkerRow, OpenRun, add_sequences
 from cursus.replay.transactions import JournalReplay
 
@@ -81,15 +81,13 @@ class TransactionIndex:
         self.open: dict[tuple[bytes, int], OpenRecords] = {}
         self.markers: dict[tuple[bytes, int], Marker] = {}
 
-    def visit(self, batch: RecordBatch) -> None:
+    def visit(self, batch: RowBatch) -> None:
         """Add the transactional records of a batch.
 
-        Ignores records in deleted segments, and records that follow a damaged part of a file.
+        There are no rows for deleted segments, or for records that follow a damaged part of a file.
         """
-        if not batch.reachable or batch.segment.deleted:
-            return
         path = batch.segment.path
-        for row in batch.transaction_rows():
+        for row in batch.transactions:
             key = (row.transactional_id, row.epoch)
             if isinstance(row, MarkerRow):
                 self._marker(key, row, path)

@@ -11,7 +11,6 @@ import msgspec
 
 from cursus.formats.consumer_keys import REGISTRATION, SNAPSHOT, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord
-from cursus.replay.batches import RowBatch
 from cursus.replay.consumer_groups import ConsumerReplay
 from cursus.replay.consumer_state import (
     ConsumerResult,
@@ -43,7 +42,6 @@ def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> 
     replay = ConsumerReplay(max((item.partition for item in partitions), default=0) + 1)
     for scanned in known.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
-            assert isinstance(batch, RowBatch)
             replay.visit(replace(batch, reachable=True))
     return replace(replay.finish(), status=judged.status, failure=judged.failure)
 

@@ -22,16 +22,16 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.replay.batches import Frames, RowBatch
-from cursus.replay.interfaces import (
-    Evidence,
-    RecordBatch,
-    ScannedRecord,
-    SegmentRef,
-    SegmentScan,
-)
+from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch, SegmentRef, SegmentScan
 from cursus.replay.partition_files import SegmentFiles
-from cursus.replay.replay_rows import AggregateEvents, MarkerRow, OpenRun, ProducerRuns
+from cursus.replay.replay_rows import (
+    AggregateEvents,
+    Frames,
+    MarkerRow,
+    OpenRun,
+    ProducerRuns,
+    ScannedRecord,
+)
 from cursus.replay.scan import Scanned, SegmentReport
 from inspect_db.load.offset_runs import OffsetRuns, SequenceRun
 

@@ -16,8 +16,7 @@ import numpy as np
 
 from cursus.formats.record_columns import RecordColumns
 from cursus.replay import replay_rows
-from cursus.replay.batches import RowBatch
-from cursus.replay.interfaces import Entry, RecordBatch, SegmentScan
+from cursus.replay.interfaces import Entry, RecordBatch, RowBatch, SegmentScan
 from cursus.replay.partition_files import SegmentFiles
 from cursus.replay.scan import SegmentReport, scan_segment
 from inspect_db.load.digests import Blocks, DigestingDirectory
@@ -158,7 +157,6 @@ class SegmentLoader:
             return
         columns, options = batch.columns(), self.options
         replay = batch.to_rows(aggregates=item.files.aggregates)
-        assert isinstance(replay, RowBatch)
         summary.take(batch, columns, replay)
         if options.records == "all" or (options.records == "internal" and batch.segment.internal):
             insert_rows(

@@ -31,7 +31,8 @@ from cursus.formats.offset_index import Prefix
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode_frame
 from cursus.formats.record_columns import SLACK, decode_frames, record_prefix
 from cursus.layout import FileKind
-from cursus.replay.interfaces import RecordBatch, ScannedRecord, SegmentRef, SegmentScan
+from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.startup import plan
 from inspect_db import fixtures
 

@@ -24,10 +24,10 @@ from cursus.findings import Finding, Lost
 from cursus.formats import compaction_marker, offset_index
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode, encode_frame
 from cursus.formats.record_generations import crc32c
-from cursus.replay.interfaces import RecordBatch, ScannedRecord, SegmentRef, SegmentScan
+from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.limited import MAX_FINDINGS
 from cursus.replay.manifest import replay_manifest
-from cursus.replay.replay_rows import MarkerRow, OpenRun
+from cursus.replay.replay_rows import MarkerRow, OpenRun, ScannedRecord
 from cursus.replay.segments import PartitionLog
 from cursus.replay.topics import judge_topics
 
@@ -136,11 +136,11 @@ def test_views_of_a_batch() -> None:
     scan_segment(Source(data), ref(len(data)), batches.append)
     (batch,) = batches
 
-    assert [row.offset for row in batch.transaction_rows() if isinstance(row, MarkerRow)] == [5]
-    (run,) = [row for row in batch.transaction_rows() if isinstance(row, OpenRun)]
+    assert [row.offset for row in batch.to_rows().transactions if isinstance(row, MarkerRow)] == [5]
+    (run,) = [row for row in batch.to_rows().transactions if isinstance(row, OpenRun)]
     assert (run.transactional_id, run.count, run.first_offset) == (b"t", 1, 1)
-    assert batch.producer_runs().first_offset.tolist() == [1]
-    assert batch.aggregate_events().offset.tolist() == [4]
+    assert batch.to_rows().producers.first_offset.tolist() == [1]
+    assert batch.to_rows().aggregates.offset.tolist() == [4]
 
 
 def test_offsets_and_identity_are_judged_record_by_record() -> None:

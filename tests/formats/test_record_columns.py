@@ -18,9 +18,10 @@ from cursus.formats.record_columns import from_records
 from cursus.formats.text_column import TextColumn
 from cursus.replay import replay_rows
 from cursus.replay.aggregates import AggregateIndex
-from cursus.replay.batches import Batch, RowBatch
-from cursus.replay.interfaces import RecordBatch, ScannedRecord, SegmentRef
+from cursus.replay.batches import Batch
+from cursus.replay.interfaces import RecordBatch, RowBatch, SegmentRef
 from cursus.replay.producers import ProducerIndex
+from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.transaction_records import TransactionIndex
 
 FEW = st.sampled_from([b"", b"a", b"b", b"a\0", b"a\0\0", b"longer than eight bytes"])
@@ -142,7 +143,7 @@ def replayed(batches: list[RecordBatch]) -> Any:
     aggregates = AggregateIndex("orders", 0, event_sourcing=True)
     for batch in batches:
         for visitor in (transactions, producers, aggregates):
-            visitor.visit(batch)
+            visitor.visit(batch.to_rows())
     return plain(
         [
             {key: (o.first_offset, o.count, o.addresses) for key, o in transactions.open.items()},
@@ -188,7 +189,7 @@ def test_sequences_that_jump_and_repeat_are_counted_one_by_one(
     records = [Record(b"orders", 0, at, b"p", seq) for at, seq in enumerate(sequences)]
     index = ProducerIndex("orders", 0)
     for part in (records[:cut], records[cut:]):
-        index.visit(batch_of(part))
+        index.visit(batch_of(part).to_rows())
     (run,) = index._runs.values()
     highest, gaps, repeats = sequences[0], 0, 0
     for seq in sequences[1:]:
@@ -205,7 +206,7 @@ def test_many_records_of_one_producer_are_one_row() -> None:
     small = batch_of(records).to_rows()
     assert isinstance(small, RowBatch)
     assert len(small) == 20_000
-    assert len(small.producer_runs()) == 1
+    assert len(small.producers) == 1
     assert len(pickle.dumps(small)) < 5_000
     with pytest.raises(TypeError):
         list(small)
@@ -228,10 +229,10 @@ def test_evidence_has_no_rows(changes: dict[str, bool]) -> None:
     )
     segment = ref(deleted=changes.get("deleted", False))
     batch = Batch(segment, items([record]), reachable=changes.get("reachable", True))
-    for each in (batch, batch.to_rows()):
-        assert not each.transaction_rows()
-        assert not len(each.producer_runs())
-        assert not len(each.aggregate_events())
+    rows = batch.to_rows()
+    assert not rows.transactions
+    assert not len(rows.producers)
+    assert not len(rows.aggregates)
 
 
 def test_every_text_field_has_a_column() -> None:

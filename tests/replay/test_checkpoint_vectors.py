@@ -30,8 +30,9 @@ from cursus.replay.aggregates import AggregateFiles, AggregateIndex
 from cursus.replay.batches import Batch
 from cursus.replay.checkpoints import HwmCheckpoint, judge_hwm
 from cursus.replay.idempotence import Idempotence, rejected
-from cursus.replay.interfaces import ScannedRecord, SegmentRef
+from cursus.replay.interfaces import SegmentRef
 from cursus.replay.producers import ProducerIndex, ProducerState
+from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.segments import PartitionLog
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
@@ -170,7 +171,7 @@ def producers_of(
     (tmp_path / "t").mkdir()
     (tmp_path / "t" / layout.producers(0)).write_bytes(data)
     index = ProducerIndex("t", 0)
-    index.visit(batch_of(records))
+    index.visit(batch_of(records).to_rows())
     with LogDirectory.at(str(tmp_path)) as evidence:
         return index.finish(evidence, log, openable=True)
 
@@ -338,7 +339,9 @@ def events_of_good() -> AggregateIndex:
         for entry in stream["entries"]
     )
     index = AggregateIndex("t", 0, event_sourcing=True)
-    index.visit(batch_of([event(offset, key, version) for offset, key, version in events]))
+    index.visit(
+        batch_of([event(offset, key, version) for offset, key, version in events]).to_rows()
+    )
     return index
 
 
@@ -395,7 +398,9 @@ def entry(key: bytes, version: int, offset: int) -> bytes:
 def test_an_index_that_ends_early_or_begins_early_is_normal(tmp_path: Path) -> None:
     """It is not synced, so a crash shortens it; retention removes records, not entries."""
     index = AggregateIndex("t", 0, event_sourcing=True, log_start=5)
-    index.visit(batch_of([event(5, b"a", 3), event(6, b"b", 1), event(7, b"a", 4)], base=5))
+    index.visit(
+        batch_of([event(5, b"a", 3), event(6, b"b", 1), event(7, b"a", 4)], base=5).to_rows()
+    )
     data = entry(b"a", 1, 0) + entry(b"a", 2, 4) + entry(b"a", 3, 5) + entry(b"b", 1, 6)
     found = judged(tmp_path, index, data, log_of(8, log_start=5))
     assert codes(found.findings) == []
@@ -407,7 +412,7 @@ def test_an_index_that_ends_early_or_begins_early_is_normal(tmp_path: Path) -> N
 )
 def test_an_index_that_says_something_else(wrong: bytes, tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
-    index.visit(batch_of([event(0, b"a", 1), event(1, b"a", 2)]))
+    index.visit(batch_of([event(0, b"a", 1), event(1, b"a", 2)]).to_rows())
     (found,) = judged(tmp_path, index, entry(b"a", 1, 0) + wrong, log_of(2)).findings
     assert (found.code, found.effect) == ("stream_index_diverges_from_log", "recovers")
     assert found.position == (32 if len(wrong) == 32 else 64)
@@ -415,7 +420,7 @@ def test_an_index_that_says_something_else(wrong: bytes, tmp_path: Path) -> None
 
 def test_a_jump_in_the_log_is_missing_data(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
-    index.visit(batch_of([event(0, b"a", 1), event(1, b"a", 1), event(2, b"a", 4)]))
+    index.visit(batch_of([event(0, b"a", 1), event(1, b"a", 1), event(2, b"a", 4)]).to_rows())
     found = judged(tmp_path, index, b"", log_of(3))
     (gap,) = found.findings
     assert (gap.code, gap.severity, gap.effect) == ("stream_index_gap", "error", "data_missing")
@@ -427,15 +432,17 @@ def test_only_a_log_without_its_beginning_excuses_a_late_first_version(
     base: int, gaps: int, tmp_path: Path
 ) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True, log_start=base)
-    index.visit(batch_of([event(base, b"a", 1)], base=base))
-    index.visit(batch_of([event(base + 1, b"b", 3), event(base + 2, b"b", 4)], base=base + 1))
+    index.visit(batch_of([event(base, b"a", 1)], base=base).to_rows())
+    index.visit(
+        batch_of([event(base + 1, b"b", 3), event(base + 2, b"b", 4)], base=base + 1).to_rows()
+    )
     found = judged(tmp_path, index, b"", log_of(base + 3, log_start=base))
     assert (found.gaps, found.versions) == (gaps, {b"a": 1, b"b": 4})
 
 
 def test_many_jumps_are_summed_up(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
-    index.visit(batch_of([event(n, b"a", 2 * n + 2) for n in range(150)]))
+    index.visit(batch_of([event(n, b"a", 2 * n + 2) for n in range(150)]).to_rows())
     found = judged(tmp_path, index, b"", log_of(150)).findings
     assert len(found) == aggregates_module.MAX_GAPS + 1
     assert found[-1].detail["repeated"] == 50
@@ -443,7 +450,7 @@ def test_many_jumps_are_summed_up(tmp_path: Path) -> None:
 
 def test_a_log_that_does_not_open_has_no_jumps(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
-    index.visit(batch_of([event(0, b"a", 1), event(9, b"a", 9)]))
+    index.visit(batch_of([event(0, b"a", 1), event(9, b"a", 9)]).to_rows())
     with aggregate_directory(tmp_path) as evidence:
         assert index.finish(evidence, log_of(10), openable=False).findings == ()
 

@@ -16,8 +16,9 @@ from cursus.formats.record import Record
 from cursus.replay.batches import Batch
 from cursus.replay.consumer_groups import ConsumerReplay
 from cursus.replay.consumer_state import ConsumerResult, GroupState, infrastructure_failure
-from cursus.replay.interfaces import ScannedRecord, SegmentRef
+from cursus.replay.interfaces import SegmentRef
 from cursus.replay.limited import MAX_FINDINGS
+from cursus.replay.replay_rows import ScannedRecord
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads(

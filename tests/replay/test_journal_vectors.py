@@ -25,7 +25,8 @@ from cursus.replay import journal_scan
 from cursus.replay import transaction_records as in_logs
 from cursus.replay import transactions as tx
 from cursus.replay.batches import Batch
-from cursus.replay.interfaces import ScannedRecord, SegmentRef
+from cursus.replay.interfaces import SegmentRef
+from cursus.replay.replay_rows import ScannedRecord
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads((GOLDEN / "journal" / "vectors.json").read_text("utf-8"))
@@ -239,7 +240,7 @@ def test_visibility(vector: dict[str, Any]) -> None:
         for item in vector["records"]
     ]
     batch = [ScannedRecord(number, 1, record) for number, record in enumerate(records)]
-    index.visit(Batch(ref, batch, reachable=True))
+    index.visit(Batch(ref, batch, reachable=True).to_rows())
     decisions = {
         (item["transactional_id"].encode(), item["epoch"]): (
             item["state"],
@@ -354,7 +355,7 @@ def test_logs_against_the_journal(marker: str, state: str | None, expected: list
     records = [transactional(0), transactional(1)]
     if marker:
         records.append(transactional(2, marker.encode()))
-    index.visit(Batch(ref, records, reachable=True))
+    index.visit(Batch(ref, records, reachable=True).to_rows())
     found = list(index.findings(journal_with(state)))
     assert [item.code for item in found] == expected
     if expected == ["txn_record_unresolved"] * 2:
@@ -365,7 +366,7 @@ def test_a_marker_may_have_come_while_the_directory_was_read() -> None:
     """The logs are read before the journal: in a live directory this is no alarm."""
     index = in_logs.TransactionIndex("t", 0)
     ref = SegmentRef("t/log", "t", 0, 0, 0, True, False, True, False)
-    index.visit(Batch(ref, [transactional(0)], reachable=True))
+    index.visit(Batch(ref, [transactional(0)], reachable=True).to_rows())
     (found,) = index.findings(replace(journal_with("committed"), live=True))
     assert (found.code, found.severity) == ("txn_record_unresolved", "info")
 
@@ -390,9 +391,9 @@ def test_records_of_a_decided_transaction_are_not_kept() -> None:
     index = in_logs.TransactionIndex("t", 0)
     ref = SegmentRef("t/log", "t", 0, 0, 0, True, False, True, False)
     records = [transactional(offset) for offset in range(1500)]
-    index.visit(Batch(ref, records, reachable=True))
+    index.visit(Batch(ref, records, reachable=True).to_rows())
     (held,) = index.open.values()
     assert (held.count, len(held.addresses)) == (1500, in_logs.MAX_ADDRESSES)
     assert list(index.findings(journal_with(None)))[-1].detail["repeated"] == 500
-    index.visit(Batch(ref, [transactional(1500, b"commit")], reachable=True))
+    index.visit(Batch(ref, [transactional(1500, b"commit")], reachable=True).to_rows())
     assert (held.count, held.addresses) == (1500, [])

@@ -22,8 +22,9 @@ from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding
 from cursus.formats import offset_index
 from cursus.layout import FileKind
-from cursus.replay.interfaces import RecordBatch, ScannedRecord, SegmentScan
+from cursus.replay.interfaces import RecordBatch, SegmentScan
 from cursus.replay.manifest import persisted_topics, replay_manifest
+from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.segments import PartitionLog
 from cursus.replay.topics import judge_topics
 

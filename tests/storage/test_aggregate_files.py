@@ -71,7 +71,9 @@ opened = Opened
 def judged(place: Path, events: list[Event]) -> Judged:
     """What a plan says of the files beside a log with these events."""
     index = AggregateIndex("t", 0, event_sourcing=True)
-    index.visit(batch_of([scanned(offset, key, version) for key, version, offset in events]))
+    index.visit(
+        batch_of([scanned(offset, key, version) for key, version, offset in events]).to_rows()
+    )
     with LogDirectory.at(str(place)) as evidence:
         return index.finish(evidence, log_of(100), openable=True)
 

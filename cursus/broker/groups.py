@@ -39,6 +39,7 @@ from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE, group_key, int
 from cursus.formats.consumer_metadata import ConsumerRecord, SnapshotWriter
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import Record
+from cursus.formats.timestamps import MomentClock
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.consumer_state import GroupState
 from cursus.storage.errors import StoreError, UnwritableError, WriteFailedError
@@ -46,9 +47,6 @@ from cursus.storage.partition_log import PartitionLog
 
 #: Maximum length of a group name, in UTF-8 bytes.
 MAX_GROUP_NAME_BYTES: Final = 1024
-
-#: Returns the time in nanoseconds since 0001-01-01T00:00:00Z (``cursus.formats.timestamps``).
-Clock = Callable[[], int]
 
 
 @dataclass(slots=True)
@@ -104,7 +102,7 @@ class Groups:
         epochs: Mapping[str, int],
         internal: Callable[[int], Partition],
         partitions: int,
-        clock: Clock,
+        clock: MomentClock,
     ) -> None:
         self.partitions = partitions
         self._internal = internal

@@ -17,6 +17,7 @@ from typing import Final
 
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import timestamps
+from cursus.formats.timestamps import MonotonicClock, UnixClock
 from cursus.replay.interfaces import Evidence
 from cursus.storage.compaction import compact_copies
 from cursus.storage.compaction_child import compact_in_a_child
@@ -43,8 +44,8 @@ class Machine:
     lock_log_dir: Callable[[str], HeldLock]
     lock_partition: TakeLock | None
     evidence: Callable[[str], AbstractContextManager[Evidence]]
-    now_ns: Callable[[], int]
-    ticks_ns: Callable[[], int] = time.monotonic_ns
+    now_ns: UnixClock
+    ticks_ns: MonotonicClock = time.monotonic_ns
     compact: Compactor = compact_copies
 
     def moment(self) -> int:

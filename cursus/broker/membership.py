@@ -16,20 +16,19 @@ and 82.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
 from cursus.broker.groups import Groups
+from cursus.formats.timestamps import MomentClock, MonotonicClock
 from cursus.replay.consumer_state import GroupState
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _SUFFIXES: Final = 10_000
 #: Maximum length of a member ID in characters, including its suffix.
 MAX_MEMBER_ID: Final = 1024
-#: Returns the time of a clock in nanoseconds.
-Clock = Callable[[], int]
 
 
 class FencedError(Exception):
@@ -109,7 +108,12 @@ class Membership:
     """
 
     def __init__(
-        self, groups: Groups, ticks: Clock, moment: Clock, random: Random, session_ns: int
+        self,
+        groups: Groups,
+        ticks: MonotonicClock,
+        moment: MomentClock,
+        random: Random,
+        session_ns: int,
     ) -> None:
         self._groups = groups
         self._ticks = ticks

@@ -22,6 +22,7 @@ from cursus.broker.visibility import Visibility
 from cursus.formats import control_marker
 from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.record import Record
+from cursus.formats.timestamps import MonotonicClock
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.storage_state import LogState
 from cursus.storage.checkpoint_store import write_hwm, write_producers
@@ -90,7 +91,7 @@ class Partition:
         settings: LogSettings,
         found: LogState,
         visibility: Visibility,
-        ticks: Callable[[], int],
+        ticks: MonotonicClock,
         moved: Callable[[Partition], None],
     ) -> None:
         self.key: Key = (definition.name, partition)

@@ -13,17 +13,15 @@ Source: docs/spec/journal.md, sections 6.2 and 6.3; docs/spec/broker.md, section
 from __future__ import annotations
 
 from collections import ChainMap, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.record import Record
+from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.idempotence import Idempotence, rejected
 from cursus.storage.errors import WriteRefusedError
 from cursus.wire.even_batch import Sent
-
-#: Returns the time in nanoseconds, from a clock that never goes backwards.
-Clock = Callable[[], int]
 
 #: How many runs of consecutive sequence numbers are stored for each producer.
 REMEMBERED_RUNS: Final = 16
@@ -58,7 +56,7 @@ class Producers(Idempotence):
     """
 
     def __init__(
-        self, topic: str, clock: Clock, known: Mapping[str, ProducerEntry] = _NOTHING
+        self, topic: str, clock: MonotonicClock, known: Mapping[str, ProducerEntry] = _NOTHING
     ) -> None:
         super().__init__(dict(known))
         self.durable = dict(known)

@@ -15,6 +15,7 @@ from types import MappingProxyType
 
 from cursus.broker.partition import Key, Partition
 from cursus.broker.visibility import Visibility
+from cursus.formats.timestamps import MonotonicClock
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.storage_state import LogState
 from cursus.replay.transaction_records import TransactionIndex
@@ -33,7 +34,7 @@ class Topics:
         definitions: Mapping[str, TopicDefinition],
         found: Mapping[Key, LogState],
         visibility: Mapping[Key, Visibility],
-        ticks: Callable[[], int],
+        ticks: MonotonicClock,
     ) -> None:
         #: Partitions whose checkpoints must be written. A timer writes these checkpoints.
         self.moved: dict[Partition, None] = {}

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import ChainMap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec import structs
@@ -29,6 +29,7 @@ from cursus.formats import control_marker
 from cursus.formats import transaction_journal as tj
 from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.record import Record
+from cursus.formats.timestamps import MomentClock
 from cursus.formats.transaction_journal import Transaction
 from cursus.replay.commit import (
     CommitPlanner,
@@ -45,9 +46,6 @@ from cursus.storage.door import unaffected
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_log import Journal
 
-#: Returns the time in nanoseconds since 0001-01-01T00:00:00Z (``cursus.formats.timestamps``).
-Clock = Callable[[], int]
-
 
 class Transactions:
     """The transactions of a broker.
@@ -60,7 +58,7 @@ class Transactions:
         journal: Journal,
         topics: Topics,
         groups: Groups,
-        clock: Clock,
+        clock: MomentClock,
         epochs: Mapping[str, int],
     ) -> None:
         self.journal = journal

@@ -11,6 +11,7 @@ Source: docs/spec/consumer-metadata.md, section 2.2; docs/spec/journal.md, secti
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta
 from functools import lru_cache
 from typing import Final
@@ -18,6 +19,13 @@ from typing import Final
 SECOND: Final = 1_000_000_000
 ZERO: Final = 0
 ZERO_TEXT: Final = "0001-01-01T00:00:00Z"
+#: Returns the time in nanoseconds since 0001-01-01T00:00:00Z, for the timestamps in files.
+MomentClock = Callable[[], int]
+#: Returns the time in nanoseconds since 1970, like the modification time of a file.
+UnixClock = Callable[[], int]
+#: Returns nanoseconds from a clock that never goes backwards, for measuring intervals.
+MonotonicClock = Callable[[], int]
+
 _DAY: Final = 86_400
 _PATTERN: Final = re.compile(
     r"([0-9]{4})-([0-9]{2})-([0-9]{2})T([0-9]{2}):([0-9]{2}):([0-9]{2})(?:[.,]([0-9]{1,64}))?"

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Self
 
 from cursus.formats.record import Record
+from cursus.formats.timestamps import UnixClock
 from cursus.replay.storage_state import LogState
 from cursus.storage.callers_loop import CallersLoop
 from cursus.storage.compaction import CompactionResult, compact_copies
@@ -20,7 +21,6 @@ from cursus.storage.durable import FileSystem
 from cursus.storage.locks import TakeLock, lock_partition
 from cursus.storage.log_settings import LogSettings
 from cursus.storage.open_logs import OpenLogs
-from cursus.storage.partition_files import Clock
 from cursus.storage.partition_log import PartitionLog, Surroundings
 from cursus.storage.retention import RetentionResult
 
@@ -44,7 +44,7 @@ class BlockingLog:
         found: LogState | None = None,
         *,
         settings: LogSettings = _DEFAULTS,
-        clock: Clock = time.time_ns,
+        clock: UnixClock = time.time_ns,
         lock: TakeLock | None = lock_partition,
     ) -> Self:
         """Open a partition with its own event loop.

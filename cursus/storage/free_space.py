@@ -9,9 +9,9 @@ Source: docs/spec/segments.md, section 16.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Final
 
+from cursus.formats.timestamps import UnixClock
 from cursus.storage.durable import FileSystem
 from cursus.storage.errors import WriteRefusedError
 
@@ -25,7 +25,7 @@ class FreeSpaceGuard:
         self,
         fs: FileSystem,
         log_dir: str,
-        clock: Callable[[], int],
+        clock: UnixClock,
         min_bytes: int,
         min_percent: float,
     ) -> None:

@@ -22,13 +22,14 @@ Source: docs/spec/journal.md, sections 1.7, 1.8, 1.9, 2.5 and 4.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import transaction_journal as tj
+from cursus.formats.timestamps import MomentClock
 from cursus.formats.transaction_journal import Transaction
 from cursus.replay.journal_scan import import_problem
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
@@ -48,9 +49,6 @@ from cursus.storage.errors import StoreError, reason
 MAX_SUPERSEDED_FRAMES: Final = 256
 MAX_SUPERSEDED_BYTES: Final = 16_777_216
 
-#: Returns the time in nanoseconds since 0001-01-01T00:00:00Z (``cursus.formats.timestamps``).
-Clock = Callable[[], int]
-
 
 def compaction_due(frames: int, ids: int, size: int, live_bytes: int) -> bool:
     """Should the next append compact the journal first?
@@ -68,7 +66,7 @@ class JournalStore:
         files: FileSystem,
         log_dir: str,
         *,
-        clock: Clock,
+        clock: MomentClock,
         expiration_ms: int = DEFAULT_EXPIRATION_MS,
     ) -> None:
         self._files = files
@@ -96,7 +94,7 @@ class JournalStore:
         log_dir: str,
         state: JournalState,
         *,
-        clock: Clock,
+        clock: MomentClock,
         expiration_ms: int = DEFAULT_EXPIRATION_MS,
     ) -> JournalStore:
         """Open the journal with the state that was read at startup, or create a new journal.

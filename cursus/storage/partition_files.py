@@ -13,10 +13,11 @@ Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 from cursus import layout
+from cursus.formats.timestamps import UnixClock
 from cursus.replay.storage_state import LogState
 from cursus.storage.compaction import Rewritten, remove_temporaries, replace_segment
 from cursus.storage.durable import FileSystem
@@ -35,9 +36,6 @@ from cursus.storage.segment_files import (
     open_segment,
 )
 from cursus.storage.truncation import drop_tail, make_writable
-
-#: Returns the time in nanoseconds since 1970. Tests supply their own clock.
-Clock = Callable[[], int]
 
 
 def shape_of(settings: LogSettings) -> IndexShape:
@@ -69,7 +67,7 @@ class PartitionFiles:
         fs: FileSystem,
         paths: PartitionPaths,
         settings: LogSettings,
-        clock: Clock,
+        clock: UnixClock,
         lock: TakeLock | None,
         found: LogState | None,
         open_logs: OpenLogs,

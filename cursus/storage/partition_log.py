@@ -25,6 +25,7 @@ from typing import Any, Protocol, TypeVar
 from cursus import layout
 from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.formats.record import FrameEncoder, Record
+from cursus.formats.timestamps import UnixClock
 from cursus.replay.storage_state import LogState
 from cursus.storage.compaction import (
     CompactionResult,
@@ -48,7 +49,7 @@ from cursus.storage.log_queue import LogQueue, Told
 from cursus.storage.log_reading import Extent, out_of_range, read
 from cursus.storage.log_settings import COMPACT, LogSettings
 from cursus.storage.open_logs import OpenLogs
-from cursus.storage.partition_files import Clock, PartitionFiles
+from cursus.storage.partition_files import PartitionFiles
 from cursus.storage.retention import RetentionResult
 from cursus.storage.segment_files import Frames, PartitionPaths
 from cursus.storage.segment_reader import Frame
@@ -80,7 +81,7 @@ class Surroundings:
     door: Door
     fs: FileSystem
     log_dir: str
-    clock: Clock
+    clock: UnixClock
     lock: TakeLock | None
     compact: Compactor
     open_logs: OpenLogs

@@ -144,13 +144,17 @@ async def _transact(storage: Storage, caller: int) -> object:
     revision = known.revision if known is not None else 0
     moment = timestamps.from_unix_ns(time.time_ns())
     messages = [
-        {
-            "Topic": TOPIC,
-            "Partition": partition,
-            "Message": tj.message(
-                ProducerID=f"txn-{name}", SeqNum=1, Epoch=epoch, TransactionalID=name, Payload="x"
+        tj.StagedRecord(
+            TOPIC,
+            partition,
+            tj.Message(
+                producer_id=f"txn-{name}",
+                sequence=1,
+                epoch=epoch,
+                transactional_id=name,
+                payload="x",
             ),
-        }
+        )
         for partition in (caller % 8, (caller + 1) % 8)
     ]
     values = {"id": name, "producer": f"txn-{name}", "epoch": epoch}

@@ -318,10 +318,10 @@ def _frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
     if state is not None and state.messages:
         values["records"] = [
             {
-                "topic": item["Topic"],
-                "partition": item["Partition"],
-                "key": item["Message"]["Key"],
-                "payload": item["Message"]["Payload"],
+                "topic": item.topic,
+                "partition": item.partition,
+                "key": item.message.key,
+                "payload": item.message.payload,
             }
             for item in state.messages
         ]

@@ -109,9 +109,9 @@ class Transactions:
         this end. Raises an error if the state refers to a marked topic or group.
         """
         state = tj.Transaction(**values)
-        for topic in {item["Topic"] for item in (*state.messages, *state.offsets)}:
+        for topic in state.topics():
             self._topics.refuse_if_marked(topic)
-        for group in {item["Group"] for item in state.offsets}:
+        for group in {item.group for item in state.offsets}:
             self._groups.refuse_if_marked(group)
         return self.journal.add(state)
 

@@ -13,7 +13,9 @@ import base64
 import binascii
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, get_args
+
+import msgspec
 
 from cursus.findings import FormatError
 from cursus.formats import timestamps
@@ -44,6 +46,10 @@ class Member:
     later: bool = False  # only later releases write this member
 
 
+U64 = Annotated[int, Member("u64")]
+_KINDS: Final[Mapping[type, Kind]] = {str: "string", int: "i64", bool: "bool"}
+
+
 class Table:
     """The members of one type of object, by name.
 
@@ -61,12 +67,28 @@ class Table:
             name: item if isinstance(item, Member) else Member(item)
             for name, item in members.items()
         }
+        #: The attribute for each member. Only a struct can give its fields other names in JSON.
+        self.attributes: Final = {name: name for name in members}
         #: Members that are written without conversion.
         self.plain: Final = frozenset(
             name
             for name, item in self.members.items()
             if item.kind in {"string", "bool", "any", *RANGES} and not (item.many or item.nullable)
         )
+
+    @classmethod
+    def of(cls, what: str, struct: type[msgspec.Struct]) -> Table:
+        """Create the table from the fields of a struct.
+
+        The type of a field is ``str``, ``int`` (i64), ``bool`` or ``Annotated[type, Member(…)]``.
+        """
+        fields = msgspec.structs.fields(struct)
+        members = {
+            item.encode_name: _KINDS.get(item.type) or get_args(item.type)[1] for item in fields
+        }
+        table = cls(what, struct, **members)
+        table.attributes.update({item.encode_name: item.name for item in fields})
+        return table
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,11 +110,12 @@ class Reader:
         ``name`` is the name of the object in messages.
         """
         fields, members = self.fields(value, name or table.what), table.members
+        attributes = table.attributes
         found = {}
         if self.in_order:
             for key, item in fields.items():
                 if key in members:
-                    found[key] = self._member(members[key], item, key)
+                    found[attributes[key]] = self._member(members[key], item, key)
                 else:
                     self._refuse(key, table)
         else:
@@ -100,8 +123,8 @@ class Reader:
                 if key not in members:
                     self._refuse(key, table)
         for key, member in members.items():
-            if key not in found:
-                found[key] = self._member(member, fields.get(key), key)
+            if attributes[key] not in found:
+                found[attributes[key]] = self._member(member, fields.get(key), key)
         return table.make(**found)
 
     def fields(self, value: JsonValue, name: str) -> dict[str, JsonValue]:
@@ -201,7 +224,7 @@ def written(value: Any, table: Table, *, later: bool = False) -> dict[str, Writa
     for name, member in table.members.items():
         if member.later and not later:
             continue
-        item = getattr(value, name) if from_object else value[name]
+        item = getattr(value, table.attributes[name]) if from_object else value[name]
         if item or not member.omit:
             found[name] = item if name in table.plain else _written(member, item, later)
     return found

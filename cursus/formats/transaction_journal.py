@@ -29,17 +29,17 @@ import struct
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import google_crc32c
 import msgspec
-from msgspec import structs
+from msgspec import field, structs
 
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, json_members, timestamps
 from cursus.formats.canonical_json import JsonError, Writable
-from cursus.formats.json_members import Member, Reader, Table
+from cursus.formats.json_members import U64, Member, Reader, Table
 
 MAX_PAYLOAD_BYTES: Final = 33_554_432
 OVERHEAD: Final = 8
@@ -49,44 +49,68 @@ MAX_WATERMARK: Final = 2**63
 VERSION: Final = 1
 
 FrameKind = Literal["snapshot", "delta", "watermark"]
-#: The members of a JSON object by name.
+#: The members of a JSON object by name, for the parts that only later releases write.
 Values = dict[str, Any]
 
 
-_MESSAGE: Final = Table(
-    "Message",
-    Topic="string",
-    Partition="i64",
-    Offset="u64",
-    Timestamp="i64",
-    ProducerID="string",
-    SeqNum="u64",
-    Payload="string",
-    Key="string",
-    Epoch="i64",
-    EventType="string",
-    SchemaVersion="u32",
-    AggregateVersion="u64",
-    Metadata="string",
-    EventID="string",
-    PayloadDigest="string",
-    TransactionalID="string",
-    TransactionState="string",
-    TransactionMarker="string",
-    ControlBatchType="string",
-    ControlBatchVersion="i16",
-    ControlBatchCoordinatorEpoch="i64",
-    ControlBatchKey="base64",
-    ControlBatchValue="base64",
-    RetryCount="i64",
-    Retry="bool",
-)
-_MESSAGES: Final = Table(
-    "a staged record",
-    Topic="string",
-    Partition="i64",
-    Message=_MESSAGE,
-)
+class Message(msgspec.Struct, frozen=True, rename="pascal"):
+    """The content of a staged record. The fields have the same order as in the journal."""
+
+    topic: str = ""
+    partition: int = 0
+    offset: U64 = 0
+    timestamp: int = 0
+    producer_id: str = field(default="", name="ProducerID")
+    sequence: U64 = field(default=0, name="SeqNum")
+    payload: str = ""
+    key: str = ""
+    epoch: int = 0
+    event_type: str = ""
+    schema_version: Annotated[int, Member("u32")] = 0
+    aggregate_version: U64 = 0
+    metadata: str = ""
+    event_id: str = field(default="", name="EventID")
+    payload_digest: str = ""
+    transactional_id: str = field(default="", name="TransactionalID")
+    transaction_state: str = ""
+    transaction_marker: str = ""
+    control_batch_type: str = ""
+    control_batch_version: Annotated[int, Member("i16")] = 0
+    control_batch_coordinator_epoch: int = 0
+    control_batch_key: Annotated[bytes | None, Member("base64")] = None
+    control_batch_value: Annotated[bytes | None, Member("base64")] = None
+    retry_count: int = 0
+    retry: bool = False
+
+
+_MESSAGE: Final = Table.of("Message", Message)
+
+
+class StagedRecord(msgspec.Struct, frozen=True, rename="pascal"):
+    """A record that the broker writes to a partition when the transaction commits."""
+
+    topic: str
+    partition: int
+    message: Annotated[Message, Member(_MESSAGE)]
+
+
+class StagedOffset(msgspec.Struct, frozen=True, rename="pascal"):
+    """An offset that the broker commits for a group when the transaction commits.
+
+    ``registration_epoch`` is the lifecycle epoch of the group, or 0 if it is unknown.
+    """
+
+    topic: str
+    group: str
+    member: str
+    generation: int
+    partition: int
+    offset: U64
+    registration_epoch: Annotated[int, Member("u64", omit=True)] = field(name="registration_epoch")
+
+
+_MESSAGES: Final = Table.of("a staged record", StagedRecord)
+_OFFSETS: Final = Table.of("a staged offset", StagedOffset)
 _STREAMS: Final = Table(
     "a staged event",
     Topic="string",
@@ -94,16 +118,6 @@ _STREAMS: Final = Table(
     Key="string",
     ExpectedVersion="u64",
     Message=_MESSAGE,
-)
-_OFFSETS: Final = Table(
-    "a staged offset",
-    Topic="string",
-    Group="string",
-    Member="string",
-    Generation="i64",
-    Partition="i64",
-    Offset="u64",
-    registration_epoch=Member("u64", omit=True),
 )
 _PARTICIPANTS: Final = Table(
     "a participant",
@@ -141,9 +155,9 @@ class Transaction(msgspec.Struct, frozen=True):
     offsets_materialized: bool = False
     offset_reservations_pending: bool = False
     state: str = ""
-    messages: Sequence[Values] = []
+    messages: Sequence[StagedRecord] = []
     streams: Sequence[Values] = []
-    offsets: Sequence[Values] = []
+    offsets: Sequence[StagedOffset] = []
     participants: Sequence[Values] = []
     sequence_by_partition: Mapping[str, int] = {}
     request_assignments: Mapping[str, Values] = {}
@@ -151,9 +165,13 @@ class Transaction(msgspec.Struct, frozen=True):
     created_at: int = timestamps.ZERO
     updated_at: int = timestamps.ZERO
 
+    def topics(self) -> set[str]:
+        """The topics with staged records or offsets."""
+        return {item.topic for item in self.messages} | {item.topic for item in self.offsets}
+
     def partitions(self) -> list[tuple[str, int]]:
         """The partitions with staged records, sorted by topic name and partition number."""
-        found = {(item["Topic"], item["Partition"]) for item in self.messages}
+        found = {(item.topic, item.partition) for item in self.messages}
         return sorted(found, key=lambda item: (layout.name_order(item[0]), item[1]))
 
 
@@ -313,9 +331,10 @@ def _body(
     return Envelope(version, "snapshot", transaction=transaction, unknown_members=unknown)
 
 
-def merge(base: Transaction | None, delta: Values) -> Transaction:
+def merge(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
     """Apply a delta to the last state of its ID (docs/spec/journal.md, section 1.5)."""
     metadata: Transaction = delta["metadata"]
+    base = latest.get(metadata.id)
     if base is None:
         raise FormatError("journal_delta_no_baseline", f"nothing is known of {metadata.id!r}")
     if (base.epoch, base.revision) != (delta["base_epoch"], delta["base_revision"]):
@@ -341,11 +360,6 @@ def merge(base: Transaction | None, delta: Values) -> Transaction:
 
 
 # -- writing -------------------------------------------------------------------
-
-
-def message(**values: Any) -> Values:
-    """Create a staged record from the members of its ``Message``. Missing members are zero."""
-    return {**_READER.object({}, _MESSAGE), **values}
 
 
 def written(state: Transaction, *, later: bool = False) -> dict[str, Writable]:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from msgspec import structs
 
@@ -29,7 +28,7 @@ from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.formats.record import Record
 from cursus.formats.terminal import counted
 from cursus.formats.topic_pattern import topic_matches
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.transaction_journal import StagedRecord, Transaction
 from cursus.replay.consumer_state import GroupState
 from cursus.replay.idempotence import Idempotence, rejected
 from cursus.replay.storage_state import LogAppend, PartitionKey, StorageState, raised
@@ -42,26 +41,26 @@ def staged_records(state: Transaction) -> dict[PartitionKey, list[Record]]:
     The partitions are sorted by the bytes of the topic name and by number. The records of a
     partition are in the order in which they were staged.
     """
-    found: dict[PartitionKey, list[Record]] = {}
+    found: dict[PartitionKey, list[Record]] = {key: [] for key in state.partitions()}
     for item in state.messages:
-        key = (item["Topic"], item["Partition"])
-        found.setdefault(key, []).append(_record(state, *key, item["Message"]))
-    return dict(sorted(found.items(), key=lambda part: (_bytes(part[0][0]), part[0][1])))
+        found[item.topic, item.partition].append(_record(state, item))
+    return found
 
 
-def _record(state: Transaction, topic: str, partition: int, message: Mapping[str, Any]) -> Record:
+def _record(state: Transaction, staged: StagedRecord) -> Record:
+    message = staged.message
     return Record(
-        topic=_bytes(topic),
-        partition=partition,
-        producer_id=_bytes(message["ProducerID"]),
-        sequence=message["SeqNum"],
-        epoch=message["Epoch"],
-        payload=_bytes(message["Payload"]),
-        event_type=_bytes(message["EventType"]),
-        schema_version=message["SchemaVersion"],
-        aggregate_version=message["AggregateVersion"],
-        metadata=_bytes(message["Metadata"]),
-        key=_bytes(message["Key"]),
+        topic=_bytes(staged.topic),
+        partition=staged.partition,
+        producer_id=_bytes(message.producer_id),
+        sequence=message.sequence,
+        epoch=message.epoch,
+        payload=_bytes(message.payload),
+        event_type=_bytes(message.event_type),
+        schema_version=message.schema_version,
+        aggregate_version=message.aggregate_version,
+        metadata=_bytes(message.metadata),
+        key=_bytes(message.key),
         transactional_id=_bytes(state.id),
         transaction_state=b"open",
     )
@@ -71,9 +70,9 @@ def staged_offsets(state: Transaction) -> dict[tuple[str, str, int], dict[int, i
     """Return the staged offsets of each (group, topic, registration epoch), by partition."""
     found: dict[tuple[str, str, int], dict[int, int]] = {}
     for item in state.offsets:
-        key = (item["Group"], item["Topic"], item["registration_epoch"])
+        key = (item.group, item.topic, item.registration_epoch)
         offsets = found.setdefault(key, {})
-        partition, offset = item["Partition"], item["Offset"]
+        partition, offset = item.partition, item.offset
         offsets[partition] = max(offset, offsets.get(partition, 0))
     return found
 
@@ -109,8 +108,8 @@ def missing_reference(
     groups are not checked.
     """
     if declared is not None:
-        places = [(m["Topic"], m["Partition"]) for m in state.messages]
-        places += [(o["Topic"], o["Partition"]) for o in state.offsets]
+        places = [(m.topic, m.partition) for m in state.messages]
+        places += [(o.topic, o.partition) for o in state.offsets]
         for topic, partition in places:
             if topic not in declared:
                 return f'topic "{shorten(topic)}", which the manifest does not declare'
@@ -120,8 +119,8 @@ def missing_reference(
                 )
     if groups is not None:
         for offset in state.offsets:
-            if offset["Group"] not in groups:
-                return f'group "{shorten(offset["Group"])}", which does not exist any more'
+            if offset.group not in groups:
+                return f'group "{shorten(offset.group)}", which does not exist any more'
     return ""
 
 

@@ -200,7 +200,7 @@ def _frame(source: ByteSource, scan: JournalScan, position: int, profile: Profil
 def _take(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) -> None:
     state = envelope.transaction
     if envelope.kind == "delta" and envelope.delta is not None:
-        state = tj.merge(scan.latest.get(envelope.delta["metadata"].id), envelope.delta)
+        state = tj.merge(scan.latest, envelope.delta)
     if envelope.watermark is not None:
         scan.watermark = max(scan.watermark or 0, envelope.watermark)
         scan.next_epoch = max(scan.next_epoch, envelope.watermark)

@@ -262,7 +262,7 @@ class Start:
             if state.expired or state.state not in UNDER_WAY:
                 continue
             pledged = state.state == "committing" and any(
-                item["Group"] in groups for item in state.offsets
+                item.group in groups for item in state.offsets
             )
             if pledged or refers_to(state, topic):
                 return state

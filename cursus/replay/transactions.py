@@ -299,8 +299,7 @@ def expires_at(state: Transaction, expiration_ms: int) -> int:
 
 def refers_to(state: Transaction, topic: str) -> bool:
     """Does the transaction have staged records or offsets for ``topic``?"""
-    staged = (*state.messages, *state.offsets)
-    return any(item["Topic"] == topic for item in staged)
+    return topic in state.topics()
 
 
 def without_topic(state: Transaction, topic: str) -> Transaction:
@@ -316,8 +315,8 @@ def without_topic(state: Transaction, topic: str) -> Transaction:
         )
     return _changed(
         state,
-        messages=[item for item in state.messages if item["Topic"] != topic],
-        offsets=[item for item in state.offsets if item["Topic"] != topic],
+        messages=[item for item in state.messages if item.topic != topic],
+        offsets=[item for item in state.offsets if item.topic != topic],
     )
 
 

@@ -98,8 +98,7 @@ class Journal:
         found = {
             state.id
             for state in self._under_way()
-            if state.state == "committing"
-            and any(item["Group"] in groups for item in state.offsets)
+            if state.state == "committing" and any(item.group in groups for item in state.offsets)
         }
         return sorted(found, key=layout.name_order)
 
@@ -108,7 +107,7 @@ class Journal:
         found: set[str] = set()
         for state in self._under_way():
             found |= {state.producer, control_marker.producer(state.id)}
-            found |= {item["Message"]["ProducerID"] for item in state.messages}
+            found |= {item.message.producer_id for item in state.messages}
         return found
 
     # -- changes ---------------------------------------------------------------------------

@@ -141,11 +141,11 @@ def _staged_offsets(states: Iterable[Transaction]) -> Iterator[Row]:
             yield {
                 "transactional_id": state.id,
                 "item": item,
-                "group_name": held["Group"],
-                "topic": held["Topic"],
-                "partition": held["Partition"],
-                "committed_offset": held["Offset"],
-                "registration_epoch": int(held.get("registration_epoch") or 0),
+                "group_name": held.group,
+                "topic": held.topic,
+                "partition": held.partition,
+                "committed_offset": held.offset,
+                "registration_epoch": int(held.registration_epoch or 0),
             }
 
 
@@ -225,7 +225,7 @@ def _partitions(
     for state in states.values():
         for what, items in (("staged_records", state.messages), ("staged_offsets", state.offsets)):
             for item in items:
-                key = (item["Topic"], item["Partition"])
+                key = (item.topic, item.partition)
                 staged.setdefault(((state.id, state.epoch), key), Counter())[what] += 1
     for (transaction, key), records in written.items():
         rows: dict[str, list[tuple[int, int]]] = {}

@@ -58,11 +58,11 @@ def test_the_commit_of_a_transaction_looks_at_its_own_producers_only(tmp_path: P
         storage = runtime.storage
         assert storage is not None
         storage.create_topic("orders", {"partitions": 1})
-        message = tj.message(ProducerID="txn-pay", SeqNum=1, TransactionalID="pay")
+        message = tj.Message(producer_id="txn-pay", sequence=1, transactional_id="pay")
         values: dict[str, Any] = {
             "id": "pay",
             "producer": "txn-pay",
-            "messages": [{"Topic": "orders", "Partition": 0, "Message": message}],
+            "messages": [tj.StagedRecord("orders", 0, message)],
             "created_at": 1,
             "updated_at": 1,
         }

@@ -121,11 +121,11 @@ def test_a_commit_that_is_carried_out_late_finds_what_it_wrote_already(tmp_path:
     with store(tmp_path, world) as running:
         storage = running.storage
         storage.create_topic("orders", {"partitions": 1})
-        message = tj.message(ProducerID="txn-pay", SeqNum=1, TransactionalID="pay")
+        message = tj.Message(producer_id="txn-pay", sequence=1, transactional_id="pay")
         values = {
             "id": "pay",
             "producer": "txn-pay",
-            "messages": [{"Topic": "orders", "Partition": 0, "Message": message}],
+            "messages": [tj.StagedRecord("orders", 0, message)],
             "created_at": storage.inner.machine.moment(),
             "updated_at": storage.inner.machine.moment(),
         }

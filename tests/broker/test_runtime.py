@@ -465,12 +465,12 @@ def test_a_group_that_outlived_its_topic_blocks_a_new_one_of_that_name(tmp_path:
 def decide(storage: BlockingStorage, epoch: int) -> None:
     """A transaction with one record for ``orders``, decided and not carried out."""
     moment = timestamps.parse("2026-09-01T00:00:00Z")
-    message = tj.message(ProducerID="txn-pay", SeqNum=1, Epoch=epoch, TransactionalID="pay")
+    message = tj.Message(producer_id="txn-pay", sequence=1, epoch=epoch, transactional_id="pay")
     values = {
         "id": "pay",
         "producer": "txn-pay",
         "epoch": epoch,
-        "messages": [{"Topic": "orders", "Partition": 0, "Message": message}],
+        "messages": [tj.StagedRecord("orders", 0, message)],
         "created_at": moment,
         "updated_at": moment,
     }
@@ -481,15 +481,15 @@ def decide(storage: BlockingStorage, epoch: int) -> None:
 def decide_offsets(storage: BlockingStorage, group: str, topic: str) -> None:
     """A transaction with one offset of a group, decided and not carried out."""
     moment = timestamps.parse("2026-09-01T00:00:00Z")
-    item = {
-        "Topic": topic,
-        "Group": group,
-        "Member": "",
-        "Generation": 0,
-        "Partition": 0,
-        "Offset": 7,
-        "registration_epoch": storage.groups[group].epoch,
-    }
+    item = tj.StagedOffset(
+        topic=topic,
+        group=group,
+        member="",
+        generation=0,
+        partition=0,
+        offset=7,
+        registration_epoch=storage.groups[group].epoch,
+    )
     values = {
         "id": "pay",
         "producer": "txn-pay",
@@ -736,9 +736,9 @@ def test_events_of_aggregates_are_kept_whatever_the_broker_keeps(tmp_path: Path)
 # -- transactions that clients and restored files meet ------------------------------------------
 
 
-def staged_record(topic: str, number: int) -> dict[str, Any]:
-    message = tj.message(ProducerID="txn-a", SeqNum=number, Payload=f"p{number}")
-    return {"Topic": topic, "Partition": 0, "Message": message}
+def staged_record(topic: str, number: int) -> tj.StagedRecord:
+    message = tj.Message(producer_id="txn-a", sequence=number, payload=f"p{number}")
+    return tj.StagedRecord(topic, 0, message)
 
 
 def decided(epoch: int = 0, **more: Any) -> dict[str, Any]:

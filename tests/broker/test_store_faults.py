@@ -199,11 +199,9 @@ def test_a_topic_is_not_deleted_while_a_frame_that_names_it_may_be_in_the_journa
     """A decision that was refused, and is on the disk, would be carried out into nothing."""
     disk = Disk()
     storage = with_group(disk)
-    staged = {
-        "Topic": "orders",
-        "Partition": 0,
-        "Message": tj.message(ProducerID="txn-t", SeqNum=1, Payload="x", TransactionalID="t"),
-    }
+    staged = tj.StagedRecord(
+        "orders", 0, tj.Message(producer_id="txn-t", sequence=1, payload="x", transactional_id="t")
+    )
     disk.fail("fsync", JOURNAL)
     decided = state_of("t", "committing", 0, 2, messages=[staged])
     assert refused(lambda: storage.journal_append(decided)) == "journal_write_unavailable"

@@ -97,25 +97,25 @@ def test_the_commits_of_a_capture_are_finished(name: str, tmp_path: Path) -> Non
 # -- a small directory -------------------------------------------------------------------
 
 
-def message(number: int, **values: Any) -> dict[str, Any]:
-    given = {"ProducerID": "txn-tx", "SeqNum": number, "Payload": f"p{number}", "Key": "k"}
-    return tj.message(TransactionalID="tx", TransactionState="open", **{**given, **values})
+def message(number: int, **values: Any) -> tj.Message:
+    given = {"producer_id": "txn-tx", "sequence": number, "payload": f"p{number}", "key": "k"}
+    return tj.Message(transactional_id="tx", transaction_state="open", **{**given, **values})
 
 
-def staged(topic: str, partition: int, number: int, **values: Any) -> dict[str, Any]:
-    return {"Topic": topic, "Partition": partition, "Message": message(number, **values)}
+def staged(topic: str, partition: int, number: int, **values: Any) -> tj.StagedRecord:
+    return tj.StagedRecord(topic, partition, message(number, **values))
 
 
-def offset(partition: int, value: int, *, life: int = 1, topic: str = "orders") -> dict[str, Any]:
-    return {
-        "Topic": topic,
-        "Group": "g",
-        "Member": "m",
-        "Generation": 1,
-        "Partition": partition,
-        "Offset": value,
-        "registration_epoch": life,
-    }
+def offset(partition: int, value: int, *, life: int = 1, topic: str = "orders") -> tj.StagedOffset:
+    return tj.StagedOffset(
+        topic=topic,
+        group="g",
+        member="m",
+        generation=1,
+        partition=partition,
+        offset=value,
+        registration_epoch=life,
+    )
 
 
 def committing(revision: int = 3, **values: Any) -> Transaction:
@@ -247,15 +247,15 @@ IMPOSSIBLE: list[tuple[Transaction, str]] = [
     (committing(messages=[staged("orders", 0, 1), staged("orders", 0, 3)]), "sequence_gap"),
     (committing(messages=[staged("orders", 0, 0)]), "sequence_required"),
     (
-        committing(messages=[staged("orders", 0, 1, Epoch=2), staged("orders", 0, 2, Epoch=1)]),
+        committing(messages=[staged("orders", 0, 1, epoch=2), staged("orders", 0, 2, epoch=1)]),
         "stale_producer_epoch",
     ),
     (
-        committing(messages=[staged("orders", 0, 1), staged("orders", 0, 2, Epoch=1)]),
+        committing(messages=[staged("orders", 0, 1), staged("orders", 0, 2, epoch=1)]),
         "new_epoch_sequence_not_one",
     ),
-    (committing(messages=[staged("orders", 0, 1, Key="k" * 70_000)]), "encode_field_too_long"),
-    (committing(messages=[staged("orders", 0, 1, Epoch=-1)]), "encode_epoch_negative"),
+    (committing(messages=[staged("orders", 0, 1, key="k" * 70_000)]), "encode_field_too_long"),
+    (committing(messages=[staged("orders", 0, 1, epoch=-1)]), "encode_epoch_negative"),
 ]
 
 

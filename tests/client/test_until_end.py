@@ -18,8 +18,12 @@ NOW = 1_790_000_000 * 10**9
 
 def commit_one_record(broker: RunningBroker, topic: str) -> None:
     """A transaction with one record: its marker is the last entry of the log."""
-    staged = tj.message(
-        TransactionalID="tx", TransactionState="open", ProducerID="txn-tx", SeqNum=1, Payload="3"
+    staged = tj.Message(
+        transactional_id="tx",
+        transaction_state="open",
+        producer_id="txn-tx",
+        sequence=1,
+        payload="3",
     )
     state = tj.Transaction(
         id="tx",
@@ -28,7 +32,7 @@ def commit_one_record(broker: RunningBroker, topic: str) -> None:
         state="committing",
         created_at=NOW,
         updated_at=NOW,
-        messages=[{"Topic": topic, "Partition": 0, "Message": staged}],
+        messages=[tj.StagedRecord(topic, 0, staged)],
     )
     transactions = broker.storage.transactions
 

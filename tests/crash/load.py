@@ -187,18 +187,18 @@ class Load:
         known = transactions.journal.latest(name)
         epoch = known.epoch + 1 if known is not None else 0
         revision = known.revision if known is not None else 0
-        message = {
-            "Topic": "orders",
-            "Partition": rng.randrange(2),
-            "Message": tj.message(
-                ProducerID=f"txn-{name}",
-                SeqNum=1,
-                Epoch=epoch,
-                Payload=f"{name}@{epoch}",
-                TransactionalID=name,
-                TransactionState="open",
+        message = tj.StagedRecord(
+            "orders",
+            rng.randrange(2),
+            tj.Message(
+                producer_id=f"txn-{name}",
+                sequence=1,
+                epoch=epoch,
+                payload=f"{name}@{epoch}",
+                transactional_id=name,
+                transaction_state="open",
             ),
-        }
+        )
         moment = timestamps.parse("2026-09-01T00:00:00Z") + epoch * 10**9
         values: dict[str, Any] = {
             "id": name,
@@ -211,7 +211,7 @@ class Load:
         transactions.add({**values, "state": "open", "revision": revision + 1})
         end = transactions.add({**values, "state": "committing", "revision": revision + 2})
         await transactions.journal.until_durable(end)
-        say("did", "decide", name, epoch, message["Partition"])
+        say("did", "decide", name, epoch, message.partition)
         await transactions.finish(name)
 
     async def topics(self, rng: random.Random) -> None:

@@ -285,29 +285,29 @@ def _commit(name: str, epoch: int, revision: int) -> list[Operation]:
     """Two records in two partitions and an offset, staged, decided and carried out."""
     producer = f"txn-{name}"
     messages = [
-        {
-            "Topic": "orders",
-            "Partition": partition,
-            "Message": tj.message(
-                ProducerID=producer,
-                SeqNum=1,
-                Payload=f"{name} in {partition}",
-                Epoch=epoch,
-                TransactionalID=name,
-                TransactionState="open",
+        tj.StagedRecord(
+            "orders",
+            partition,
+            tj.Message(
+                producer_id=producer,
+                sequence=1,
+                payload=f"{name} in {partition}",
+                epoch=epoch,
+                transactional_id=name,
+                transaction_state="open",
             ),
-        }
+        )
         for partition in (0, 1)
     ]
-    offset = {
-        "Topic": "orders",
-        "Group": "g",
-        "Member": "m",
-        "Generation": 1,
-        "Partition": 0,
-        "Offset": 10 * epoch + 2,
-        "registration_epoch": 1,
-    }
+    offset = tj.StagedOffset(
+        topic="orders",
+        group="g",
+        member="m",
+        generation=1,
+        partition=0,
+        offset=10 * epoch + 2,
+        registration_epoch=1,
+    )
 
     def put(partition: int, marker: bool) -> Callable[[World], None]:
         """docs/spec/journal.md, section 3.1: the record of a partition, or its marker."""

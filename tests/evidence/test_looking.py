@@ -145,19 +145,19 @@ def transaction(running: Store) -> None:
     known = storage.transactions.get("pay")
     epoch = known.epoch + 1 if known else 0
     moment = timestamps.from_unix_ns(running.world.now)
-    record = tj.message(
-        ProducerID="txn-pay",
-        SeqNum=1,
-        Epoch=epoch,
-        Payload="paid",
-        TransactionalID="pay",
-        TransactionState="open",
+    record = tj.Message(
+        producer_id="txn-pay",
+        sequence=1,
+        epoch=epoch,
+        payload="paid",
+        transactional_id="pay",
+        transaction_state="open",
     )
     values: dict[str, Any] = {
         "id": "pay",
         "producer": "txn-pay",
         "epoch": epoch,
-        "messages": [{"Topic": "orders", "Partition": 0, "Message": record}],
+        "messages": [tj.StagedRecord("orders", 0, record)],
         "created_at": moment,
         "updated_at": moment,
     }

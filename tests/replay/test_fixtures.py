@@ -720,20 +720,20 @@ def transactions(result: Result, expected: Mapping[str, Any]) -> object:
             "updated_at": timestamps.canonical(state.updated_at),
             "staged_messages": [
                 {
-                    "topic": item["Topic"],
-                    "partition": item["Partition"],
-                    "key": item["Message"]["Key"],
-                    "seq": item["Message"]["SeqNum"],
+                    "topic": item.topic,
+                    "partition": item.partition,
+                    "key": item.message.key,
+                    "seq": item.message.sequence,
                 }
                 for item in state.messages
             ]
             or None,
             "staged_offsets": [
                 {
-                    "group": item["Group"],
-                    "topic": item["Topic"],
-                    "partition": item["Partition"],
-                    "offset": item["Offset"],
+                    "group": item.group,
+                    "topic": item.topic,
+                    "partition": item.partition,
+                    "offset": item.offset,
                 }
                 for item in state.offsets
             ]

@@ -337,18 +337,18 @@ class Clients:
         group = self.ledger.groups.get(self.rng.choice(GROUPS))
         offsets = self._staged_offset(group) if group is not None and not group.ending else []
         messages = [
-            {
-                "Topic": topic,
-                "Partition": partition,
-                "Message": tj.message(
-                    ProducerID=f"txn-{name}",
-                    SeqNum=1,
-                    Epoch=epoch,
-                    Payload=str(number),
-                    TransactionalID=name,
-                    TransactionState="open",
+            tj.StagedRecord(
+                topic,
+                partition,
+                tj.Message(
+                    producer_id=f"txn-{name}",
+                    sequence=1,
+                    epoch=epoch,
+                    payload=str(number),
+                    transactional_id=name,
+                    transaction_state="open",
                 ),
-            }
+            )
             for (topic, partition), (number, _) in deal.staged.items()
         ]
 
@@ -369,19 +369,19 @@ class Clients:
         await self.ask("finish", transactions.finish(name))
         deal.finished = True
 
-    def _staged_offset(self, group: GroupLife) -> list[dict[str, Any]]:
+    def _staged_offset(self, group: GroupLife) -> list[tj.StagedOffset]:
         offset = self.ledger.next()
         group.ask(0, offset)
         return [
-            {
-                "Topic": "plain",
-                "Group": group.name,
-                "Member": "m",
-                "Generation": 1,
-                "Partition": 0,
-                "Offset": offset,
-                "registration_epoch": group.epoch,
-            }
+            tj.StagedOffset(
+                topic="plain",
+                group=group.name,
+                member="m",
+                generation=1,
+                partition=0,
+                offset=offset,
+                registration_epoch=group.epoch,
+            )
         ]
 
     # -- aggregates ------------------------------------------------------------------------

@@ -44,21 +44,21 @@ def state(
     return tj.Transaction(id=name, revision=revision, state=what, **given)
 
 
-def staged(topic: str = "t", payload: str = "p") -> dict[str, Any]:
-    message = tj.message(ProducerID="txn-tx", SeqNum=1, Payload=payload)
-    return {"Topic": topic, "Partition": 0, "Message": message}
+def staged(topic: str = "t", payload: str = "p") -> tj.StagedRecord:
+    message = tj.Message(producer_id="txn-tx", sequence=1, payload=payload)
+    return tj.StagedRecord(topic, 0, message)
 
 
-def offset(topic: str = "t") -> dict[str, Any]:
-    return {
-        "Topic": topic,
-        "Group": "g",
-        "Member": "m",
-        "Generation": 1,
-        "Partition": 0,
-        "Offset": 3,
-        "registration_epoch": 0,
-    }
+def offset(topic: str = "t") -> tj.StagedOffset:
+    return tj.StagedOffset(
+        topic=topic,
+        group="g",
+        member="m",
+        generation=1,
+        partition=0,
+        offset=3,
+        registration_epoch=0,
+    )
 
 
 def journal(directory: Path) -> bytes:
@@ -371,7 +371,7 @@ def test_a_deleted_topic_is_forgotten_by_finished_transactions_only(tmp_path: Pa
     assert store.forget_topic("t") == ("done", "gone")
     assert store.forget_topic("t") == ()
     found = on_disk(tmp_path)
-    assert [item["Topic"] for item in found["done"].messages] == ["kept"]
+    assert [item.topic for item in found["done"].messages] == ["kept"]
     assert (found["gone"].offsets, found["gone"].revision) == ([], 2)
     assert found == dict(store.transactions)
     assert b'"Topic":"t"' not in journal(tmp_path)

@@ -76,7 +76,7 @@ def journal_of(place: Path) -> JournalStore:
 
 
 def state(number: int, payload: str = "x" * 3000) -> Transaction:
-    message = {"Topic": "t", "Partition": 0, "Message": tj.message(Payload=payload)}
+    message = tj.StagedRecord("t", 0, tj.Message(payload=payload))
     return tj.Transaction(
         id=f"tx-{number}",
         producer="p",

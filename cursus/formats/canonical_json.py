@@ -100,6 +100,11 @@ class JsonError(FormatError):
         self.kind: JsonErrorKind = kind
         self.key = key
 
+    def with_code(self, code: str) -> FormatError:
+        """Return the error with the code of a format. A duplicate key keeps its own code."""
+        code = self.code if self.kind == "duplicate_key" else code
+        return FormatError(code, self.message, position=self.position)
+
 
 class _DuplicateKeyError(Exception):
     pass
@@ -132,7 +137,7 @@ def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue,
     start = _skip_white(data, 0)
     if start == len(data):
         raise JsonError("syntax", "the document is empty", start)
-    stop = _extent(data, start, max_depth)
+    stop = _extent(data, start, max_depth) or len(data)
     # Only the first value must be valid UTF-8. The caller checks the bytes after this value.
     try:
         text = data[start:stop].decode("utf-8")
@@ -177,38 +182,36 @@ def _skip_white(data: bytes, position: int) -> int:
     return match.end()
 
 
-def _extent(data: bytes, start: int, max_depth: int) -> int:
-    """Return the latest possible end of the first value.
-
-    Raises :class:`JsonError` if there are too many levels of nesting.
-
-    The parser of the standard library is recursive, so the depth must be checked before it runs.
-    For an object or array, the result is the position after its last bracket. For any other value,
-    or if the last bracket is missing, the result is the end of the document.
-    """
-    if data[start : start + 1] not in (b"{", b"["):
-        return len(data)
-    depth = 0
-    position = start
-    while True:
-        match = _STRING_OR_BRACKET.search(data, position)
-        if match is None:
-            return len(data)
-        token = match.group()
-        position = match.end()
+def _brackets(data: bytes, position: int) -> Iterator[tuple[int, int]]:
+    """Return the position of each bracket outside strings, and the nesting level after it."""
+    level = 0
+    while (match := _STRING_OR_BRACKET.search(data, position)) is not None:
+        token, position = match.group(), match.end()
         if token == b'"':
             end = _STRING_END.match(data, position)
             if end is None:
-                return len(data)
+                return
             position = end.end()
-        elif token in b"{[":
-            depth += 1
-            if depth > max_depth:
-                raise JsonError("depth", f"nested deeper than {max_depth} levels", match.start())
         else:
-            depth -= 1
-            if depth == 0:
-                return position
+            level += 1 if token in b"{[" else -1
+            yield position - 1, level
+
+
+def _extent(data: bytes, start: int, max_depth: int) -> int | None:
+    """Return the position after the last bracket of the object or array at ``start``.
+
+    The result is ``None`` for any other value, or if the last bracket is missing. Raises
+    :class:`JsonError` if there are too many levels of nesting. The parser of the standard library
+    is recursive, so the depth must be checked before it runs.
+    """
+    if data[start : start + 1] not in (b"{", b"["):
+        return None
+    for position, level in _brackets(data, start):
+        if level > max_depth:
+            raise JsonError("depth", f"nested deeper than {max_depth} levels", position)
+        if level == 0:
+            return position + 1
+    return None
 
 
 def _pairs(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
@@ -377,21 +380,9 @@ def object_starts(data: bytes, depth: int) -> Iterator[int]:
 
     The document must be valid. Brackets inside strings do not count.
     """
-    level = 0
-    position = 0
-    while (match := _STRING_OR_BRACKET.search(data, position)) is not None:
-        token, position = match.group(), match.end()
-        if token == b'"':
-            end = _STRING_END.match(data, position)
-            if end is None:
-                return
-            position = end.end()
-        elif token in b"{[":
-            level += 1
-            if level == depth and token == b"{":
-                yield match.start()
-        else:
-            level -= 1
+    for position, level in _brackets(data, 0):
+        if level == depth and data.startswith(b"{", position):
+            yield position
 
 
 def document_end(data: bytes) -> int | None:
@@ -401,24 +392,6 @@ def document_end(data: bytes) -> int | None:
     returns the position of the first bracket that exceeds the limit.
     """
     try:
-        end = _extent(data, 0, MAX_DEPTH)
+        return _extent(data, 0, MAX_DEPTH)
     except JsonError as error:
         return error.position
-    return None if end == len(data) and not _closed(data) else end
-
-
-def _closed(data: bytes) -> bool:
-    """Check whether every bracket in ``data`` is closed."""
-    depth = 0
-    position = 0
-    while (match := _STRING_OR_BRACKET.search(data, position)) is not None:
-        position = match.end()
-        token = match.group()
-        if token == b'"':
-            end = _STRING_END.match(data, position)
-            if end is None:
-                return False
-            position = end.end()
-        else:
-            depth += 1 if token in b"{[" else -1
-    return depth == 0

@@ -240,11 +240,6 @@ def _decode(payload: bytes) -> ConsumerRecord:
         found = _READER.object(fields, _RECORD)
         text = fields.get("timestamp") or ""
         record = ConsumerRecord(**{**found, "version": version, "timestamp_text": text})
-        if record.version != VERSION:
-            raise FormatError(
-                "unsupported_record_version",
-                f"unsupported consumer metadata record version {record.version}",
-            )
         record = record.canonical()
         validate(record)
     except FormatError as error:
@@ -258,9 +253,7 @@ def _object(payload: bytes) -> dict[str, JsonValue]:
     try:
         value = canonical_json.parse(payload)
     except JsonError as error:
-        if error.kind == "duplicate_key":
-            raise FormatError("duplicate_key", error.message, position=error.position) from None
-        raise FormatError("invalid_json", error.message, position=error.position) from None
+        raise error.with_code("invalid_json") from None
     if value is None:
         return {}
     if not isinstance(value, dict):

@@ -63,7 +63,7 @@ _AUTH_POLICIES: Final = ("open", "deny_write", "deny_read", "acl")
 RESERVED_NAMES: Final = frozenset(
     {
         layout.MANIFEST,
-        layout.temporary(layout.MANIFEST),
+        layout.MANIFEST_TEMP,
         layout.JOURNAL,
         layout.LOG_DIR_LOCK,
         layout.RAFT,
@@ -351,17 +351,14 @@ def _at(
 
 
 def _check_required(definition: TopicDefinition) -> None:
-    required: tuple[tuple[str, Callable[[TopicDefinition], int]], ...] = (
-        ("topic_revision_missing", lambda item: item.revision),
-        ("topic_replication_factor_missing", lambda item: item.replication_factor),
-        ("topic_lifecycle_epoch_missing", lambda item: item.lifecycle_epoch),
-    )
-    for code, value in required:
-        if value(definition) == 0:
-            name = canonical_json.shorten(definition.name)
-            raise FormatError(
-                code, f'topic "{name}": {code.removeprefix("topic_").replace("_", " ")}'
-            )
+    for code, value in (
+        ("topic_revision_missing", definition.revision),
+        ("topic_replication_factor_missing", definition.replication_factor),
+        ("topic_lifecycle_epoch_missing", definition.lifecycle_epoch),
+    ):
+        if value == 0:
+            problem = code.removeprefix("topic_").replace("_", " ")
+            raise FormatError(code, f'topic "{canonical_json.shorten(definition.name)}": {problem}')
 
 
 def _take(definition: TopicDefinition, seen: dict[str, TopicDefinition], whole: bool) -> None:
@@ -381,8 +378,7 @@ def _first_value(data: bytes) -> tuple[JsonValue, int]:
     try:
         return canonical_json.parse_prefix(data)
     except JsonError as error:
-        code = "duplicate_key" if error.kind == "duplicate_key" else "manifest_json_invalid"
-        raise FormatError(code, error.message, position=error.position) from None
+        raise error.with_code("manifest_json_invalid") from None
 
 
 def topic_names(data: bytes) -> tuple[int | None, tuple[str, ...]]:
@@ -423,12 +419,7 @@ def encode(definitions: Iterable[TopicDefinition]) -> bytes:
     """
     checked: dict[str, TopicDefinition] = {}
     for definition in definitions:
-        found = normalize(definition)
-        check_internal_contract(found)
-        if found.name in checked:
-            raise FormatError("topic_duplicate", f'topic "{found.name}" is declared twice')
-        check_compaction(found)
-        checked[found.name] = found
+        _take(definition, checked, whole=True)
     data = canonical_json.pretty(
         {
             "version": VERSION,
@@ -452,17 +443,8 @@ def patch(
     They are applied even if they are zero, false or empty. Raises :class:`FormatError` for the
     first violated rule.
     """
-    base = (
-        normalize(current)
-        if current is not None
-        else TopicDefinition(
-            name=name,
-            revision=1,
-            lifecycle_epoch=1,
-            partitions=DEFAULT_PARTITIONS,
-            replication_factor=DEFAULT_REPLICATION_FACTOR,
-        )
-    )
+    # For a new topic, ``normalize`` adds the other defaults below.
+    base = normalize(current) if current else TopicDefinition(name, partitions=DEFAULT_PARTITIONS)
     changes: dict[str, Any] = {}
     if "partitions" in given:
         if given["partitions"] <= 0:

@@ -281,8 +281,7 @@ def decode(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Enve
     try:
         value = canonical_json.parse(payload)
     except JsonError as error:
-        code = "duplicate_key" if error.kind == "duplicate_key" else "journal_payload_json_invalid"
-        raise FormatError(code, error.message, position=error.position) from None
+        raise error.with_code("journal_payload_json_invalid") from None
     if not isinstance(value, dict):
         raise FormatError("journal_payload_json_invalid", "the payload is not an object")
     later = versions != frozenset({1})

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus.formats import record as codec
+from cursus.formats.record_fields import FIELDS, FORMS
 
 #: Fields that newer formats add after the fields of ``CDM2``. The key is the magic number of the
 #: format.
@@ -43,7 +44,7 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
     """
     at, end = min(4, len(frame)), len(frame)
     yield Field("frame length", 0, at, int.from_bytes(frame[:4], "big") if at == 4 else None)
-    names = tuple(codec.FIELDS)
+    names = tuple(FIELDS)
     if not unversioned:
         magic = frame[at : at + 4]
         if magic not in _ADDED:
@@ -56,7 +57,7 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
     for name in names:
         if unversioned and at == end:
             return  # the last fields are optional
-        width, prefix, signed = codec.FORMS[name]
+        width, prefix, signed = FORMS[name]
         if at + width > end:
             yield from _rest(f"{name}, cut off", at, end, frame)
             return

@@ -41,70 +41,23 @@ Source: docs/spec/segments.md, sections 1, 3 and 4.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Final
 
 import msgspec
 
 from cursus.findings import FormatError
+from cursus.formats.record_fields import FIELDS, MAX_EPOCH, VALUES, FieldReader, walk_fields
+from cursus.layout import MAX_PARTITION
 
 MAGIC: Final = b"CDM2"
 MAX_RECORD_BYTES: Final = 67_108_864
 #: The maximum record size in builds that wrote unversioned records.
 OLDER_MAX_RECORD_BYTES: Final = 16_777_216
 MIN_RECORD_BYTES: Final = 80
-MAX_PARTITION: Final = 2**31 - 1
-MAX_EPOCH: Final = 2**63 - 1
 MAX_TEXT: Final = 65_535
 
 
-class Form(NamedTuple):
-    """The encoding of a field.
-
-    ``size`` is the size in bytes of a numeric field, or of the length field before a value of
-    variable length.
-    """
-
-    size: int
-    value: bool = False
-    signed: bool = False
-
-
-_TEXT: Final = Form(2, value=True)
-_U32_FORM: Final = Form(4)
-_U64_FORM: Final = Form(8)
-#: All fields after the magic, in their order on disk.
-FIELDS: Final[Mapping[str, Form]] = {
-    "topic": _TEXT,
-    "partition": _U32_FORM,
-    "offset": _U64_FORM,
-    "producer_id": _TEXT,
-    "sequence": _U64_FORM,
-    "epoch": _U64_FORM,
-    "payload": Form(4, value=True),
-    "event_type": _TEXT,
-    "schema_version": _U32_FORM,
-    "aggregate_version": _U64_FORM,
-    "metadata": _TEXT,
-    "key": _TEXT,
-    "transactional_id": _TEXT,
-    "transaction_state": _TEXT,
-    "transaction_marker": _TEXT,
-    "control_type": _TEXT,
-    "control_version": Form(2, signed=True),
-    "control_coordinator_epoch": Form(8, signed=True),
-    "control_key": _TEXT,
-    "control_value": _TEXT,
-}
-#: All fields, including those that exist only in the formats of other releases.
-FORMS: Final = {**FIELDS, "event_id": _TEXT, "payload_digest": _TEXT, "checksum": _U32_FORM}
-#: Names of the fields with values of variable length.
-VALUES: Final = tuple(name for name, form in FIELDS.items() if form.value)
-#: For each limited field: the highest valid number, its text in messages, and the error code.
-_LIMITS: Final = {
-    "partition": (MAX_PARTITION, str(MAX_PARTITION), "record_partition_out_of_range"),
-    "epoch": (MAX_EPOCH, "2^63-1", "record_epoch_out_of_range"),
-}
 assert len(MAGIC) + sum(form.size for form in FIELDS.values()) == MIN_RECORD_BYTES
 
 _U16 = struct.Struct(">H")
@@ -395,61 +348,6 @@ def _text(value: bytes) -> bytes:
     return _U16.pack(len(value)) + value
 
 
-class FieldReader:
-    """Reads the fields of ``data`` in order. An error names the field that cannot be read."""
-
-    __slots__ = ("data", "end", "position")
-
-    def __init__(self, data: bytes, position: int) -> None:
-        self.data = data
-        self.position = position
-        self.end = len(data)
-
-    @property
-    def left(self) -> int:
-        """Return the number of bytes that have not been read."""
-        return self.end - self.position
-
-    def read(self, fields: Iterable[str]) -> dict[str, Any]:
-        """Read the given fields. Raises :class:`FormatError`."""
-        return {name: self._field(name) for name in fields}
-
-    def finish(self) -> None:
-        """Raise an error if some bytes have not been read."""
-        if self.left:
-            raise FormatError(
-                "record_trailing_bytes",
-                # ``cursus-storage`` prints this text, and its output must not change.
-                f"{self.left} bytes are left over behind the last field",
-                position=self.position,
-                trailing=self.left,
-            )
-
-    def _field(self, name: str) -> bytes | int:
-        form = FORMS[name]
-        taken = self._take(form.size, f"{name}_length" if form.value else name)
-        number = int.from_bytes(taken, "big", signed=form.signed)
-        if form.value:
-            return self._take(number, name)
-        limit, shown, code = _LIMITS.get(name, (number, "", ""))
-        if number > limit:
-            text = f"{name} {number} is above {shown}"
-            raise FormatError(code, text, position=self.position - form.size, found=number)
-        return number
-
-    def _take(self, size: int, field: str) -> bytes:
-        start = self.position
-        if size > self.left:
-            raise FormatError(
-                "record_field_truncated",
-                f"{field} runs past the end of the record",
-                position=start,
-                field=field,
-            )
-        self.position = start + size
-        return self.data[start : start + size]
-
-
 def unsupported(data: bytes) -> FormatError:
     """Return the error for bytes that are not a record."""
     shown = data[:4].hex(" ") or "nothing"
@@ -576,16 +474,9 @@ def record_length(read: Callable[[int, int], bytes], start: int, end: int) -> in
     """
     if end - start < 4 or read(start, 4) != MAGIC:
         return None
-    at = start + 4
-    for name, form in FIELDS.items():
-        if at + form.size > end:
-            return None
-        limit = _LIMITS[name][0] if name in _LIMITS else None
-        if form.value:
-            at += int.from_bytes(read(at, form.size), "big")
-        elif limit is not None and int.from_bytes(read(at, form.size), "big") > limit:
-            return None
-        at += form.size
-        if at > end:
-            return None
+    try:
+        *_, last = walk_fields(read, FIELDS, start + 4, end)
+    except FormatError:
+        return None
+    _, _, at = last
     return at - start

@@ -36,8 +36,10 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.record import MAGIC, MAX_PARTITION, MAX_TEXT, MIN_RECORD_BYTES, VALUES, Record
+from cursus.formats.record import MAGIC, MAX_TEXT, MIN_RECORD_BYTES, Record
+from cursus.formats.record_fields import VALUES
 from cursus.formats.text_column import ROOM, Bytes, Int64s, Mask, TextColumn, UInt64s
+from cursus.layout import MAX_PARTITION
 
 #: The number fields of a record, with the type of each column.
 NUMBER_FIELDS: Final[dict[str, type[np.generic]]] = {

@@ -20,7 +20,8 @@ from typing import Final, Literal
 import google_crc32c
 
 from cursus.findings import FormatError
-from cursus.formats.record import FIELDS, FieldReader, Record, decode, unsupported
+from cursus.formats.record import Record, decode, unsupported
+from cursus.formats.record_fields import FIELDS, FieldReader
 
 Generation = Literal["CDM2", "CDM3", "CDM4", "CDM5", "unversioned"]
 
@@ -86,11 +87,7 @@ def _decode_cdm3(data: bytes) -> ForeignRecord:
         # a checksum that was written by a development branch.
         if int.from_bytes(left, "big") == crc32c(data[:-4]):
             return ForeignRecord("CDM3", record, side_line=True)
-        raise FormatError(
-            "record_checksum_mismatch",
-            "CRC32C at the end of the record does not match",
-            position=reader.position,
-        )
+        raise _wrong_checksum(reader.position)
     more = reader.read(_IDS)
     reader.finish()
     return ForeignRecord("CDM3", record, **more)
@@ -98,16 +95,17 @@ def _decode_cdm3(data: bytes) -> ForeignRecord:
 
 def _decode_cdm4(data: bytes) -> ForeignRecord:
     if len(data) < 8 or int.from_bytes(data[-4:], "big") != crc32c(data[:-4]):
-        raise FormatError(
-            "record_checksum_mismatch",
-            "CRC32C at the end of the record does not match",
-            position=max(len(data) - 4, 0),
-        )
+        raise _wrong_checksum(max(len(data) - 4, 0))
     reader = FieldReader(data[:-4], 4)
     record = Record(**reader.read(FIELDS))
     more = reader.read(_IDS)
     reader.finish()
     return ForeignRecord("CDM4", record, **more)
+
+
+def _wrong_checksum(position: int) -> FormatError:
+    text = "CRC32C at the end of the record does not match"
+    return FormatError("record_checksum_mismatch", text, position=position)
 
 
 def _name_cdm5(data: bytes) -> ForeignRecord:

@@ -18,8 +18,6 @@ from cursus.catalogue import explained
 from cursus.findings import FormatError
 from cursus.formats import compaction_marker, offset_index
 from cursus.formats.record import (
-    MAX_EPOCH,
-    MAX_PARTITION,
     MAX_RECORD_BYTES,
     MIN_RECORD_BYTES,
     Record,
@@ -29,7 +27,9 @@ from cursus.formats.record import (
     encoded_size,
     record_length,
 )
+from cursus.formats.record_fields import MAX_EPOCH
 from cursus.formats.record_generations import crc32c, decode_any
+from cursus.layout import MAX_PARTITION
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden" / "segments"
 VECTORS: dict[str, Any] = json.loads((GOLDEN / "vectors.json").read_text(encoding="utf-8"))

@@ -13,8 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cursus.formats import text_column
-from cursus.formats.record import VALUES, Record
+from cursus.formats.record import Record
 from cursus.formats.record_columns import from_records
+from cursus.formats.record_fields import VALUES
 from cursus.formats.text_column import TextColumn
 from cursus.replay import replay_rows
 from cursus.replay.aggregates import AggregateIndex

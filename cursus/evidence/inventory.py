@@ -23,9 +23,10 @@ Source: docs/spec/manifest.md, sections 3.2 and 8.2 to 8.8.
 from __future__ import annotations
 
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final
 
 from cursus import layout
@@ -43,6 +44,9 @@ from cursus.replay.interfaces import (
     UnreadableError,
     Visit,
 )
+from cursus.replay.partition_files import segment_ref
+from cursus.replay.segments import seam_problem
+from cursus.replay.topics import unreadable_entries
 
 #: The messages for each code of the catalogue. Some codes have more than one message
 #: (docs/spec/manifest.md, section 8.4).
@@ -182,6 +186,7 @@ class Inventory:
 
 #: A function that can be called like ``Evidence.scan``, and returns the same type of result.
 ScanSegment = Callable[[SegmentRef, Visit | None], SegmentScan]
+_Markers = dict[str, list[Entry]]
 
 
 def take_inventory(evidence: Evidence, scan: ScanSegment | None = None) -> Inventory:
@@ -189,9 +194,12 @@ def take_inventory(evidence: Evidence, scan: ScanSegment | None = None) -> Inven
 
     If the caller already has the scan results, ``scan`` is a function that returns them.
     """
+    unreadable = unreadable_entries(evidence)
+    if message := unreadable.get(layout.MANIFEST):
+        raise InventoryError("manifest_unreadable", f"{layout.MANIFEST}: {message}")
     definitions = _manifest(evidence)
     collector = _Collector(evidence, scan or evidence.scan)
-    topics = collector.topics()
+    topics = collector.topics(unreadable)
     return Inventory(
         manifest_present=definitions is not None,
         manifest_topics=tuple(item.name for item in definitions or ()),
@@ -205,7 +213,6 @@ def take_inventory(evidence: Evidence, scan: ScanSegment | None = None) -> Inven
 
 def _manifest(evidence: Evidence) -> tuple[topic_manifest.TopicDefinition, ...] | None:
     entry = evidence.get(layout.MANIFEST)
-    _check_looked_at(evidence, layout.MANIFEST, "manifest_unreadable")
     if entry is None:
         return None
     if entry.type != "file":
@@ -219,9 +226,8 @@ def _manifest(evidence: Evidence) -> tuple[topic_manifest.TopicDefinition, ...] 
             f"{layout.MANIFEST} has {entry.size} bytes; the limit is {topic_manifest.MAX_BYTES}",
         )
     try:
-        return topic_manifest.decode(
-            evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
-        ).definitions
+        data = evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
+        return topic_manifest.decode(data).definitions
     except UnreadableError as error:
         raise InventoryError("manifest_unreadable", f"{layout.MANIFEST}: {error}") from None
     except FormatError as error:
@@ -229,13 +235,6 @@ def _manifest(evidence: Evidence) -> tuple[topic_manifest.TopicDefinition, ...] 
             raise InventoryError(error.code, error.message) from None
         place = "" if error.position is None else f" byte {error.position}:"
         raise InventoryError(error.code, f"{layout.MANIFEST}:{place} {error.message}") from None
-
-
-def _check_looked_at(evidence: Evidence, path: str, code: str) -> None:
-    """Raise an error if the walk could not read this entry or list its contents."""
-    for item in evidence.walk_findings:
-        if item.code == "file_unreadable" and item.path == path:
-            raise InventoryError(code, f"{path}: {item.message}")
 
 
 class _Collector:
@@ -246,11 +245,6 @@ class _Collector:
         self._scan = scan
         self._problems: Counter[Problem] = Counter()
         self._consumer: list[ConsumerEntry] = []
-        self._unlooked = {
-            item.path: item.message
-            for item in evidence.walk_findings
-            if item.code == "file_unreadable"
-        }
 
     def problem(self, path: str, code: str, which: int = 0, **facts: object) -> None:
         self._problems[Problem(path, PROBLEM_TEXTS[code][which].format(**facts))] += 1
@@ -263,21 +257,12 @@ class _Collector:
         return tuple(item for item in ordered for _ in range(self._problems[item]))
 
     def consumer_records(self) -> tuple[ConsumerEntry, ...]:
-        return tuple(
-            sorted(
-                self._consumer,
-                key=lambda item: (
-                    item.segment_state,
-                    item.log_partition,
-                    item.segment_base,
-                    item.record_offset,
-                ),
-            )
-        )
+        place = attrgetter("segment_state", "log_partition", "segment_base", "record_offset")
+        return tuple(sorted(self._consumer, key=place))
 
-    def topics(self) -> tuple[Topic, ...]:
+    def topics(self, unreadable: Mapping[str, str]) -> tuple[Topic, ...]:
         found = []
-        for path, message in self._unlooked.items():
+        for path, message in unreadable.items():
             if self._needed(path):
                 raise InventoryError("topic_directory_unreadable", f"{path}: {message}")
         for entry in self.evidence.children(""):
@@ -298,8 +283,8 @@ class _Collector:
         return len(parts) == 1 or (len(parts) == 2 and self.evidence.get(path) is None)
 
     def _topic(self, name: str) -> Topic | None:
-        live: dict[int, list[Entry]] = {}
-        deleted: dict[int, list[Entry]] = {}
+        live: dict[int, list[Entry]] = defaultdict(list)
+        deleted: dict[int, list[Entry]] = defaultdict(list)
         candidates = False
         for entry in self.evidence.children(name):
             if entry.kind is FileKind.NONCANONICAL_LOG:
@@ -314,23 +299,19 @@ class _Collector:
                     self.problem(entry.path, "segment_id_out_of_range")
                 else:
                     side = live if entry.kind is FileKind.SEGMENT_LOG else deleted
-                    side.setdefault(partition, []).append(entry)
+                    side[partition].append(entry)
         if not candidates:
             return None
         markers = self._markers(name)
-        return Topic(
-            name,
-            tuple(
-                self._partition(
-                    name, number, live.get(number, []), deleted.get(number, []), markers
-                )
-                for number in sorted({*live, *deleted})
-            ),
+        partitions = (
+            self._partition(name, number, live[number], deleted[number], markers)
+            for number in sorted({*live, *deleted})
         )
+        return Topic(name, tuple(partitions))
 
-    def _markers(self, topic: str) -> dict[str, list[Entry]]:
+    def _markers(self, topic: str) -> _Markers:
         """Map the name of each log to its possible compaction markers, sorted by marker name."""
-        found: dict[str, list[Entry]] = {}
+        found: _Markers = {}
         for entry in self.evidence.children(topic):
             log_name = layout.marked_log(entry.path)
             if log_name is not None:
@@ -343,30 +324,34 @@ class _Collector:
         partition: int,
         live: Sequence[Entry],
         deleted: Sequence[Entry],
-        markers: Mapping[str, Sequence[Entry]],
+        markers: _Markers,
     ) -> Partition:
-        segments = []
-        seams = _Seams(self)
-        for number, entry in enumerate(live):
-            active = number == len(live) - 1
-            proven = self._proven(entry, markers.get(entry.path, ()))
-            segment = self._segment(topic, partition, entry, active, proven and not active)
-            segments.append(segment)
-            seams.add(segment, proven and not active)
-        gone = [
-            self._segment(
-                topic, partition, entry, False, self._proven(entry, markers.get(entry.path, ()))
-            )
-            for entry in deleted
-        ]
-        hwm = self._hwm(topic, partition)
-        if hwm is not None and segments and hwm > seams.log_end:
-            self.problem(
-                layout.topic_file(topic, layout.hwm(partition)), "hwm_checkpoint_ahead_of_log"
-            )
-        return Partition(
-            partition, tuple(segments), tuple(gone), seams.log_start, seams.log_end, hwm
-        )
+        scans = [self._scanned(entry, markers, active=entry is live[-1]) for entry in live]
+        gone = [self._scanned(entry, markers, active=False) for entry in deleted]
+        start, end = self._seams(scans)
+        path = layout.topic_file(topic, layout.hwm(partition))
+        hwm = self._hwm(path)
+        if hwm is not None and scans and hwm > end:
+            self.problem(path, "hwm_checkpoint_ahead_of_log")
+        segments = tuple(map(_segment, live, scans))
+        return Partition(partition, segments, tuple(map(_segment, deleted, gone)), start, end, hwm)
+
+    def _seams(self, scans: Sequence[SegmentScan]) -> tuple[int, int]:
+        """Check the offsets between live segments. Returns the start and end of the log.
+
+        Source: docs/spec/manifest.md, section 8.3, items 5 and 6.
+        """
+        start, last, gaps = 0, None, False
+        for scan in scans:
+            ref, first = scan.segment, scan.first_offset
+            gaps |= ref.gaps_allowed
+            if last is None:
+                start = ref.base if first is None else first
+            elif first is not None and (code := seam_problem(last, first, gaps=gaps)):
+                self.problem(ref.path, code)
+            if first is not None:
+                last, gaps = scan.last_offset, ref.gaps_allowed
+        return start, start if last is None else min(last + 1, layout.MAX_OFFSET)
 
     def _proven(self, log: Entry, markers: Sequence[Entry]) -> bool:
         """Does this log have a valid compaction marker for its current size?
@@ -383,33 +368,20 @@ class _Collector:
                 self.problem(log.path, "compaction_marker_invalid", 0)
                 return False
             try:
-                valid = compaction_marker.is_valid(
-                    self.evidence.read(entry.path, compaction_marker.SIZE)
-                )
+                data = self.evidence.read(entry.path, compaction_marker.SIZE)
             except UnreadableError as error:
                 self.problem(log.path, "compaction_marker_invalid", 2, tail=error)
                 return False
+            valid = compaction_marker.is_valid(data)
             if not valid:
                 self.problem(log.path, "compaction_marker_invalid", 1)
             return valid
         return False
 
-    def _segment(
-        self, topic: str, partition: int, entry: Entry, active: bool, gaps: bool
-    ) -> Segment:
-        deleted = entry.kind is FileKind.DELETED_LOG
-        ref = SegmentRef(
-            path=entry.path,
-            topic=topic,
-            partition=partition,
-            base=entry.base or 0,
-            size=entry.size,
-            active=active,
-            deleted=deleted,
-            gaps_allowed=gaps,
-            internal=topic == layout.INTERNAL_TOPIC,
-            in_use=self.evidence.in_use,
-        )
+    def _scanned(self, entry: Entry, markers: _Markers, *, active: bool) -> SegmentScan:
+        """Scan a segment, and report its problems."""
+        proven = self._proven(entry, markers.get(entry.path, ()))
+        ref = segment_ref(self.evidence, entry, active=active, gaps=proven and not active)
         scan = self._scan(ref, self._consumer_payloads if ref.internal else None)
         if scan.end == "unreadable":
             told = scan.findings[-1].message if scan.findings else "cannot be read"
@@ -417,17 +389,7 @@ class _Collector:
         self._records(scan)
         if scan.end not in {"clean", "in_progress"}:
             self._end(scan)
-        return Segment(
-            base_offset=ref.base,
-            path=entry.path,
-            size=entry.size,
-            modified_unix_nano=entry.mtime_ns,
-            state="deleted" if deleted else "active",
-            active=active,
-            first_offset=scan.first_offset or 0,
-            last_offset=scan.last_offset or 0,
-            record_count=scan.record_count,
-        )
+        return scan
 
     def _records(self, scan: SegmentScan) -> None:
         """Report the problems found in valid frames (docs/spec/manifest.md, section 8.3)."""
@@ -448,6 +410,7 @@ class _Collector:
         """
         ref, position = scan.segment, scan.end_position
         left = ref.size - position
+        data = b""
         try:
             with self.evidence.open(ref.path) as source:
                 length = int.from_bytes(source.pread(4, position), "big")
@@ -462,11 +425,7 @@ class _Collector:
                     code = "torn_record_body" if older else "record_length_invalid"
                 else:
                     code = "unsupported_record_format"
-                data = (
-                    source.pread(length, position + 4)
-                    if code == "unsupported_record_format"
-                    else b""
-                )
+                    data = source.pread(length, position + 4)
         except OSError as error:
             raise InventoryError("segment_unreadable", f"{ref.path}: {error}") from None
         tail = _decoder_text(data) if data else ""
@@ -490,8 +449,7 @@ class _Collector:
         state = "deleted" if ref.deleted else "active"
         self._consumer.append(ConsumerEntry(state, ref.partition, ref.base, record.offset, decoded))
 
-    def _hwm(self, topic: str, partition: int) -> int | None:
-        path = layout.topic_file(topic, layout.hwm(partition))
+    def _hwm(self, path: str) -> int | None:
         entry = self.evidence.get(path)
         if entry is None:
             return None
@@ -514,32 +472,15 @@ def _decoder_text(data: bytes) -> str:
     return "the record changed while it was being read"
 
 
-class _Seams:
-    """Checks the offsets between live segments, and finds the start and end of the log.
-
-    Source: docs/spec/manifest.md, section 8.3, items 5 and 6.
-    """
-
-    def __init__(self, collector: _Collector) -> None:
-        self._collector = collector
-        self._last: int | None = None
-        self._lent = False
-        self.log_start = 0
-        self.log_end = 0
-
-    def add(self, segment: Segment, gaps: bool) -> None:
-        if segment.record_count == 0:
-            if self._last is None:
-                self.log_start = self.log_end = segment.base_offset
-            self._lent |= gaps
-            return
-        first = segment.first_offset
-        if self._last is None:
-            self.log_start = first
-        elif first <= self._last:
-            self._collector.problem(segment.path, "segment_offsets_overlap")
-        elif first != self._last + 1 and not gaps and not self._lent:
-            self._collector.problem(segment.path, "segment_offsets_gap")
-        self._last = segment.last_offset
-        self._lent = gaps
-        self.log_end = min(segment.last_offset + 1, layout.MAX_OFFSET)
+def _segment(entry: Entry, scan: SegmentScan) -> Segment:
+    return Segment(
+        base_offset=scan.segment.base,
+        path=entry.path,
+        size=entry.size,
+        modified_unix_nano=entry.mtime_ns,
+        state="deleted" if scan.segment.deleted else "active",
+        active=scan.segment.active,
+        first_offset=scan.first_offset or 0,
+        last_offset=scan.last_offset or 0,
+        record_count=scan.record_count,
+    )

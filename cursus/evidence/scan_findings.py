@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from cursus.evidence.damage import DAMAGED
 from cursus.findings import Effect, Finding, Lost, Severity, Step, finding
+from cursus.formats.compaction_marker import follows
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.limited import Limit
 
@@ -59,7 +60,7 @@ class ScanFindings:
         """Compare an offset with the previous one. ``last`` is -1 for the first record."""
         base, gaps = self.ref.base, self.ref.gaps_allowed
         if last < 0:
-            if offset < base or (offset != base and not gaps):
+            if not follows(base - 1, offset, gaps=gaps):
                 self.add(
                     "segment_first_offset_mismatch",
                     position,
@@ -67,7 +68,7 @@ class ScanFindings:
                     length=length,
                     detail={"base": base, "found": offset},
                 )
-        elif offset <= last or (offset != last + 1 and not gaps):
+        elif not follows(last, offset, gaps=gaps):
             self.add(
                 "record_offset_not_contiguous",
                 position,

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from cursus.evidence.frame_walk import LANES, Walked, walk
 from cursus.evidence.plain_scan import KEPT_TOPIC, Scan, VisitError
 from cursus.evidence.window import FrameWindow, OnBytes, OnHole, ScanBuffer
+from cursus.formats.compaction_marker import follows
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES
 from cursus.formats.record_columns import RecordColumns, decode_frames
@@ -248,15 +249,11 @@ class _ColumnScan(Scan):
 
     def _jumps(self, offset: UInt64s) -> Rows:
         """Return the rows whose offset is not one above the previous offset."""
-        before, base, gaps = self.last, self.ref.base, self.ref.gaps_allowed
+        last, gaps = self.expected - 1, self.ref.gaps_allowed
         jumps = np.zeros(len(offset), np.bool_)
         jumps[1:] = offset[1:] <= offset[:-1]
         if not gaps:
             # The offsets are unsigned. The line above has already found offsets that wrap around.
             jumps[1:] |= offset[1:] != offset[:-1] + np.uint64(1)
-        first = int(offset[0])
-        if before is None:
-            jumps[0] = first < base or (first != base and not gaps)
-        else:
-            jumps[0] = first <= before or (first != before + 1 and not gaps)
+        jumps[0] = not follows(last, int(offset[0]), gaps=gaps)
         return np.flatnonzero(jumps)

@@ -29,3 +29,12 @@ def is_valid(data: bytes) -> bool:
 def encode() -> bytes:
     """Return the content of a marker."""
     return CONTENT
+
+
+def follows(last: int, offset: int, *, gaps: bool) -> bool:
+    """Can ``offset`` be the next offset after ``last``, in one segment or between two segments?
+
+    ``gaps`` is True if a marker permits gaps. For the first record of a segment, ``last`` is the
+    base offset minus 1.
+    """
+    return offset > last if gaps else offset == last + 1

@@ -82,33 +82,34 @@ def survey_partition(
     segments = []
     for number, entry in enumerate(files.logs):
         active = number == len(files.logs) - 1
-        ref = _ref(evidence, entry, topic, partition, internal=internal, active=active)
         following = None if active else files.logs[number + 1].base
         gaps = entry.path in proven and not active
-        ref = replace(ref, gaps_allowed=gaps, following=following)
+        ref = segment_ref(evidence, entry, active=active, gaps=gaps, following=following)
         segments.append(SegmentFiles(ref, files.indexes.get(entry.base or 0), aggregates))
     for entry in files.deleted:
-        ref = _ref(evidence, entry, topic, partition, internal=internal, active=False)
+        ref = segment_ref(evidence, entry, active=False, gaps=False)
         segments.append(SegmentFiles(ref, None, aggregates))
     return SurveyedPartition(
         topic, partition, internal, live, aggregates, files, tuple(segments), tuple(found)
     )
 
 
-def _ref(
-    evidence: Evidence, entry: Entry, topic: str, partition: int, *, internal: bool, active: bool
+def segment_ref(
+    evidence: Evidence, entry: Entry, *, active: bool, gaps: bool, following: int | None = None
 ) -> SegmentRef:
+    """Describe the log ``entry`` for a scan. ``gaps`` is True if its offsets can have gaps."""
     return SegmentRef(
         path=entry.path,
-        topic=topic,
-        partition=partition,
+        topic=entry.topic or "",
+        partition=entry.partition or 0,
         base=entry.base or 0,
         size=entry.size,
         active=active,
         deleted=entry.kind is FileKind.DELETED_LOG,
-        gaps_allowed=False,
-        internal=internal,
+        gaps_allowed=gaps,
+        internal=entry.topic == layout.INTERNAL_TOPIC,
         in_use=evidence.in_use,
+        following=following,
     )
 
 

@@ -17,6 +17,7 @@ from itertools import pairwise
 
 from cursus import layout
 from cursus.findings import Finding, Lost, Step, finding
+from cursus.formats.compaction_marker import follows
 from cursus.formats.terminal import spanned
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.partition_files import SurveyedPartition
@@ -91,7 +92,7 @@ def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) 
     gone = [item.scan for item in reports[len(live) :]]
     for scan in gone:
         found.extend(scan.findings)
-    return _together(files.topic, files.partition, files.internal, scans, gone, found)
+    return _together(files, scans, gone, found)
 
 
 def _misnamed(item: Finding, scans: Sequence[SegmentScan]) -> Finding:
@@ -208,22 +209,31 @@ def _is_misnamed(scan: SegmentScan) -> bool:
     return any(item.code == "segment_first_offset_mismatch" for item in scan.findings)
 
 
+def seam_problem(last: int, first: int, *, gaps: bool) -> str | None:
+    """Compare the ``first`` offset of a segment with the ``last`` offset before the segment.
+
+    Returns the code of the problem, or ``None``.
+    """
+    if follows(last, first, gaps=gaps):
+        return None
+    return "segment_offsets_overlap" if first <= last else "segment_offsets_gap"
+
+
 def _seam(
     last: int, before: str, first: int, scan: SegmentScan, internal: bool, may_gap: bool
 ) -> Iterable[Finding]:
+    code = seam_problem(last, first, gaps=may_gap)
+    if code is None:
+        return
     empty = scan.first_offset is None
     lost = None
-    if first <= last:
-        code = "segment_offsets_overlap"
+    if code == "segment_offsets_overlap":
         begins = f"is empty but named {first}" if empty else f"begins at offset {first}"
         text = f"this segment {begins}, but the segment before it, {before}, ends at offset {last}"
-    elif first != last + 1 and not may_gap:
-        code = "segment_offsets_gap"
+    else:
         lost = Lost(records=first - last - 1, first_offset=last + 1, last_offset=first - 1)
         what, are = spanned("record", last + 1, first - 1), "is" if first == last + 2 else "are"
         text = f"{what} {are} missing before this segment"
-    else:
-        return
     yield finding(
         code,
         scan.segment.path,
@@ -240,9 +250,7 @@ def _seam(
 
 
 def _together(
-    topic: str,
-    partition: int,
-    internal: bool,
+    files: SurveyedPartition,
     scans: list[SegmentScan],
     gone: list[SegmentScan],
     found: list[Finding],
@@ -263,9 +271,9 @@ def _together(
             left = active.segment.size - active.end_position
             cut = (active.segment.path, active.end_position, left)
     return PartitionLog(
-        topic=topic,
-        partition=partition,
-        internal=internal,
+        topic=files.topic,
+        partition=files.partition,
+        internal=files.internal,
         log_start=start,
         first_offset=first,
         log_end=end,

@@ -107,9 +107,7 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
         _collect(evidence, topic)
         if name in declared or topic.partitions:
             topics[name] = topic
-    unlisted = frozenset(
-        item.path for item in evidence.walk_findings if item.code == "file_unreadable"
-    )
+    unlisted = unreadable_entries(evidence)
     for name in sorted(declared):
         budget = MAX_MISSING if len(found) < MAX_MISSING_IN_ALL else 1
         judge = _Declared(evidence, declared[name], topics, name not in unlisted, budget)
@@ -120,6 +118,12 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
             told = map(not_opened, told)
         found.extend(told)
     return TopicsReplay(dict(sorted(topics.items())), tuple(found), undeclared)
+
+
+def unreadable_entries(evidence: Evidence) -> dict[str, str]:
+    """Return the paths that the walk could not read or list, each with the reason."""
+    found = evidence.walk_findings
+    return {item.path: item.message for item in found if item.code == "file_unreadable"}
 
 
 def is_leftover(kind: FileKind, type: str, inside: Iterable[FileKind] = ()) -> bool:

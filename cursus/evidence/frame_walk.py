@@ -92,21 +92,10 @@ def _plain(buffer: bytearray, begin: int, end: int) -> Walked:
 
     Stop at the first frame that is invalid or extends past ``end``.
     """
-    starts: list[int] = []
-    at, invalid = begin, False
-    unpack, last = _U32.unpack_from, end - 4
-    append = starts.append
-    while at <= last:
-        (length,) = unpack(buffer, at)
-        if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES:
-            invalid = True
-            break
-        following = at + 4 + length
-        if following > end:
-            break
-        append(at)
-        at = following
-    return Walked(np.array(starts, np.int64), at, invalid)
+    walked = _chain(buffer, begin, end - 3)  # an incomplete length field is not a frame
+    if walked.stop > end:
+        return Walked(walked.starts[:-1], int(walked.starts[-1]), False)
+    return walked
 
 
 def _places(

@@ -15,10 +15,11 @@ from numpy.typing import NDArray
 
 from cursus.formats.offset_index import Prefix
 from cursus.formats.text_column import Int64s, UInt64s
+from cursus.replay.index_check import MAX_INDEX_FINDINGS
 from cursus.replay.interfaces import IndexMatch
 
-#: Maximum number of mismatched entries that are reported separately.
-MAX_MISMATCHES: Final = 101
+#: Maximum number of stored mismatches. The finding that counts the rest points to the last one.
+MAX_MISMATCHES: Final = MAX_INDEX_FINDINGS + 1
 
 
 class IndexComparison:

@@ -26,7 +26,7 @@ import os
 import resource
 import stat
 import time
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
 
 from cursus import layout
@@ -34,7 +34,7 @@ from cursus.evidence.entry_findings import changed_while_reading, unreadable
 from cursus.evidence.files import DIRECTORY_FLAGS, FILE_FLAGS, entry_type, open_untouched
 from cursus.findings import Finding, finding
 from cursus.layout import FileKind, Name
-from cursus.replay.interfaces import Entry, EntryType
+from cursus.replay.interfaces import Entry
 
 #: Maximum depth of the listing. A broker creates nothing below depth 3.
 MAX_DEPTH: Final = 16
@@ -90,40 +90,11 @@ def take_listing(log_dir: int, *, hold: bool) -> Listing:
         listing.release()
 
 
-def entry_at(
-    path: str,
-    name: Name,
-    *,
-    type: EntryType,
-    size: int,
-    mtime_ns: int,
-    ctime_ns: int,
-    mode: int,
-    dev: int = 0,
-    ino: int = 0,
-) -> Entry:
+def _entry(path: str, name: Name | Entry, found: os.stat_result) -> Entry:
     """Create the entry at ``path`` from its ``name`` and its ``lstat`` result."""
     return Entry(
         path=path,
         kind=name.kind,
-        type=type,
-        size=size,
-        mtime_ns=mtime_ns,
-        ctime_ns=ctime_ns,
-        mode=mode,
-        dev=dev,
-        ino=ino,
-        topic=name.topic,
-        partition=name.partition,
-        base=name.base,
-        number=name.number,
-    )
-
-
-def _entry(path: str, name: Name, found: os.stat_result) -> Entry:
-    return entry_at(
-        path,
-        name,
         type=entry_type(found.st_mode),
         size=found.st_size,
         mtime_ns=found.st_mtime_ns,
@@ -131,6 +102,10 @@ def _entry(path: str, name: Name, found: os.stat_result) -> Entry:
         mode=stat.S_IMODE(found.st_mode),
         dev=found.st_dev,
         ino=found.st_ino,
+        topic=name.topic,
+        partition=name.partition,
+        base=name.base,
+        number=name.number,
     )
 
 
@@ -218,15 +193,7 @@ class _Walk:
             return entry
         self.room -= 1
         listing.held[entry.path] = fd
-        return replace(
-            entry,
-            size=now.st_size,
-            mtime_ns=now.st_mtime_ns,
-            ctime_ns=now.st_ctime_ns,
-            mode=stat.S_IMODE(now.st_mode),
-            dev=now.st_dev,
-            ino=now.st_ino,
-        )
+        return _entry(entry.path, entry, now)
 
 
 def _look(directory: int, path: str, parts: tuple[str, ...], listing: Listing) -> Entry | None:

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from cursus.evidence.frame_walk import LANES, Walked, walk
 from cursus.evidence.plain_scan import KEPT_TOPIC, Scan, VisitError
-from cursus.evidence.window import FrameWindow, OnBytes, OnHole, ScanBuffer
+from cursus.evidence.window import FrameWindow, OnBytes, OnHole
 from cursus.formats.compaction_marker import follows
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES
@@ -107,7 +107,6 @@ class _ColumnScan(Scan):
         self.frames = FrameWindow(
             self.source,
             self.ref.size,
-            ScanBuffer(),
             self.tuning.window,
             self._take_bytes if self.on_bytes is not None else None,
             start=self.position,

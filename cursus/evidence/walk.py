@@ -18,7 +18,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
-from types import TracebackType
 from typing import Final, Self
 
 from cursus import layout
@@ -134,24 +133,18 @@ class LogDirectory:
             )
         try:
             fd = open_untouched(path, DIRECTORY_FLAGS)
+            try:
+                return cls(path, fd, walk=walk, held=held)
+            except BaseException:
+                os.close(fd)
+                raise
         except OSError as error:
-            raise LogDirectoryError(
-                "log_dir_unreadable", f"{path}: {error.strerror or error}"
-            ) from None
-        try:
-            return cls(path, fd, walk=walk, held=held)
-        except OSError as error:
-            os.close(fd)
-            raise LogDirectoryError(
-                "log_dir_unreadable", f"{path}: {error.strerror or error}"
-            ) from None
-        except BaseException:
-            os.close(fd)
-            raise
+            text = f"{path}: {error.strerror or error}"
+            raise LogDirectoryError("log_dir_unreadable", text) from None
 
     def close(self) -> None:
         """Close every descriptor. You can call this twice."""
-        self._drop_directory()
+        self.release()
         self._listing.release()
         if self._fd >= 0:
             os.close(self._fd)
@@ -184,7 +177,9 @@ class LogDirectory:
 
         The next call that opens a file then follows the whole path from the log directory.
         """
-        self._drop_directory()
+        if self._open_directory is not None:
+            os.close(self._open_directory[1])
+            self._open_directory = None
 
     def stands_at(self, log_dir: str) -> bool:
         """Is the open directory still the one at ``log_dir``?"""
@@ -197,12 +192,7 @@ class LogDirectory:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        value: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         self.close()
 
     def _kind_of(self, path: str) -> FileKind | None:
@@ -226,14 +216,9 @@ class LogDirectory:
                 if fd != self._fd:
                     os.close(fd)
             fd = inner
-        self._drop_directory()
+        self.release()
         self._open_directory = (path, fd)
         return fd
-
-    def _drop_directory(self) -> None:
-        if self._open_directory is not None:
-            os.close(self._open_directory[1])
-            self._open_directory = None
 
     # -- reading ---------------------------------------------------------------
 
@@ -252,10 +237,6 @@ class LogDirectory:
         The result is empty if the directory was not listed.
         """
         return self._listing.children.get(directory, [])
-
-    def listed(self, directory: str) -> bool:
-        """Was this directory listed?"""
-        return directory in self._listing.children
 
     def open(self, path: str) -> EvidenceFile:
         """Open a regular file in the log directory for positioned reads.

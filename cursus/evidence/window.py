@@ -43,18 +43,7 @@ class ShortReadError(OSError):
 
 def read_exactly(source: ByteSource, length: int, position: int) -> bytes:
     """Read ``length`` bytes at ``position``. Raises :class:`ShortReadError`."""
-    data = source.pread(length, position)
-    if len(data) == length:
-        return data
-    parts = [data]
-    got = len(data)
-    while got < length:
-        more = source.pread(length - got, position + got)
-        if not more:
-            raise ShortReadError(position + got)
-        parts.append(more)
-        got += len(more)
-    return b"".join(parts)
+    return _read_at_least(source, length, length, position)
 
 
 class Window:
@@ -190,7 +179,6 @@ class FrameWindow:
         self,
         source: ByteSource,
         size: int,
-        buffer: ScanBuffer,
         window: int,
         on_bytes: OnBytes | None,
         start: int = 0,
@@ -199,10 +187,10 @@ class FrameWindow:
         self._on_bytes = on_bytes
         self.size = size
         self.window = window
-        self.buffer = buffer
+        self.buffer = ScanBuffer()
         self.start = start
         self.filled = 0
-        buffer.reserve(min(window, size - start))
+        self.buffer.reserve(min(window, size - start))
 
     @property
     def at_end(self) -> bool:

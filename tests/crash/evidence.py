@@ -20,7 +20,6 @@ from sources import Positioned
 from crash.memory import ROOT, Leaf, Tree
 from cursus import layout
 from cursus.evidence.entry_findings import findings_of_names, unreadable
-from cursus.evidence.listing import entry_at
 from cursus.evidence.segment_scan import scan_segment
 from cursus.findings import Finding
 from cursus.formats.offset_index import Prefix
@@ -72,14 +71,21 @@ class MemoryEvidence:
         self._children: dict[str, list[Entry]] = {"": []}
         for path in sorted(tree, key=os.fsencode):
             leaf = tree[path]
-            self._by_path[path] = entry = entry_at(
+            name = _name(path, leaf is None)
+            self._by_path[path] = entry = Entry(
                 path,
-                _name(path, leaf is None),
+                name.kind,
                 type="directory" if leaf is None else "file",
                 size=0 if leaf is None else len(leaf.data),
                 mtime_ns=0 if leaf is None else leaf.mtime_ns,
                 ctime_ns=0,
                 mode=DIRECTORY_MODE if leaf is None else leaf.mode,
+                dev=0,
+                ino=0,
+                topic=name.topic,
+                partition=name.partition,
+                base=name.base,
+                number=name.number,
             )
             if leaf is None:
                 self._children.setdefault(path, [])

@@ -82,20 +82,26 @@ def due_records(records: Sequence[Record], known: Idempotence) -> list[Record]:
 
     Raises :class:`FormatError` if the partition rejects a record.
     """
-    due = []
-    for item in records:
-        name = item.producer_id.decode("utf-8", "surrogateescape")
-        result = known.check(name, item.epoch, item.sequence, active=True, force=True)
-        if rejected(result):
-            raise FormatError(
-                result,
-                f"partition {item.partition} of {item.topic.decode('utf-8', 'replace')} refuses "
-                f'producer "{shorten(name)}" epoch {item.epoch} sequence {item.sequence}',
-            )
-        if result == "append":
-            known.appended(name, item.epoch, item.sequence, active=True, force=True)
-            due.append(item)
-    return due
+    return [item for item in records if _admit(item, known)]
+
+
+def _admit(item: Record, known: Idempotence, *, strict: bool = True) -> bool:
+    """Check a record, and add it to ``known``. Returns False for a duplicate.
+
+    With ``strict``, raises :class:`FormatError` if the partition rejects the record.
+    """
+    name = item.producer_id.decode("utf-8", "surrogateescape")
+    result = known.check(name, item.epoch, item.sequence, active=True, force=True)
+    if rejected(result) and strict:
+        raise FormatError(
+            result,
+            f"partition {item.partition} of {item.topic.decode('utf-8', 'replace')} refuses "
+            f'producer "{shorten(name)}" epoch {item.epoch} sequence {item.sequence}',
+        )
+    if result == "duplicate":
+        return False
+    known.appended(name, item.epoch, item.sequence, active=True, force=True)
+    return True
 
 
 def missing_reference(
@@ -221,26 +227,13 @@ class CommitPlanner:
         known = self._known.get(key)
         if known is None:
             known = self._known[key] = Idempotence(dict(self._written[key].producers))
-        due, seen = [], set()
+        due: dict[tuple[bytes, int, int], Record] = {}
         for item in missing:
-            name = item.producer_id.decode("utf-8", "surrogateescape")
-            identity = (name, item.epoch, item.sequence)
-            if identity in seen:
-                continue
-            seen.add(identity)
-            result = known.check(*identity, active=True, force=True)
-            if rejected(result) and not self._live:
-                raise FormatError(
-                    result,
-                    f"partition {key[1]} of {key[0]} refuses producer "
-                    f'"{shorten(name)}" epoch {item.epoch} sequence {item.sequence}',
-                )
-            # A record with a lower sequence number must also be written if it is missing from the
-            # log.
-            if result != "duplicate":
-                known.appended(*identity, active=True, force=True)
-            due.append(item)
-        return due
+            due.setdefault((item.producer_id, item.epoch, item.sequence), item)
+        # A record with a lower sequence number must also be written if it is missing from the log.
+        for item in due.values():
+            _admit(item, known, strict=not self._live)
+        return list(due.values())
 
     # -- offsets -----------------------------------------------------------------------
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import MutableMapping
 from dataclasses import dataclass, field
-from typing import Final
 
 from cursus.formats.checkpoints import ProducerEntry
 
@@ -50,17 +49,6 @@ class Idempotence:
         return {name: item for name, item in self.state.items() if item.sequence}
 
 
-REJECTIONS: Final = frozenset(
-    {
-        "sequence_required",
-        "first_sequence_not_one",
-        "stale_producer_epoch",
-        "new_epoch_sequence_not_one",
-        "sequence_gap",
-    }
-)
-
-
 def rejected(result: str) -> bool:
     """Is this result of :meth:`Idempotence.check` a rejection?"""
-    return result in REJECTIONS
+    return result not in {"append", "duplicate"}

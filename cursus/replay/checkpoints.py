@@ -21,8 +21,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from cursus import layout
+from cursus.catalogue import FINDINGS
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats import checkpoints
+from cursus.formats.terminal import counted
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.limited import not_a_file
 from cursus.replay.segments import PartitionLog
@@ -80,6 +82,29 @@ def judge_hwm(evidence: Evidence, log: PartitionLog, *, openable: bool) -> HwmCh
         problem = _compare(evidence, log, path, stored, min(effective, layout.MAX_OFFSET))
     told = () if problem is None else (problem,)
     return HwmCheckpoint(log.topic, log.partition, path, True, stored, effective, told)
+
+
+def explain_torn_tail(log: PartitionLog, hwm: HwmCheckpoint) -> tuple[list[Finding], HwmCheckpoint]:
+    """Add the number of missing records to the finding about a torn tail.
+
+    The high watermark shows how many records are missing. Returns the findings of the log, and the
+    checkpoint, whose finding no longer counts the same records.
+    """
+    found = list(log.findings)
+    lost = next((item.lost for item in hwm.findings if item.lost is not None), None)
+    if log.cut is None or lost is None:
+        return found, hwm
+    path, end, size = log.cut
+    for at, item in enumerate(found):
+        if (item.path, item.position, item.effect) == (path, end, "repairs"):
+            found[at] = replace(
+                item,
+                message=f"{item.message}. The high watermark was {hwm.stored}, so "
+                f"the log has lost {counted(lost.records or 0, 'record')}",
+                lost=replace(lost, bytes=size),
+                action=FINDINGS["hwm_checkpoint_ahead_of_log"].action,
+            )
+    return found, replace(hwm, findings=tuple(replace(item, lost=None) for item in hwm.findings))
 
 
 def _read(

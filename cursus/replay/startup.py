@@ -35,12 +35,10 @@ from dataclasses import dataclass, replace
 from typing import cast
 
 from cursus import layout
-from cursus.catalogue import FINDINGS
 from cursus.findings import STEP_NAMES, Finding, Lost, Step, finding
-from cursus.formats.terminal import counted
 from cursus.replay.aggregates import AggregateFiles, AggregateIndex
 from cursus.replay.batches import Batch
-from cursus.replay.checkpoints import HwmCheckpoint, judge_hwm
+from cursus.replay.checkpoints import HwmCheckpoint, explain_torn_tail, judge_hwm
 from cursus.replay.commit import Written
 from cursus.replay.consumer_groups import ConsumerReplay
 from cursus.replay.consumer_state import ConsumerResult
@@ -71,7 +69,7 @@ from cursus.replay.storage_state import (
 )
 from cursus.replay.survey import Survey, survey
 from cursus.replay.topic_making import INTERNAL_PARTITIONS
-from cursus.replay.topics import not_opened
+from cursus.replay.topics import downgrade
 from cursus.replay.transaction_records import TransactionIndex
 from cursus.replay.transactions import JournalReplay, replay_journal
 from cursus.replay.verdicts import outcomes, stops, verdict_of
@@ -104,7 +102,8 @@ class _Part:
     files: SurveyedPartition
     log: PartitionLog
     transactions: TransactionIndex
-    producers: ProducerIndex
+    producers: ProducerState
+    hwm: HwmCheckpoint
     aggregates: AggregateIndex
     openable: bool
 
@@ -126,29 +125,19 @@ class _Judge:
         self.found: dict[int, list[Finding]] = {step: [] for step in STEP_NAMES}
         self.without_step: list[Finding] = []
         self.parts: dict[PartitionKey, _Part] = {}
-        #: The producer state of the partitions that the broker opens. Step 5 reports problems with
-        #: this state.
-        self.producers: dict[PartitionKey, ProducerState] = {}
-        self.hwm: dict[PartitionKey, HwmCheckpoint] = {}
 
     def run(self) -> Plan:
         manifest, topics = self.survey.manifest, self.survey.topics
         self._walk_findings()
         self._add(manifest.findings, 1)
-        self._add(self._capacity(manifest), 1)
+        if text := self.config.exceeded_limit(manifest.partitions or {}):
+            self._add([finding("topic_capacity_exceeded", layout.MANIFEST, message=text)], 1)
         self._add(topics.findings, 2)
         consumers = ConsumerReplay(self._internal_partitions())
         for files in self.survey.partitions:
             self._take(files, consumers)
         groups = self._consumers(manifest, consumers)
         self._at_stake()
-        for key, part in self.parts.items():
-            if part.files.live:
-                self.producers[key] = part.producers.finish(
-                    self.evidence, part.log, openable=part.openable
-                )
-                self.hwm[key] = judge_hwm(self.evidence, part.log, openable=part.openable)
-                self._cut_off(key, part.log)
         journal = replay_journal(self.evidence)
         start = self._start(groups, journal)
         self._internal_topic(start)
@@ -172,15 +161,12 @@ class _Judge:
             text = not_a_file("the lock file of the log directory", lock.type)
             self._add([finding("not_regular_file", lock.path, message=text, step=1)], 1)
         for item in self.evidence.walk_findings:
-            if item.step is not None:
-                self.found[item.step].append(item)
-                continue
-            step = self._step_of(item.path) if item.effect in {"refuses", "unknown"} else None
-            if item.effect in {"refuses", "unknown"} and step is None:
+            step = item.step or (self._step_of(item.path) if stops(item) else None)
+            if step is not None:
+                self._add([item], step)
+            elif stops(item):
                 # A broker would not open this file, so it would not notice the problem.
                 self.without_step.append(replace(item, effect="ignores", severity="info"))
-            elif step is not None:
-                self.found[step].append(replace(item, step=step))
             else:
                 self.without_step.append(item)
 
@@ -194,29 +180,6 @@ class _Judge:
         if layout.is_topic_name(name):
             return 3 if name == layout.INTERNAL_TOPIC and "/" in path else 2
         return None
-
-    def _capacity(self, manifest: ManifestReplay) -> Iterable[Finding]:
-        """Check the limits of docs/spec/broker.md, section 7.4, if the configuration sets them."""
-        config, definitions = self.config, manifest.definitions or ()
-        each, whole, topics = (
-            config.max_partitions_per_topic,
-            config.max_partitions,
-            config.max_topics,
-        )
-        texts = [
-            f'topic "{item.name}" has {item.partitions:,} partitions, but the limit is {each:,}'
-            for item in definitions
-            if each is not None and item.partitions > each
-        ][:1]
-        total = sum(item.partitions for item in definitions)
-        if whole is not None and total > whole:
-            texts.append(f"the manifest declares {total:,} partitions, but the limit is {whole:,}")
-        if topics is not None and len(definitions) > topics:
-            texts.append(
-                f"the manifest declares {len(definitions):,} topics, but the limit is {topics:,}"
-            )
-        for text in texts[:1]:
-            yield finding("topic_capacity_exceeded", layout.MANIFEST, message=text)
 
     # -- steps 2 and 3: the logs -----------------------------------------------------
 
@@ -239,31 +202,28 @@ class _Judge:
             for batch in scanned.rows if files.live else ():
                 for visit in visits:
                     visit(batch)
-        log = judge_partition(files, reports)
-        head = head_missing(log, self.survey.manifest.by_name.get(topic))
-        if head is not None:
-            log = replace(log, findings=(*log.findings, head))
-        log = self._softened(log, files)
+        log = self._log(files, reports)
         openable = files.live and bool(log.segments) and not any(map(stops, log.findings))
+        if files.live:
+            state = producers.finish(self.evidence, log, openable=openable)
+            hwm = judge_hwm(self.evidence, log, openable=openable)
+        else:
+            state, hwm = ProducerState.of_none(log), HwmCheckpoint.of_none(log)
+        found, hwm = explain_torn_tail(log, hwm)
+        self._add(found, 3 if files.internal else 2)
         self.parts[topic, partition] = _Part(
-            files, log, transactions, producers, aggregates, openable
+            files, log, transactions, state, hwm, aggregates, openable
         )
-        self._add(log.findings, 3 if files.internal else 2)
 
-    def _softened(self, log: PartitionLog, files: SurveyedPartition) -> PartitionLog:
-        """Adjust the findings of a partition that the broker does not open."""
-        state = self.survey.topics.topics[log.topic].state
-        if state == "resumable":
-            # The broker empties this directory at startup, so nothing in it can stop the broker.
-            return replace(log, findings=tuple(map(_set_aside, log.findings)))
-        if state == "undeclared":
-            # The broker does not open this partition, so it does not check or repair the partition.
-            return replace(log, findings=tuple(map(not_opened, log.findings)))
+    def _log(self, files: SurveyedPartition, reports: Sequence[SegmentReport]) -> PartitionLog:
+        """Check the segments of a partition against each other and against their topic."""
+        topic = self.survey.topics.topics[files.topic]
+        log = judge_partition(files, reports)
+        head = head_missing(log, topic.definition)
+        found = log.findings if head is None else (*log.findings, head)
         if not files.live:
-            # The directory contains more partitions than the manifest declares. The broker does not
-            # repair the extra partitions, but they can still prevent startup.
-            return replace(log, findings=tuple(map(_left_alone, log.findings)))
-        return log
+            found = tuple(downgrade(item, topic.state) for item in found)
+        return replace(log, findings=found)
 
     def _at_stake(self) -> None:
         """Add the amount of affected data to the findings about unfinished truncations."""
@@ -276,27 +236,6 @@ class _Judge:
             else item
             for item in self.found[2]
         ]
-
-    def _cut_off(self, key: PartitionKey, log: PartitionLog) -> None:
-        """Add the number of missing records to the finding about a torn tail.
-
-        The high watermark shows how many records are missing.
-        """
-        hwm = self.hwm[key]
-        lost = next((item.lost for item in hwm.findings if item.lost is not None), None)
-        if log.cut is None or lost is None:
-            return
-        self.hwm[key] = replace(hwm, findings=tuple(replace(i, lost=None) for i in hwm.findings))
-        path, end, size = log.cut
-        for at, item in enumerate(self.found[2]):
-            if (item.path, item.position, item.effect) == (path, end, "repairs"):
-                self.found[2][at] = replace(
-                    item,
-                    message=f"{item.message}. The high watermark was {hwm.stored}, so "
-                    f"the log has lost {counted(lost.records or 0, 'record')}",
-                    lost=replace(lost, bytes=size),
-                    action=FINDINGS["hwm_checkpoint_ahead_of_log"].action,
-                )
 
     def _internal_partitions(self) -> int:
         internal = self.survey.topics.topics.get(layout.INTERNAL_TOPIC)
@@ -327,8 +266,8 @@ class _Judge:
         storage = StorageState.of(
             self.survey.manifest.definitions or (),
             (
-                LogState.of(part.log, self.hwm[key].stored, self.producers[key].effective)
-                for key, part in self.parts.items()
+                LogState.of(part.log, part.hwm.stored, part.producers.effective)
+                for part in self.parts.values()
                 if part.openable
             ),
             consumers,
@@ -354,7 +293,7 @@ class _Judge:
             decided = (item for item in topics if item.code == "truncation_resumable")
             self._add(start.truncations(decided, groups_known=known), 4)
         written = {
-            key: Written(part.transactions, self.producers[key].from_log)
+            key: Written(part.transactions, part.producers.from_log)
             for key, part in self.parts.items()
             if part.openable
         }
@@ -413,7 +352,8 @@ class _Judge:
             for append in writes.appends
             for record in append.records
         }
-        for key, state in self.producers.items():
+        for key, part in self.parts.items():
+            state = part.producers
             for item in state.findings if written else ():
                 if item.code != "producer_checkpoint_ahead_of_log":
                     continue
@@ -430,28 +370,20 @@ class _Judge:
                         "it finishes the commit at startup.",
                     )
                     found = tuple(told if each is item else each for each in state.findings)
-                    self.producers[key] = replace(state, findings=found)
+                    part.producers = replace(state, findings=found)
 
     def _checkpoints(self, part: _Part) -> Partition:
         """Step 5: check the checkpoints and aggregate files of one partition."""
-        log, key = part.log, (part.log.topic, part.log.partition)
-        if not part.files.live:
-            return Partition(
-                log,
-                False,
-                part.transactions,
-                ProducerState.of_none(log),
-                AggregateFiles.of_none(log),
-                HwmCheckpoint.of_none(log),
-            )
-        hwm, producers = self.hwm[key], self.producers[key]
+        log, hwm, producers = part.log, part.hwm, part.producers
         self._add(hwm.findings, 5)
         self._add(producers.findings, 5)
         if log.gap is not None and producers.in_gap:
             self._explain(log.gap, f"the last records of producers: {listed(producers.in_gap)}")
-        aggregates = part.aggregates.finish(self.evidence, log, openable=part.openable)
+        aggregates = AggregateFiles.of_none(log)
+        if part.files.live:
+            aggregates = part.aggregates.finish(self.evidence, log, openable=part.openable)
         self._add(aggregates.findings, 5)
-        return Partition(log, True, part.transactions, producers, aggregates, hwm)
+        return Partition(log, part.files.live, part.transactions, producers, aggregates, hwm)
 
     # -- the verdict ---------------------------------------------------------------------
 
@@ -519,15 +451,6 @@ def _with_losses(item: Finding, logs: Sequence[PartitionLog]) -> Finding:
     return replace(item, lost=lost)
 
 
-def _set_aside(item: Finding) -> Finding:
-    return replace(item, effect="ignores", severity="info")
-
-
-def _left_alone(item: Finding) -> Finding:
-    """Adjust a finding about a partition that the broker does not open and does not repair."""
-    return not_opened(item) if item.effect in {"recovers", "repairs"} else item
-
-
 def _openings(
     start: Start, parts: Mapping[PartitionKey, _Part], partitions: Mapping[PartitionKey, Partition]
 ) -> list[Opening]:
@@ -541,8 +464,8 @@ def _openings(
         if key in parts and parts[key].openable:
             start.marker(key, parts[key].files.files.markers)
         start.index(key)
-        start.hwm(key, found.hwm if found is not None and found.live else None)
-        if found is not None and found.live:
+        start.hwm(key, found.hwm if found is not None else None)
+        if found is not None:
             start.producers(key, found.producers)
             start.aggregates(key, found.aggregates)
     return start.openings

@@ -42,3 +42,21 @@ class StartupConfig:
         if isinstance(size, int) and size >= _SMALLEST_INDEX:
             found["index_bytes"] = size
         return cls(**found)
+
+    def exceeded_limit(self, partitions: Mapping[str, int]) -> str:
+        """Describe the first exceeded limit. The result is empty if no limit is exceeded.
+
+        ``partitions`` contains the number of partitions of each declared topic.
+        Source: docs/spec/broker.md, section 7.4.
+        """
+        each = self.max_partitions_per_topic
+        for name, count in partitions.items():
+            if each is not None and count > each:
+                return f'topic "{name}" has {count:,} partitions, but the limit is {each:,}'
+        for noun, count, limit in (
+            ("partitions", sum(partitions.values()), self.max_partitions),
+            ("topics", len(partitions), self.max_topics),
+        ):
+            if limit is not None and count > limit:
+                return f"the manifest declares {count:,} {noun}, but the limit is {limit:,}"
+        return ""

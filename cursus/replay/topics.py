@@ -115,7 +115,7 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
     for name in sorted(set(topics) - set(declared)):
         told = _judge_names(evidence, topics[name])
         if topics[name].state == "undeclared":
-            told = map(not_opened, told)
+            told = [downgrade(item, "undeclared") for item in told]
         found.extend(told)
     return TopicsReplay(dict(sorted(topics.items())), tuple(found), undeclared)
 
@@ -178,10 +178,20 @@ def in_the_way(evidence: Evidence, name: str, partitions: range | None = None) -
         )
 
 
-def not_opened(item: Finding) -> Finding:
-    """Adjust a finding about a directory that the broker ignores."""
-    severity = "warning" if item.severity == "error" else item.severity
-    return replace(item, effect="ignores", severity=severity)
+def downgrade(item: Finding, reason: str) -> Finding:
+    """Adjust a finding about files that the broker does not open.
+
+    ``reason`` is the state of the topic (:class:`TopicStorage`).
+    """
+    if reason == "resumable":
+        # The broker empties this directory at startup, so nothing in it can stop the broker.
+        return replace(item, effect="ignores", severity="info")
+    # The broker neither checks nor repairs an undeclared topic. It also does not repair the extra
+    # partitions of a declared topic, but they can still prevent startup.
+    if reason == "undeclared" or item.effect in {"recovers", "repairs"}:
+        severity = "warning" if item.severity == "error" else item.severity
+        return replace(item, effect="ignores", severity=severity)
+    return item
 
 
 def _collect(evidence: Evidence, topic: TopicStorage) -> None:

@@ -19,6 +19,10 @@ from cursus.layout import name_order
 REGISTRATION: Final = "group_registration"
 SNAPSHOT: Final = "offset_snapshot"
 TOMBSTONE: Final = "group_tombstone"
+#: Minimum number of partitions of ``__consumer_offsets`` (docs/spec/consumer-metadata.md, section
+#: 1).
+INTERNAL_PARTITIONS: Final = 4
+
 GROUP_KEY_PREFIX: Final = "cursus.consumer.group.v1."
 OFFSET_KEY_PREFIX: Final = "cursus.consumer.offset.v1."
 TRANSACTION_KEY_PREFIX: Final = "cursus.consumer.txn-offset.v1."
@@ -66,4 +70,4 @@ def partition_of(key: str | bytes, count: int) -> int:
 
 def internal_partitions(groups: int) -> int:
     """Return the number of partitions that ``__consumer_offsets`` needs for ``groups`` groups."""
-    return min(max(groups // 10, 4), 50)
+    return min(max(groups // 10, INTERNAL_PARTITIONS), 50)

@@ -15,17 +15,18 @@ Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Final
 
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats import consumer_metadata as cm
 from cursus.formats.canonical_json import shorten
 from cursus.formats.consumer_evidence import LaterRecord, UnversionedRecord
-from cursus.formats.consumer_keys import SNAPSHOT, TOMBSTONE
+from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, SNAPSHOT, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord, quoted
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.topic_pattern import topic_matches
-from cursus.layout import name_order
+from cursus.layout import MAX_OFFSET, name_order
 from cursus.replay import group_findings
 from cursus.replay.consumer_state import (
     FAILURE_PREFIX,
@@ -34,7 +35,6 @@ from cursus.replay.consumer_state import (
     Disposition,
     Failure,
     GroupState,
-    Phase,
     RecordState,
     RecoveryStatus,
     infrastructure_failure,
@@ -43,7 +43,6 @@ from cursus.replay.interfaces import RecordBatch, SegmentRef
 from cursus.replay.limited import Limit
 from cursus.replay.replay_rows import ScannedRecord
 
-_LAST_OFFSET: Final = 2**64 - 1
 _KEPT_PAYLOAD: Final = 4096
 #: Maximum number of partitions to try when checking whether a record is in the right partition.
 _MOST_PARTITIONS: Final = 10_000
@@ -69,7 +68,7 @@ class ConsumerReplay:
         self._identity: dict[int, bytes] = {}
         self._historical: dict[tuple[str, str, int], int] = {}
         self._limit = Limit()
-        self._hashes: dict[bytes, int] = {}
+        self._hash = cache(fnv1a64)
 
     # -- scan ----------------------------------------------------------------------
 
@@ -163,7 +162,7 @@ class ConsumerReplay:
             self._snapshot(row, record)
         else:
             self._lifecycle(row, record)
-        if offset == _LAST_OFFSET:
+        if offset == MAX_OFFSET:
             self._fail(
                 "log_reader_no_progress",
                 f"internal metadata reader made no progress partition={partition} offset={offset}",
@@ -172,9 +171,7 @@ class ConsumerReplay:
 
     def _undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
         self._keep_foreign(row, error, payload)
-        facts: dict[str, object] = {}
-        if row.form is not None:
-            facts["shape"] = row.form
+        facts = {} if row.form is None else {"shape": row.form}
         row.disposition, row.code = "rejected", error.code
         place = f"partition={row.log_partition} offset={row.log_offset}"
         self._fail(error.code, f"decode internal metadata {place}: {error.message}")
@@ -205,14 +202,13 @@ class ConsumerReplay:
                 self._historical[key] = max(self._historical.get(key, 0), item.offset)
 
     def _expected_partition(self, key: bytes, partition: int) -> bool:
-        value = self._hashes.get(key)
-        if value is None:
-            value = self._hashes[key] = fnv1a64(key)
-        most = max(self.partitions, 4)
+        value = self._hash(key)
+        most = max(self.partitions, INTERNAL_PARTITIONS)
         if value % most == partition:
             return True
         # The declared number of partitions is from a file and can be very large. So limit the loop.
-        counts = range(max(4, partition + 1), min(most, _MOST_PARTITIONS) + 1)
+        fewest = max(INTERNAL_PARTITIONS, partition + 1)
+        counts = range(fewest, min(most, _MOST_PARTITIONS) + 1)
         return any(value % count == partition for count in counts)
 
     # -- candidates ------------------------------------------------------------------
@@ -329,9 +325,9 @@ class ConsumerReplay:
         the broker can open. If a broker cannot open the internal topic, ``storage_failure`` is the
         reason. The status then contains this reason, and its counters are 0.
         """
-        self._enter("group_registration_replay")
+        self.status.phase = "group_registration_replay"
         groups, deleted = self._groups()
-        self._enter("committed_offset_replay")
+        self.status.phase = "committed_offset_replay"
         orphans = self._offsets(groups)
         epochs = {name: row.record.epoch for name, row in self._lifecycles.items() if row.record}
         if self.failure is None:
@@ -368,10 +364,6 @@ class ConsumerReplay:
             historical=self._historical,
         )
 
-    def _enter(self, phase: Phase) -> None:
-        if self.failure is None:
-            self.status.phase = phase
-
     def _groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
         groups: dict[str, GroupState] = {}
         deleted: dict[str, int] = {}
@@ -398,13 +390,11 @@ class ConsumerReplay:
         )
         for (name, topic, epoch, _), row in ordered:
             group = groups.get(name)
-            if group is None:
-                self._count("orphan_records")
-                if name in self._lifecycles:
-                    row.disposition = "snapshot_fenced_deleted"
-                else:
-                    row.disposition = "snapshot_no_lifecycle"
-                    orphans.add((name, topic))
+            if name not in self._lifecycles:
+                self._orphan(row, "snapshot_no_lifecycle")
+                orphans.add((name, topic))
+            elif group is None:
+                self._orphan(row, "snapshot_fenced_deleted")
             elif epoch != group.epoch:
                 self._orphan(row, "snapshot_fenced_epoch")
             elif self._apply(group, row):

@@ -166,9 +166,8 @@ def _frame(source: ByteSource, scan: JournalScan, position: int, profile: Profil
     if isinstance(length, JournalProblem):
         scan.problem = length
         return None
-    data = _read(source, length + 4, position + 4)
-    payload = data[:length]
-    if _U32.unpack(data[length:])[0] != tj.checksum(payload):
+    payload = _payload(source, position, length)
+    if payload is None:
         last = position + tj.OVERHEAD + length == scan.size
         scan.problem = JournalProblem(
             "journal_frame_checksum_mismatch",
@@ -319,10 +318,11 @@ def _salvage(source: ByteSource, scan: JournalScan) -> None:
             position = start + len(data) - len(mark) + 1
             continue
         position = start + at
-        budget -= _plausible(source, size, position - 4)
+        length = _plausible(source, size, position - 4)
+        budget -= length
         if budget < 0:
             return
-        frame = _good_frame(source, size, position - 4)
+        frame = _good_frame(source, position - 4, length) if length else None
         if frame is None:
             position += 1
         else:
@@ -338,15 +338,19 @@ def _plausible(source: ByteSource, size: int, position: int) -> int:
     return int(length) if fits else 0
 
 
-def _good_frame(source: ByteSource, size: int, position: int) -> JournalFrame | None:
-    length = _plausible(source, size, position)
-    if not length:
-        return None
+def _payload(source: ByteSource, position: int, length: int) -> bytes | None:
+    """Read the payload of the frame at ``position``. Returns ``None`` for a wrong checksum."""
     data = _read(source, length + 4, position + 4)
-    if _U32.unpack(data[length:])[0] != tj.checksum(data[:length]):
+    payload = data[:length]
+    return payload if _U32.unpack(data[length:])[0] == tj.checksum(payload) else None
+
+
+def _good_frame(source: ByteSource, position: int, length: int) -> JournalFrame | None:
+    payload = _payload(source, position, length)
+    if payload is None:
         return None
     try:
-        envelope = tj.decode(data[:length], versions=VERSIONS["B"])
+        envelope = tj.decode(payload, versions=VERSIONS["B"])
     except FormatError:
         return None
     return _row(envelope, envelope.transaction, position, length, salvage=True)

@@ -32,7 +32,6 @@ class PartitionFiles:
     indexes: dict[int, Entry] = field(default_factory=dict)
     markers: list[Entry] = field(default_factory=list)
     leftovers: list[Entry] = field(default_factory=list)
-    others: list[Entry] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -201,7 +201,7 @@ class ProducerIndex:
         If ``openable`` is False, the broker cannot open this partition. The end of its log is then
         unknown, so the function does not check whether the checkpoint is ahead of the log.
         """
-        path = f"{self.topic}/{layout.producers(self.partition)}"
+        path = layout.topic_file(self.topic, layout.producers(self.partition))
         entry = evidence.get(path)
         found: list[Finding] = []
         checkpoint: ProducerCheckpoint | None = None

@@ -23,6 +23,7 @@ from cursus import layout
 from cursus.findings import Finding, FormatError, Step, finding
 from cursus.formats import checkpoints
 from cursus.formats.canonical_json import shorten
+from cursus.formats.consumer_keys import INTERNAL_PARTITIONS
 from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
@@ -38,7 +39,6 @@ from cursus.replay.producers import ProducerState
 from cursus.replay.segments import PartitionLog
 from cursus.replay.storage_state import LogAppend, PartitionKey, StorageState
 from cursus.replay.topic_making import (
-    INTERNAL_PARTITIONS,
     appended,
     journal_replaced,
     make_internal_topic,
@@ -198,8 +198,7 @@ class Start:
         except FormatError as error:
             yield finding(error.code, layout.MANIFEST, message=error.message, step=3)
             return
-        if made is not None:
-            self.openings.append(made)
+        self.openings.append(made)
 
     # -- step 4 -------------------------------------------------------------------------
 

@@ -36,6 +36,7 @@ from typing import cast
 
 from cursus import layout
 from cursus.findings import STEP_NAMES, Finding, Lost, Step, finding
+from cursus.formats.consumer_keys import INTERNAL_PARTITIONS
 from cursus.replay.aggregates import AggregateFiles, AggregateIndex
 from cursus.replay.batches import Batch
 from cursus.replay.checkpoints import HwmCheckpoint, explain_torn_tail, judge_hwm
@@ -68,7 +69,6 @@ from cursus.replay.storage_state import (
     StorageState,
 )
 from cursus.replay.survey import Survey, survey
-from cursus.replay.topic_making import INTERNAL_PARTITIONS
 from cursus.replay.topics import downgrade
 from cursus.replay.transaction_records import TransactionIndex
 from cursus.replay.transactions import JournalReplay, replay_journal

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Final
 
 from cursus import layout
 from cursus.formats import checkpoints, topic_manifest
-from cursus.formats.consumer_keys import TOMBSTONE
+from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord
-from cursus.formats.topic_manifest import TopicDefinition
 from cursus.layout import FileKind
 from cursus.replay.consumer_state import GroupState
 from cursus.replay.interfaces import Entry, Evidence
@@ -36,23 +34,15 @@ from cursus.replay.storage_state import LogAppend, LogState, StorageState, raise
 from cursus.replay.topics import leftovers
 from cursus.replay.transactions import without_topic
 
-#: Minimum number of partitions of ``__consumer_offsets`` (docs/spec/consumer-metadata.md, section
-#: 1).
-INTERNAL_PARTITIONS: Final = 4
 
-
-def make_internal_topic(
-    evidence: Evidence, storage: StorageState, index_bytes: int
-) -> Opening | None:
-    """Create ``__consumer_offsets`` or add partitions. Returns ``None`` if nothing is missing.
+def make_internal_topic(evidence: Evidence, storage: StorageState, index_bytes: int) -> Opening:
+    """Create ``__consumer_offsets`` or add its missing partitions.
 
     Raises :class:`FormatError` ``counter_exhausted`` if the revision of the topic cannot be
     incremented.
     """
     name = layout.INTERNAL_TOPIC
     declared = storage.definitions.get(name)
-    if declared is not None and declared.partitions >= INTERNAL_PARTITIONS:
-        return None
     given: dict[str, object] = {"partitions": INTERNAL_PARTITIONS}
     if declared is None:
         given["cleanup_policy"] = "compact"
@@ -67,15 +57,12 @@ def make_internal_topic(
     removed, _ = leftovers(evidence, name, new if declared else None)
     changes += _removals(evidence, removed)
     changes += _partitions(storage, name, new, index_bytes)
-    changes.append(_manifest(evidence, storage.definitions.values()))
+    manifest = topic_manifest.encode(storage.definitions.values())
+    changes.append(replaced(evidence, layout.MANIFEST, manifest))
     kind, text = "create_internal_topic", f"the topic {name} does not exist yet"
     if declared is not None:
         kind, text = "grow_internal_topic", f"grow {name} to {INTERNAL_PARTITIONS} partitions"
     return opening(3, kind, name, None, text, changes)
-
-
-def _manifest(evidence: Evidence, definitions: Iterable[TopicDefinition]) -> Replace:
-    return replaced(evidence, layout.MANIFEST, topic_manifest.encode(definitions))
 
 
 def replaced(evidence: Evidence, path: str, data: bytes) -> Replace:

@@ -32,7 +32,13 @@ from cursus.replay.partition_files import PartitionFiles
 #: findings, only the lowest missing partition of each topic is reported.
 MAX_MISSING: Final = 100
 MAX_MISSING_IN_ALL: Final = 1000
+_LEFTOVER_KINDS: Final = {FileKind.COMPACTION_TEMP, FileKind.DELETED_LOG, FileKind.DELETED_INDEX}
+#: Kinds of files that show that a partition exists.
 _PARTITION_KINDS: Final = {
+    *_LEFTOVER_KINDS,
+    FileKind.SEGMENT_LOG,
+    FileKind.SEGMENT_INDEX,
+    FileKind.COMPACTION_MARKER,
     FileKind.HWM,
     FileKind.PRODUCERS,
     FileKind.PARTITION_LOCK,
@@ -89,8 +95,7 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
                 "undeclared_persisted_topic",
                 name,
                 message=f'directory "{name}" holds topic logs, but the manifest does not declare '
-                "the "
-                "topic",
+                "the topic",
                 topic=name,
             )
         )
@@ -201,23 +206,19 @@ def _collect(evidence: Evidence, topic: TopicStorage) -> None:
             continue
         if entry.base is not None and entry.base > layout.MAX_OFFSET:
             continue
+        if kind not in _PARTITION_KINDS or (kind is FileKind.SEGMENT_LOG and entry.type != "file"):
+            continue
+        files = topic.partitions.setdefault(entry.partition, PartitionFiles())
         if kind is FileKind.SEGMENT_LOG:
-            if entry.type == "file":
-                topic.partitions.setdefault(entry.partition, PartitionFiles()).logs.append(entry)
-        elif kind is FileKind.DELETED_LOG:
-            files = topic.partitions.setdefault(entry.partition, PartitionFiles())
-            files.leftovers.append(entry)
-            if entry.type == "file":
-                files.deleted.append(entry)
+            files.logs.append(entry)
         elif kind is FileKind.SEGMENT_INDEX:
-            files = topic.partitions.setdefault(entry.partition, PartitionFiles())
             files.indexes[entry.base or 0] = entry
         elif kind is FileKind.COMPACTION_MARKER:
-            topic.partitions.setdefault(entry.partition, PartitionFiles()).markers.append(entry)
-        elif kind in {FileKind.COMPACTION_TEMP, FileKind.DELETED_INDEX}:
-            topic.partitions.setdefault(entry.partition, PartitionFiles()).leftovers.append(entry)
-        elif kind in _PARTITION_KINDS:
-            topic.partitions.setdefault(entry.partition, PartitionFiles()).others.append(entry)
+            files.markers.append(entry)
+        elif kind in _LEFTOVER_KINDS:
+            files.leftovers.append(entry)
+            if kind is FileKind.DELETED_LOG and entry.type == "file":
+                files.deleted.append(entry)
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,7 +369,7 @@ def _judge_marker(
 ) -> Iterable[Finding]:
     """Check the lifecycle marker, and set the state of ``topic`` if a truncation is unfinished."""
     name, epoch = definition.name, definition.lifecycle_epoch
-    found, problem = _read_epoch(evidence, f"{name}/{layout.LIFECYCLE_EPOCH}")
+    found, problem = _read_epoch(evidence, layout.topic_file(name, layout.LIFECYCLE_EPOCH))
     if problem is not None:
         yield problem
         return
@@ -379,7 +380,7 @@ def _judge_marker(
     if found is not None and found > epoch:
         yield finding(
             "lifecycle_marker_ahead",
-            f"{name}/{layout.LIFECYCLE_EPOCH}",
+            layout.topic_file(name, layout.LIFECYCLE_EPOCH),
             message=f"the lifecycle marker says epoch {found}, but the manifest says {epoch}",
             **facts,  # type: ignore[arg-type]
         )
@@ -428,7 +429,7 @@ def _proves_decision(evidence: Evidence, definition: TopicDefinition) -> tuple[b
 
     Source: docs/spec/README.md, decision 33.
     """
-    path = f"{definition.name}/{layout.LIFECYCLE_EPOCH_TEMP}"
+    path = layout.topic_file(definition.name, layout.LIFECYCLE_EPOCH_TEMP)
     entry = evidence.get(path)
     if entry is None or entry.type != "file" or definition.name == layout.INTERNAL_TOPIC:
         return False, False

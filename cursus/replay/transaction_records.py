@@ -12,6 +12,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Final
 
 from cursus.findings import Finding, Severity, finding
@@ -21,8 +22,6 @@ from cursus.formats.terminal import counted
 from cursus.replay.interfaces import RowBatch
 from cursus.replay.replay_rows import MAX_ADDRESSES, MarkerRow, OpenRun, add_sequences
 from cursus.replay.transactions import JournalReplay
-
-MAX_SEQUENCE: Final = 2**64 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +55,7 @@ class OpenRecords:
                 runs.append((first, last))
         found = set()
         for sequence in sequences:
-            at = bisect_right(runs, (sequence, MAX_SEQUENCE)) - 1
+            at = bisect_right(runs, sequence, key=itemgetter(0)) - 1
             if at >= 0 and runs[at][0] <= sequence <= runs[at][1]:
                 found.add(sequence)
         return found

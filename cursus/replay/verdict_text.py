@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 from cursus.catalogue import FINDINGS
-from cursus.findings import Finding, Lost
+from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted, spanned
@@ -45,13 +45,7 @@ EMPTY: Final = (
     "STARTS CLEAN (EMPTY)",
     "a broker starts with nothing, because this directory has no manifest and no topics.",
 )
-STEP_TITLES: Final[Mapping[int, str]] = {
-    1: "topic manifest",
-    2: "topic storage",
-    3: "consumer metadata",
-    4: "transaction journal",
-    5: "checkpoints",
-}
+STEP_TITLES: Final = {step: name.replace("_", " ") for step, name in STEP_NAMES.items()}
 _OUTCOMES: Final[Mapping[str, str]] = {
     "passed": "passed",
     "repairs": "repairs",

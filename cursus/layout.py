@@ -409,3 +409,8 @@ def aggregate_file(partition: int, kind: FileKind) -> str:
         if candidate is kind:
             return f"partition_{partition}_{suffix}"
     raise ValueError(f"{kind} is not an aggregate file")
+
+
+def aggregate_path(topic: str, partition: int, kind: FileKind) -> str:
+    """Return the path of an aggregate file, relative to ``log_dir``."""
+    return f"{topic}/{aggregate_directory(partition)}/{aggregate_file(partition, kind)}"

@@ -36,13 +36,13 @@ from typing import Final
 from cursus.formats.fnv1a import fnv1a64
 
 INDEX_ENTRY_BYTES: Final = 32
-_INDEX_ENTRY = struct.Struct(">QQQQ")
-_KEY_HEAD = struct.Struct(">QH")
+INDEX_ENTRY = struct.Struct(">QQQQ")
+KEY_HEAD = struct.Struct(">QH")
 _U16 = struct.Struct(">H")
-_VERSION_LENGTH = struct.Struct(">QI")
-assert _INDEX_ENTRY.size == INDEX_ENTRY_BYTES
-assert _KEY_HEAD.size == 10
-assert _VERSION_LENGTH.size == 12
+VERSION_LENGTH = struct.Struct(">QI")
+assert INDEX_ENTRY.size == INDEX_ENTRY_BYTES
+assert KEY_HEAD.size == 10
+assert VERSION_LENGTH.size == 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,13 +81,13 @@ class AggregateSnapshot:
 def decode_index(data: bytes) -> tuple[list[AggregateIndexEntry], int]:
     """Return the complete entries, and the byte position after them."""
     whole = len(data) - len(data) % INDEX_ENTRY_BYTES
-    entries = [AggregateIndexEntry(*fields) for fields in _INDEX_ENTRY.iter_unpack(data[:whole])]
+    entries = [AggregateIndexEntry(*fields) for fields in INDEX_ENTRY.iter_unpack(data[:whole])]
     return entries, whole
 
 
 def encode_index_entry(entry: AggregateIndexEntry) -> bytes:
     """Encode an entry of 32 bytes."""
-    return _INDEX_ENTRY.pack(entry.key_hash, entry.version, entry.offset, entry.position)
+    return INDEX_ENTRY.pack(entry.key_hash, entry.version, entry.offset, entry.position)
 
 
 def decode_keys(data: bytes) -> tuple[list[AggregateKey], int]:
@@ -95,7 +95,7 @@ def decode_keys(data: bytes) -> tuple[list[AggregateKey], int]:
     found = []
     at = 0
     while at + 10 <= len(data):
-        key_hash, length = _KEY_HEAD.unpack_from(data, at)
+        key_hash, length = KEY_HEAD.unpack_from(data, at)
         if at + 10 + length > len(data):
             break
         found.append(AggregateKey(key_hash, data[at + 10 : at + 10 + length], at))
@@ -105,7 +105,7 @@ def decode_keys(data: bytes) -> tuple[list[AggregateKey], int]:
 
 def encode_key(key: bytes) -> bytes:
     """Encode the record of a key. The key can have at most 65,535 bytes."""
-    return _KEY_HEAD.pack(fnv1a64(key), len(key)) + key
+    return KEY_HEAD.pack(fnv1a64(key), len(key)) + key
 
 
 def decode_snapshots(data: bytes) -> tuple[list[AggregateSnapshot], int]:
@@ -117,7 +117,7 @@ def decode_snapshots(data: bytes) -> tuple[list[AggregateSnapshot], int]:
         fixed = at + 2 + length
         if fixed + 12 > len(data):
             break
-        version, size = _VERSION_LENGTH.unpack_from(data, fixed)
+        version, size = VERSION_LENGTH.unpack_from(data, fixed)
         end = fixed + 12 + size
         if end > len(data):
             break
@@ -129,4 +129,4 @@ def decode_snapshots(data: bytes) -> tuple[list[AggregateSnapshot], int]:
 
 def encode_snapshot(key: bytes, version: int, payload: bytes) -> bytes:
     """Encode a snapshot record."""
-    return _U16.pack(len(key)) + key + _VERSION_LENGTH.pack(version, len(payload)) + payload
+    return _U16.pack(len(key)) + key + VERSION_LENGTH.pack(version, len(payload)) + payload

@@ -14,11 +14,11 @@ Source: docs/spec/journal.md, section 7; docs/spec/README.md, decision 36.
 
 from __future__ import annotations
 
-import struct
 from array import array
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Final
 
 import numpy as np
@@ -45,7 +45,6 @@ MAX_GAPS: Final = 100
 MAX_KEYS: Final = 1_000_000
 MAX_SNAPSHOTS: Final = 1_000_000
 _CHUNK: Final = 1 << 20
-_ENTRY = struct.Struct(">QQQQ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,11 +91,10 @@ class AggregateIndex:
         self.partition = partition
         self.event_sourcing = event_sourcing
         self._versions: dict[bytes, int] = {}
-        self._hashes: dict[bytes, int] = {}
+        self._hash = cache(fnv1a64)
         self._entries: array[int] = array("Q")  # three numbers per event: hash, version, offset
         self._gaps: list[Finding] = []
         self._gap_count = 0
-        self._events = 0
         self._begins_late = log_start > 0
 
     def visit(self, batch: RowBatch) -> None:
@@ -104,15 +102,11 @@ class AggregateIndex:
         if not self.event_sourcing:
             return
         events = batch.aggregates
-        if len(events) and not self._take_in_order(events, self._begins_late):
-            self._take_each(events, batch.segment, self._begins_late)
+        if len(events) and not self._take_in_order(events):
+            self._take_each(events, batch.segment)
 
-    def _take_in_order(self, events: AggregateEvents, late: bool) -> bool:
-        """Add the events if the versions of every key increase by 1. Otherwise, add none of them.
-
-        If ``late`` is True, the log does not begin at offset 0. The first version of a key can then
-        be above 1.
-        """
+    def _take_in_order(self, events: AggregateEvents) -> bool:
+        """Add all events if the versions of every key increase by 1. Otherwise, add none."""
         order = np.argsort(events.key, kind="stable")
         keys, versions = events.key[order], events.version[order]
         same = keys[1:] == keys[:-1]
@@ -123,19 +117,16 @@ class AggregateIndex:
         heads = np.flatnonzero(np.append(True, ~same))
         ends = np.append(heads[1:], len(keys)) - 1
         for key, version in zip(keys[heads].tolist(), versions[heads].tolist(), strict=True):
-            known = self._versions.get(events.keys[key])
-            expected = 1 if known is None else known + 1
-            if version != expected and not (known is None and late):
+            if not self._is_next(events.keys[key], version):
                 return False
         for key, version in zip(keys[ends].tolist(), versions[ends].tolist(), strict=True):
             self._versions[events.keys[key]] = version
         hashes = np.array([self._hash(key) for key in events.keys], np.uint64)
         rows = np.column_stack((hashes[events.key], events.version, events.offset))
         self._entries.frombytes(rows.tobytes())
-        self._events += len(events)
         return True
 
-    def _take_each(self, events: AggregateEvents, segment: SegmentRef, late: bool) -> None:
+    def _take_each(self, events: AggregateEvents, segment: SegmentRef) -> None:
         path = segment.path
         rows = zip(
             events.key.tolist(),
@@ -147,22 +138,18 @@ class AggregateIndex:
         )
         for code, version, offset, position, length in rows:
             key = events.keys[code]
-            known = self._versions.get(key)
-            if known is not None and version <= known:
+            known = self._versions.get(key, 0)
+            if version <= known:
                 continue
-            expected = 1 if known is None else known + 1
-            # If the log does not begin at offset 0, the first version of a key can be above 1.
-            if version != expected and not (known is None and late):
-                self._gap(path, position, length, key, expected, version)
+            if not self._is_next(key, version):
+                self._gap(path, position, length, key, known + 1, version)
             self._versions[key] = version
             self._entries.extend((self._hash(key), version, offset))
-            self._events += 1
 
-    def _hash(self, key: bytes) -> int:
-        value = self._hashes.get(key)
-        if value is None:
-            value = self._hashes[key] = fnv1a64(key)
-        return value
+    def _is_next(self, key: bytes, version: int) -> bool:
+        known = self._versions.get(key, 0)
+        # If the log does not begin at offset 0, the first version of a key can be above 1.
+        return version == known + 1 or (not known and self._begins_late)
 
     def _gap(
         self, path: str, position: int, length: int, key: bytes, expected: int, version: int
@@ -190,22 +177,21 @@ class AggregateIndex:
 
         ``openable`` is True if the broker would open this partition.
         """
-        directory = f"{self.topic}/{layout.aggregate_directory(self.partition)}"
+        directory = layout.topic_file(self.topic, layout.aggregate_directory(self.partition))
         # Do not report gaps that are caused by damage, which has its own finding.
         found = self._told_gaps() if openable else []
         entry = evidence.get(directory)
         rows: list[SnapshotRow] = []
         if entry is not None and entry.type == "directory":
             hashes: set[int] | None = set()
-            with_file = _Files(evidence, directory, self.partition, found)
-            with with_file.open(FileKind.AGGREGATE_KEYS) as file:
+            with _opened(evidence, self._path(FileKind.AGGREGATE_KEYS), found) as file:
                 if file is not None:
                     hashes = _keys(file, found)
-            with with_file.open(FileKind.AGGREGATE_INDEX) as file:
+            with _opened(evidence, self._path(FileKind.AGGREGATE_INDEX), found) as file:
                 if file is not None:
                     live = bool(evidence.in_use)
                     found.extend(self._compare(file, hashes, log, openable=openable, live=live))
-            with with_file.open(FileKind.AGGREGATE_SNAPSHOTS) as file:
+            with _opened(evidence, self._path(FileKind.AGGREGATE_SNAPSHOTS), found) as file:
                 if file is not None:
                     rows = _snapshots(file, found)
                     if self.event_sourcing and openable and not evidence.in_use:
@@ -215,11 +201,14 @@ class AggregateIndex:
             partition=self.partition,
             event_sourcing=self.event_sourcing,
             versions=dict(sorted(self._versions.items())),
-            events=self._events,
+            events=len(self._entries) // 3,
             gaps=self._gap_count,
             snapshots=tuple(rows),
             findings=tuple(found),
         )
+
+    def _path(self, kind: FileKind) -> str:
+        return layout.aggregate_path(self.topic, self.partition, kind)
 
     def _ahead_of_log(self, path: str, rows: Iterable[SnapshotRow]) -> Iterable[Finding]:
         """Report snapshots with a higher version than the last event of the same key in the log."""
@@ -320,52 +309,41 @@ class _File:
         return self._data[offset : offset + length]
 
 
-class _Files:
-    """Opens the three aggregate files of a partition. Adds a finding if a file cannot be opened."""
-
-    def __init__(
-        self, evidence: Evidence, directory: str, partition: int, found: list[Finding]
-    ) -> None:
-        self.evidence = evidence
-        self.directory = directory
-        self.partition = partition
-        self.found = found
-
-    @contextmanager
-    def open(self, kind: FileKind) -> Iterator[_File | None]:
-        path = f"{self.directory}/{layout.aggregate_file(self.partition, kind)}"
-        entry = self.evidence.get(path)
-        if entry is None:
-            yield None
-            return
-        if entry.type != "file":
-            text = not_a_file("a file of the aggregates", entry.type)
-            told = finding("checkpoint_not_regular", path, message=text)
-            self.found.append(replace(told, effect="ignores", severity="warning"))
-            yield None
-            return
+@contextmanager
+def _opened(evidence: Evidence, path: str, found: list[Finding]) -> Iterator[_File | None]:
+    """Open an aggregate file. Adds a finding to ``found`` if the file cannot be opened or read."""
+    entry = evidence.get(path)
+    if entry is None:
+        yield None
+        return
+    if entry.type != "file":
+        text = not_a_file("a file of the aggregates", entry.type)
+        told = finding("checkpoint_not_regular", path, message=text)
+        found.append(replace(told, effect="ignores", severity="warning"))
+        yield None
+        return
+    try:
+        source = evidence.open(path)
+    except UnreadableError as error:
+        found.append(replace(error.finding, step=5))
+        yield None
+        return
+    with source:
         try:
-            source = self.evidence.open(path)
-        except UnreadableError as error:
-            self.found.append(replace(error.finding, step=5))
-            yield None
-            return
-        with source:
-            try:
-                yield _File(path, source)
-            except OSError as error:
-                text = f"cannot be read: {error.strerror or error}"
-                told = finding("file_unreadable", path, message=text, effect="recovers", step=5)
-                self.found.append(told)
+            yield _File(path, source)
+        except OSError as error:
+            text = f"cannot be read: {error.strerror or error}"
+            told = finding("file_unreadable", path, message=text, effect="recovers", step=5)
+            found.append(told)
 
 
 def _index(file: _File, whole: int) -> Iterator[tuple[int, int, int, int]]:
     """Return the position, hash, version and offset of every complete entry."""
-    step = _CHUNK
-    for start in range(0, whole, step):
-        data = file.get(start, min(step, whole - start))
+    for start in range(0, whole, _CHUNK):
+        data = file.get(start, min(_CHUNK, whole - start))
         usable = len(data) - len(data) % af.INDEX_ENTRY_BYTES
-        for number, (key_hash, version, offset, _) in enumerate(_ENTRY.iter_unpack(data[:usable])):
+        entries = af.INDEX_ENTRY.iter_unpack(data[:usable])
+        for number, (key_hash, version, offset, _) in enumerate(entries):
             yield start + af.INDEX_ENTRY_BYTES * number, key_hash, version, offset
 
 
@@ -378,7 +356,7 @@ def _keys(file: _File, found: list[Finding]) -> set[int] | None:
         head = file.get(at, 10)
         if len(head) < 10:
             return hashes
-        value, length = int.from_bytes(head[:8], "big"), int.from_bytes(head[8:], "big")
+        value, length = af.KEY_HEAD.unpack(head)
         if at + 10 + length > file.size:
             break
         if count >= MAX_KEYS:
@@ -406,7 +384,7 @@ def _snapshots(file: _File, found: list[Finding]) -> list[SnapshotRow]:
         key, rest = file.get(at + 2, key_length), file.get(fixed, 12)
         if len(key) < key_length or len(rest) < 12 or len(rows) >= MAX_SNAPSHOTS:
             return rows
-        version, size = int.from_bytes(rest[:8], "big"), int.from_bytes(rest[8:], "big")
+        version, size = af.VERSION_LENGTH.unpack(rest)
         end = fixed + 12 + size
         if end > file.size:
             break

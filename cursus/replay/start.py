@@ -412,12 +412,11 @@ class Start:
 
         The broker rebuilds the index on first use.
         """
-        directory = layout.topic_file(key[0], layout.aggregate_directory(key[1]))
         wrong = [item for item in told.findings if item.code in _AGGREGATES]
         if wrong and wrong[0].effect == "recovers":
             changes = []
             for kind in (FileKind.AGGREGATE_INDEX, FileKind.AGGREGATE_KEYS):
-                path = f"{directory}/{layout.aggregate_file(key[1], kind)}"
+                path = layout.aggregate_path(*key, kind)
                 entry = self._evidence.get(path)
                 if entry is not None and entry.type == "file" and entry.size:
                     changes.append(Write(path, Stamp.of(entry), 0, b"", 0))

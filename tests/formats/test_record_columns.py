@@ -5,13 +5,16 @@ from __future__ import annotations
 import itertools
 import pickle
 from dataclasses import fields
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from plan_help import scanned_log
 
+from cursus.evidence.walk import LogDirectory
 from cursus.formats import text_column
 from cursus.formats.record import Record
 from cursus.formats.record_columns import from_records
@@ -21,6 +24,7 @@ from cursus.replay import replay_rows
 from cursus.replay.aggregates import AggregateIndex
 from cursus.replay.batches import Batch
 from cursus.replay.interfaces import RecordBatch, RowBatch, SegmentRef
+from cursus.replay.partition_files import PartitionFiles
 from cursus.replay.producers import ProducerIndex
 from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.transaction_records import TransactionIndex
@@ -138,6 +142,13 @@ def test_rows_from_columns_are_rows_from_records(records: list[Record]) -> None:
         assert plain(fast) == plain(slow)
 
 
+def finished(index: ProducerIndex | AggregateIndex) -> Any:
+    """Return the result of an index in a directory without checkpoints."""
+    with TemporaryDirectory() as empty, LogDirectory.at(empty) as evidence:
+        log = scanned_log(evidence, "orders", 0, PartitionFiles())
+        return index.finish(evidence, log, openable=True)
+
+
 def replayed(batches: list[RecordBatch]) -> Any:
     """What three visitors have in hand behind these batches."""
     transactions, producers = TransactionIndex("orders", 0), ProducerIndex("orders", 0)
@@ -145,17 +156,18 @@ def replayed(batches: list[RecordBatch]) -> Any:
     for batch in batches:
         for visitor in (transactions, producers, aggregates):
             visitor.visit(batch.to_rows())
+    state, files = finished(producers), finished(aggregates)
     return plain(
         [
             {key: (o.first_offset, o.count, o.addresses) for key, o in transactions.open.items()},
             transactions.markers,
-            list(producers._last.items()),
-            {key: plain(run) for key, run in producers._runs.items()},
-            aggregates._versions,
-            aggregates._entries.tolist(),
-            [(item.position, item.detail) for item in aggregates._gaps],
-            aggregates._gap_count,
-            aggregates._events,
+            list(state.from_log.items()),
+            [plain(run) for run in state.runs],
+            files.versions,
+            aggregates._entries.tolist(),  # only an index file would show them
+            [(item.position, item.detail) for item in files.findings],
+            files.gaps,
+            files.events,
         ]
     )
 
@@ -191,7 +203,7 @@ def test_sequences_that_jump_and_repeat_are_counted_one_by_one(
     index = ProducerIndex("orders", 0)
     for part in (records[:cut], records[cut:]):
         index.visit(batch_of(part).to_rows())
-    (run,) = index._runs.values()
+    (run,) = finished(index).runs
     highest, gaps, repeats = sequences[0], 0, 0
     for seq in sequences[1:]:
         repeats += seq <= highest

@@ -255,7 +255,7 @@ class CommitPlanner:
                 offsets=tuple(OffsetItem(*item) for item in sorted(new.items())),
                 timestamp=self._as_of,
             )
-            found.append(self._storage.write_group_record(record))
+            found += self._storage.write_group_record(record)
             self._storage.groups[name] = replace(
                 group,
                 offsets={**group.offsets, topic: new},

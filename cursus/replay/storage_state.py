@@ -197,12 +197,17 @@ class StorageState:
 
     # -- groups ----------------------------------------------------------------------
 
-    def write_group_record(self, record: ConsumerRecord) -> LogAppend:
-        """Append a group record to ``__consumer_offsets``, in the partition of its key."""
+    def write_group_record(self, record: ConsumerRecord) -> list[LogAppend]:
+        """Append a group record to ``__consumer_offsets``, in the partition of its key.
+
+        The result is empty if this partition has no log. Another finding then prevents startup.
+        """
         key = record.key()
         count = self.definitions[layout.INTERNAL_TOPIC].partitions
         where = (layout.INTERNAL_TOPIC, partition_of(key, count))
-        return self.append(where, [Record(key=key.encode(), payload=cm.encode(record))])
+        if where not in self.logs:
+            return []
+        return [self.append(where, [Record(key=key.encode(), payload=cm.encode(record))])]
 
 
 def _frame(state: Transaction) -> bytes:

@@ -114,8 +114,8 @@ def resume_truncation(
     changes: list[Change] = [*_removals(evidence, there)]
     changes += _partitions(storage, name, range(definition.partitions), index_bytes)
     for group in references(storage, name):
-        append = _delete_group(storage, group, as_of)
-        changes.append(appended(evidence, append))
+        for append in _delete_group(storage, group, as_of):
+            changes.append(appended(evidence, append))
     held = storage.journal.transactions
     states = {key: without_topic(state, name) for key, state in held.items()}
     if any(states[key] is not held[key] for key in held):
@@ -146,13 +146,13 @@ def references(storage: StorageState, topic: str) -> list[GroupState]:
     return sorted(found, key=lambda group: layout.name_order(group.name))
 
 
-def _delete_group(storage: StorageState, group: GroupState, as_of: int) -> LogAppend:
+def _delete_group(storage: StorageState, group: GroupState, as_of: int) -> list[LogAppend]:
     epoch = raised(storage.epochs.get(group.name, 0), f'the epoch of group "{group.name}"')
     record = ConsumerRecord(TOMBSTONE, group.name, epoch, topic=group.topic, timestamp=as_of)
-    append = storage.write_group_record(record)
+    appends = storage.write_group_record(record)
     storage.epochs[group.name] = epoch
     del storage.groups[group.name]
-    return append
+    return appends
 
 
 def appended(evidence: Evidence, append: LogAppend) -> Write:

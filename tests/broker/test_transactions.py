@@ -322,6 +322,21 @@ def test_a_partition_that_the_group_was_not_registered_with(tmp_path: Path) -> N
     assert refusal.code == "invalid_partition"
 
 
+@pytest.mark.parametrize("partition", range(4))
+def test_a_decided_commit_with_a_missing_log_of_offsets(tmp_path: Path, partition: int) -> None:
+    """The registration and the offsets of this group are in different partitions."""
+    storage = Storage(tmp_path)
+    storage.storage.create_topic("bills", {"partitions": 1})
+    storage.register("bills", "g", 1)
+    state = committing(messages=[], offsets=[offset(0, 1, topic="bills")])
+    storage.storage.journal_append(asdict(state))
+    storage.close()
+    (tmp_path / layout.INTERNAL_TOPIC / layout.segment_log(partition, 0)).unlink()
+    refusal = plan_of(tmp_path).first_refusal
+    assert refusal is not None
+    assert refusal.code == "declared_topic_partition_missing"
+
+
 def test_a_duplicate_of_an_earlier_run_is_not_written_again(tmp_path: Path) -> None:
     with closing(prepared(tmp_path)) as storage:
         for revision in (3, 9):

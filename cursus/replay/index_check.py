@@ -130,18 +130,22 @@ def load_index(
         else:
             check.add("index_entry_mismatch", 0, not_a_file("the index", entry.type))
         return check
+    data = b""
     try:
         with evidence.open(entry.path) as source:
             size = source.size
-            prefix = _entries(source, min(size, MAX_INDEX_BYTES))
+            prefix = _faultless_entries(source)
+        if prefix is None:
+            # This slower read finds the position of a problem, and reports disk errors.
+            data = evidence.read(entry.path, MAX_INDEX_BYTES)
+            prefix = offset_index.valid_prefix(data[:MAX_INDEX_BYTES])
     except UnreadableError as error:
         check.found.append(error.finding)
         return check
     check.prefix = prefix
     check.entries = len(prefix.offsets)
     if prefix.not_increasing is not None or prefix.stray is not None:
-        stored = evidence.read(entry.path, MAX_INDEX_BYTES).rstrip(b"\0")
-        check.entries = -(-len(stored) // offset_index.ENTRY_BYTES)
+        check.entries = -(-len(data.rstrip(b"\0")) // offset_index.ENTRY_BYTES)
     if prefix.not_increasing is not None:
         check.add(
             "index_entry_not_increasing",
@@ -157,32 +161,36 @@ def load_index(
     return check
 
 
-def _entries(source: ByteSource, size: int) -> offset_index.Prefix:
-    """Read the usable entries of an index.
+def _faultless_entries(source: ByteSource) -> offset_index.Prefix | None:
+    """Read the entries of an index without reading its holes. Returns ``None`` for any problem.
 
-    The read stops at the first block that ends with zeros.
+    The entries end in the first block that ends with zeros.
     """
+    size = min(source.size, MAX_INDEX_BYTES)
     parts, at = [], 0
-    while at < size:
-        part = source.pread(min(_PIECE, size - at), at)
-        parts.append(part)
-        at += len(part)
-        if not part[-offset_index.ENTRY_BYTES :].strip(b"\0"):
-            break  # this is the end of the list or of the file
+    try:
+        while at < size:
+            part = source.pread(min(_PIECE, size - at), at)
+            parts.append(part)
+            at += len(part)
+            if not part[-offset_index.ENTRY_BYTES :].strip(b"\0"):
+                break  # this is the end of the list or of the file
+        if not _only_zeros(source, at, size):
+            return None
+    except OSError:
+        return None
     prefix = offset_index.valid_prefix(b"".join(parts))
-    if prefix.not_increasing is None and prefix.stray is None:
-        return replace(prefix, stray=_not_zero(source, at, size))
-    return prefix
+    return prefix if prefix.not_increasing is None and prefix.stray is None else None
 
 
-def _not_zero(source: ByteSource, at: int, size: int) -> int | None:
-    """Return the position of the first non-zero byte, starting at ``at``."""
+def _only_zeros(source: ByteSource, at: int, size: int) -> bool:
+    """Are all bytes from ``at`` to ``size`` zero?"""
     while at < size:
         at = source.data_from(at)
         part = source.pread(min(len(_ZEROS), max(size - at, 0)), at)
         if not part:
-            return None
+            break
         if part != _ZEROS[: len(part)]:
-            return at + len(part) - len(part.lstrip(b"\0"))
+            return False
         at += len(part)
-    return None
+    return True

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 from collections import Counter
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 
 import pytest
 from plan_help import plan_with_records
 
+from cursus import layout
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import EFFECT_ORDER, finding
 from cursus.formats import timestamps
@@ -293,3 +297,21 @@ def test_the_watermark_behind_the_last_of_all_offsets_is_written_once(small: Pat
     assert [c.data for c in changes if c.path == checkpoint and isinstance(c, Replace)] == [written]
     (small / checkpoint).write_bytes(written)
     assert checkpoint not in {action.path for action in judged(small).actions}
+
+
+@pytest.mark.parametrize("good_reads", [0, 1])
+def test_a_disk_error_in_an_offset_index_is_a_finding(
+    small: Path, monkeypatch: pytest.MonkeyPatch, good_reads: int
+) -> None:
+    index = small / "orders" / layout.segment_index(0, 0)
+    index.write_bytes(bytes(31) + b"x" + bytes(16))  # an index with a stray entry is read twice
+    real, reads = os.pread, count()
+
+    def failing(fd: int, length: int, position: int) -> bytes:
+        if os.path.samestat(os.fstat(fd), index.stat()) and next(reads) >= good_reads:
+            raise OSError(errno.EIO, "Input/output error")
+        return real(fd, length, position)
+
+    monkeypatch.setattr(os, "pread", failing)
+    (found,) = [item for item in judged(small).findings if small / item.path == index]
+    assert (found.code, found.effect, found.step) == ("file_unreadable", "recovers", 2)

@@ -15,6 +15,7 @@ from typing import Final
 
 from cursus.findings import Finding, Step, finding
 from cursus.formats import offset_index
+from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import ByteSource, Entry, Evidence, IndexMatch, UnreadableError
 from cursus.replay.limited import not_a_file
 
@@ -112,8 +113,14 @@ def index_prefix(evidence: Evidence, entry: Entry) -> offset_index.Prefix | None
 
 
 def load_index(
-    evidence: Evidence, entry: Entry | None, *, active: bool, step: Step
+    evidence: Evidence,
+    entry: Entry | None,
+    *,
+    active: bool,
+    step: Step,
+    log_bytes: int = MAX_OFFSET,
 ) -> IndexCheck | None:
+    """Read an index. ``log_bytes`` is the size that its log had when it was listed."""
     if entry is None:
         return None
     check = IndexCheck(entry, active=active, step=step)
@@ -135,8 +142,9 @@ def load_index(
         with evidence.open(entry.path) as source:
             size = source.size
             prefix = _faultless_entries(source)
-        if prefix is None:
-            # This slower read finds the position of a problem, and reports disk errors.
+        if prefix is None or (prefix.positions and prefix.positions[-1] >= log_bytes):
+            # This slower read finds the position of a problem, and reports disk errors. It also
+            # omits the entries that a running broker has added since the log was listed.
             data = evidence.read(entry.path, MAX_INDEX_BYTES)
             prefix = offset_index.valid_prefix(data[:MAX_INDEX_BYTES])
     except UnreadableError as error:

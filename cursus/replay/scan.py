@@ -84,7 +84,7 @@ def scan_segment(
     if ref.deleted:
         return SegmentReport(evidence.scan(ref, visit))
     step: Step = 3 if ref.internal else 2
-    index = load_index(evidence, files.index, active=ref.active, step=step)
+    index = load_index(evidence, files.index, active=ref.active, step=step, log_bytes=ref.size)
     prefix = index.prefix if index else None
     scan = evidence.scan(ref, visit, prefix, resume_from=resume_from)
     if index is None:

@@ -21,12 +21,15 @@ import pytest
 from broker.upkeep_help import COMPACTS, DELETES, Store, World, store
 
 from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
 from cursus.evidence import listing, looking
 from cursus.evidence.inventory import Inventory, InventoryError, take_inventory
 from cursus.evidence.looking import Concern, judged, reported
+from cursus.evidence.walk import LogDirectory
 from cursus.formats import timestamps
 from cursus.formats import transaction_journal as tj
 from cursus.formats.record import Record
+from cursus.replay.startup import plan
 from cursus.storage.durable import Operation
 
 #: System calls of a reader.
@@ -385,3 +388,17 @@ class ListsOnce(listing._Walk):
             return self._look_at(fd, parts, os.listdir(fd))
         finally:
             os.close(fd)
+
+
+def test_index_entries_that_a_broker_adds_after_the_walk_are_not_reported(tmp_path: Path) -> None:
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        storage = runtime.storage
+        assert storage is not None
+        storage.create_topic("orders", {"partitions": 1})
+        storage.publish("orders", 0, [Record(payload=bytes(5000))] * 2)
+        with LogDirectory.at(str(tmp_path)) as evidence:
+            for _ in range(600):
+                storage.publish("orders", 0, [Record(payload=bytes(5000))])
+            assert any((tmp_path / "orders" / layout.segment_index(0, 0)).read_bytes())
+            found = plan(evidence)
+    assert [item.code for item in found.findings if item.code.startswith("index_")] == []

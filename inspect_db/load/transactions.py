@@ -145,7 +145,7 @@ def _staged_offsets(states: Iterable[Transaction]) -> Iterator[Row]:
                 "topic": held.topic,
                 "partition": held.partition,
                 "committed_offset": held.offset,
-                "registration_epoch": int(held.registration_epoch or 0),
+                "registration_epoch": held.registration_epoch,
             }
 
 

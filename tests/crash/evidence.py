@@ -99,9 +99,6 @@ class MemoryEvidence:
     def children(self, directory: str) -> Sequence[Entry]:
         return self._children.get(directory, [])
 
-    def listed(self, directory: str) -> bool:
-        return directory in self._children
-
     def open(self, path: str) -> Bytes:
         leaf = self._tree.get(path)
         if not isinstance(leaf, Leaf):

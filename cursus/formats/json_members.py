@@ -12,7 +12,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
@@ -44,6 +44,7 @@ class Member:
     omit: bool = False
     nullable: bool = False  # null is different from zero, and an empty array is written as null
     later: bool = False  # only later releases write this member
+    attribute: str = ""  # the name in Python, if it differs from the name in JSON
 
 
 U64 = Annotated[int, Member("u64")]
@@ -67,8 +68,6 @@ class Table:
             name: item if isinstance(item, Member) else Member(item)
             for name, item in members.items()
         }
-        #: The attribute for each member. Only a struct can give its fields other names in JSON.
-        self.attributes: Final = {name: name for name in members}
         #: Members that are written without conversion.
         self.plain: Final = frozenset(
             name
@@ -82,13 +81,11 @@ class Table:
 
         The type of a field is ``str``, ``int`` (i64), ``bool`` or ``Annotated[type, Member(…)]``.
         """
-        fields = msgspec.structs.fields(struct)
-        members = {
-            item.encode_name: _KINDS.get(item.type) or get_args(item.type)[1] for item in fields
-        }
-        table = cls(what, struct, **members)
-        table.attributes.update({item.encode_name: item.name for item in fields})
-        return table
+        members = {}
+        for item in msgspec.structs.fields(struct):
+            member = Member(_KINDS[item.type]) if item.type in _KINDS else get_args(item.type)[1]
+            members[item.encode_name] = replace(member, attribute=item.name)
+        return cls(what, struct, **members)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,12 +107,11 @@ class Reader:
         ``name`` is the name of the object in messages.
         """
         fields, members = self.fields(value, name or table.what), table.members
-        attributes = table.attributes
         found = {}
         if self.in_order:
             for key, item in fields.items():
                 if key in members:
-                    found[attributes[key]] = self._member(members[key], item, key)
+                    found[members[key].attribute or key] = self._member(members[key], item, key)
                 else:
                     self._refuse(key, table)
         else:
@@ -123,8 +119,9 @@ class Reader:
                 if key not in members:
                     self._refuse(key, table)
         for key, member in members.items():
-            if attributes[key] not in found:
-                found[attributes[key]] = self._member(member, fields.get(key), key)
+            attribute = member.attribute or key
+            if attribute not in found:
+                found[attribute] = self._member(member, fields.get(key), key)
         return table.make(**found)
 
     def fields(self, value: JsonValue, name: str) -> dict[str, JsonValue]:
@@ -224,7 +221,7 @@ def written(value: Any, table: Table, *, later: bool = False) -> dict[str, Writa
     for name, member in table.members.items():
         if member.later and not later:
             continue
-        item = getattr(value, table.attributes[name]) if from_object else value[name]
+        item = getattr(value, member.attribute or name) if from_object else value[name]
         if item or not member.omit:
             found[name] = item if name in table.plain else _written(member, item, later)
     return found

@@ -91,7 +91,7 @@ class AggregateIndex:
         self.partition = partition
         self.event_sourcing = event_sourcing
         self._versions: dict[bytes, int] = {}
-        self._hash = cache(fnv1a64)
+        self._hash = cache(fnv1a64) if event_sourcing else fnv1a64
         self._entries: array[int] = array("Q")  # three numbers per event: hash, version, offset
         self._gaps: list[Finding] = []
         self._gap_count = 0

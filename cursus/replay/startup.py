@@ -220,10 +220,11 @@ class _Judge:
         topic = self.survey.topics.topics[files.topic]
         log = judge_partition(files, reports)
         head = head_missing(log, topic.definition)
-        found = log.findings if head is None else (*log.findings, head)
-        if not files.live:
-            found = tuple(downgrade(item, topic.state) for item in found)
-        return replace(log, findings=found)
+        if head is not None:
+            log = replace(log, findings=(*log.findings, head))
+        if files.live:
+            return log
+        return replace(log, findings=tuple(downgrade(item, topic.state) for item in log.findings))
 
     def _at_stake(self) -> None:
         """Add the amount of affected data to the findings about unfinished truncations."""
@@ -379,9 +380,10 @@ class _Judge:
         self._add(producers.findings, 5)
         if log.gap is not None and producers.in_gap:
             self._explain(log.gap, f"the last records of producers: {listed(producers.in_gap)}")
-        aggregates = AggregateFiles.of_none(log)
         if part.files.live:
             aggregates = part.aggregates.finish(self.evidence, log, openable=part.openable)
+        else:
+            aggregates = AggregateFiles.of_none(log)
         self._add(aggregates.findings, 5)
         return Partition(log, part.files.live, part.transactions, producers, aggregates, hwm)
 

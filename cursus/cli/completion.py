@@ -21,8 +21,7 @@ def completion(shell: str) -> None:
     \b
         eval "$(cursus completion bash)"
     """
-    from cursus.cli.main import main
-
+    main = click.get_current_context().find_root().command
     found = get_completion_class(shell)
     assert found is not None
     click.echo(found(main, {}, "cursus", "_CURSUS_COMPLETE").source())

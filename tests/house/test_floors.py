@@ -1,12 +1,17 @@
-"""An import only goes down (docs/design in brief: CONTRIBUTING.md, "Floors")."""
+"""Imports only go down, and no modules import each other in a cycle.
+
+Imports inside functions, under ``TYPE_CHECKING`` and by name count, too.
+"""
 
 from __future__ import annotations
 
 import ast
+from collections.abc import Collection, Iterator, Mapping
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
-from house.syntax import nodes
+from house.syntax import is_name, nodes
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -52,64 +57,110 @@ for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
 #: Only its commands talk to a running broker, as those of ``cursus`` do.
 TALKING = {"cursus.wire", "cursus.client", "cursus.cli"}
 
-#: The archive moves, so it belongs to storage; it needs an inventory (evidence) from its caller.
-SOURCES = sorted([*ROOT.glob("cursus/**/*.py"), *ROOT.glob("inspect_db/**/*.py")])
+#: The source of each module.
+SOURCES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(
+        ".__init__"
+    ): path.read_text("utf-8")
+    for path in sorted([*ROOT.glob("cursus/**/*.py"), *ROOT.glob("inspect_db/**/*.py")])
+}
 
 
 def part_of(module: str) -> str:
-    """The floor a module stands on."""
-    pieces = module.split(".")
-    if pieces[0] == "inspect_db":
-        return "inspect_db"
-    return ".".join(pieces[:2]) if len(pieces) > 1 else pieces[0]
+    """The floor of a module."""
+    return "inspect_db" if module.startswith("inspect_db") else ".".join(module.split(".")[:2])
 
 
-def imports_of(path: Path) -> set[str]:
-    """Modules of the project that a file imports, inside functions too."""
-    found: set[str] = set()
-    for node in nodes(path.read_text("utf-8")):
-        if isinstance(node, ast.Import):
-            found.update(alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and node.level == 0:
-            found.add(node.module)
-            found.update(f"{node.module}.{alias.name}" for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.level:
-            found.add("RELATIVE")
-    return {name for name in found if name.split(".")[0] in {"cursus", "inspect_db", "RELATIVE"}}
-
-
-def known_parts(modules: set[str]) -> set[str]:
-    """Parts behind imported names: `from cursus import findings` and `import cursus.findings`."""
-    parts = set()
-    for module in modules:
-        part = part_of(module)
-        if part in ALLOWED:
-            parts.add(part)
-    return parts
-
-
-@pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
-def test_imports_go_down_only(path: Path) -> None:
-    module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-    here = part_of(module)
-    imported = imports_of(path)
-    assert "RELATIVE" not in imported, "imports are absolute, so that this test sees them"
-    allowed = {here, "cursus"} | ALLOWED[here]
-    if module.startswith(("inspect_db.cli.", "inspect_db.__main__")):
-        allowed |= TALKING
-    up = {p for p in known_parts(imported) if p not in allowed}
-    assert not up, f"{module} imports upwards: {sorted(up)}"
-
-
-def test_the_test_sees_an_upward_import(tmp_path: Path) -> None:
-    bad = tmp_path / "bad.py"
-    bad.write_text("def f():\n    from cursus.storage import durable\n")
-    assert known_parts(imports_of(bad)) - ALLOWED["cursus.replay"] == {"cursus.storage"}
-
-
-def test_every_part_has_a_row() -> None:
-    parts = {
-        part_of(".".join(p.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"))
-        for p in SOURCES
+def names_in(source: str, modules: Collection[str]) -> Iterator[str]:
+    """Yield the names that a module imports."""
+    texts = {
+        node.value
+        for node in nodes(source)
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
     }
-    assert parts <= set(ALLOWED), f"no row for {sorted(parts - set(ALLOWED))}"
+    for node in nodes(source):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            assert not node.level, "imports are absolute, so that this test sees them"
+            for alias in node.names:
+                inner = f"{node.module}.{alias.name}"
+                yield inner if inner in modules else node.module
+        elif isinstance(node, ast.Call) and imports_by_name(node.func):
+            # A computed part of the name can be any text of this module, such as a command name.
+            name = node.args[0]
+            parts = name.values if isinstance(name, ast.JoinedStr) else [name]
+            for text in texts - {"__main__"}:
+                word = text.replace("-", "_")
+                yield "".join(p.value if isinstance(p, ast.Constant) else word for p in parts)
+
+
+def imports_by_name(function: ast.expr) -> bool:
+    names = ("import_module", "importlib.import_module", "__import__")
+    return any(is_name(function, name) for name in names)
+
+
+def imports(sources: Mapping[str, str]) -> dict[str, set[str]]:
+    """The other modules of the project that each module imports."""
+    return {
+        module: (set(names_in(source, sources)) & set(sources)) - {module}
+        for module, source in sources.items()
+    }
+
+
+def upward(sources: Mapping[str, str]) -> list[tuple[str, str]]:
+    """All imports that the floors do not permit."""
+    found = []
+    for module, imported in imports(sources).items():
+        allowed = {part_of(module), "cursus"} | ALLOWED[part_of(module)]
+        if module.startswith(("inspect_db.cli.", "inspect_db.__main__")):
+            allowed |= TALKING
+        found += [(module, name) for name in sorted(imported) if part_of(name) not in allowed]
+    return found
+
+
+def cycle(sources: Mapping[str, str]) -> list[str]:
+    """The modules of one import cycle, or an empty list."""
+    try:
+        TopologicalSorter(imports(sources)).prepare()
+    except CycleError as error:
+        return error.args[1][1:]
+    return []
+
+
+def test_imports_go_down_only() -> None:
+    assert not upward(SOURCES)
+
+
+def test_there_is_no_import_cycle() -> None:
+    assert not cycle(SOURCES)
+
+
+def test_the_commands_count_as_imports_of_their_programs() -> None:
+    found = imports(SOURCES)
+    assert "cursus.cli.serve" in found["cursus.cli.main"]
+    assert "inspect_db.cli.bootstrap_plan" in found["inspect_db.cli.program"]
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import cursus.storage.durable",
+        "from cursus.storage.durable import Durable",
+        "def f():\n    from cursus.storage import durable",
+        "if TYPE_CHECKING:\n    from cursus.storage.durable import Durable",
+        "importlib.import_module('cursus.storage.durable')",
+        "NAME = 'cursus.storage.durable'\n__import__(NAME)",
+        "for name in ['durable']:\n    import_module(f'cursus.storage.{name}')",
+    ],
+)
+def test_the_test_sees_an_upward_import_and_a_cycle(source: str) -> None:
+    made_up = {
+        "cursus.storage.durable": "from cursus.storage import locks",
+        "cursus.storage.locks": "import cursus.replay.plan",
+        "cursus.replay.plan": "",
+    }
+    assert (upward(made_up), cycle(made_up)) == ([], [])
+    made_up["cursus.replay.plan"] = source
+    assert upward(made_up) == [("cursus.replay.plan", "cursus.storage.durable")]
+    assert set(cycle(made_up)) == set(made_up)

@@ -61,6 +61,25 @@ def _pieces(payload: CommandPayload, without: frozenset[str]) -> list[str]:
 
 def arguments(command: Command, payload: CommandPayload) -> dict[str, str]:
     """Return the arguments of a command by name."""
+    return _plain(payload) or _parsed(command, payload)
+
+
+def _plain(payload: CommandPayload) -> dict[str, str] | None:
+    """Return the same result as :func:`_parsed` faster, or ``None`` if a field is unusual."""
+    found = dict(payload.fields)
+    if payload.positionals or not found:
+        return None
+    message = found.pop("message") if next(reversed(found)) == "message" else None
+    text = "".join([*found, *found.values()])
+    # The space is the only whitespace character that is printable.
+    if "message" in text or "=" in text or " " in text or not text.isprintable():
+        return None
+    if message is not None:
+        found["message"] = message.strip(_WHITE_SPACE)
+    return found
+
+
+def _parsed(command: Command, payload: CommandPayload) -> dict[str, str]:
     whole = _WHOLE.get(command, _NONE)
     head, mark, message = " ".join(_pieces(payload, whole)).partition(_MESSAGE)
     found: dict[str, str] = dict(_ARGUMENT.findall(head))

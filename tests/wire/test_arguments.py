@@ -94,6 +94,21 @@ def test_what_a_client_sends_is_what_the_broker_reads(fields: dict[str, str]) ->
         assert arguments(Command.PUBLISH, payload) == fields
 
 
+def test_fields_are_read_as_one_line() -> None:
+    """The expected arguments follow the two rules of docs/spec/wire-v2.md, section 4.2."""
+    chance = random.Random(1)
+    pieces = [*"abcdefghijklmnop=ä\x1c\x85 \t\n\v\f\r", "message", "message="]
+    for _ in range(20_000):
+        names = chance.sample(["topic", "key", "a", "message", "my_message"], chance.randrange(4))
+        fields = {name: "".join(chance.choices(pieces, k=chance.randrange(4))) for name in names}
+        line = " ".join(f"{name}={value}" for name, value in fields.items()).encode()
+        head, mark, message = line.partition(b"message=")
+        expected = dict(part.decode().split("=", 1) for part in head.split() if b"=" in part)
+        if mark:
+            expected["message"] = message.strip().decode()
+        assert arguments(Command.PUBLISH, CommandPayload(fields)) == expected
+
+
 def test_a_client_refuses_what_would_be_damaged() -> None:
     for fields in (
         {"key": "a b"},

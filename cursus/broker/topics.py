@@ -44,6 +44,8 @@ class Topics:
         self._settings = settings
         self._ticks = ticks
         self._definitions = dict(definitions)
+        #: Every declared topic.
+        self.definitions: Mapping[str, TopicDefinition] = MappingProxyType(self._definitions)
         self._found = dict(found)
         self._visibility = dict(visibility)
         self._partitions: dict[Key, Partition] = {}
@@ -51,11 +53,6 @@ class Topics:
         self.closed = False
 
     # -- current state ---------------------------------------------------------------------
-
-    @property
-    def definitions(self) -> Mapping[str, TopicDefinition]:
-        """Every declared topic."""
-        return MappingProxyType(self._definitions)
 
     @property
     def used(self) -> list[Partition]:

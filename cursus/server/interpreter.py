@@ -12,8 +12,10 @@ from typing import Any, Final
 
 from cursus.evidence.collector import collect_rarely
 
-#: Maximum time in seconds for which a thread with a long computation can delay the event loop.
-_SWITCH_SECONDS: Final = 0.0005
+#: Seconds after which a waiting thread demands the interpreter lock. This wait starts again after
+#: each system call of the event loop. It must therefore be shorter than one request, or a busy loop
+#: delays the threads that write to the disk.
+_SWITCH_SECONDS: Final = 0.00002
 #: Options of malloc.h, in bytes. Without them, the C library returns the memory of each large
 #: request to the system, and the next request causes hundreds of page faults.
 _M_TRIM_THRESHOLD: Final = -1, 128 << 20

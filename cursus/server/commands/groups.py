@@ -258,7 +258,7 @@ def commit(call: Call) -> Outcome:
                 reason = f"{text} current={committed} got={offset}"
                 raise refuse("offset_regression", reason=reason)
         return ok(validated=True)
-    return _committed(call, name, topic, {partition: offset}, ok())
+    return _committed(call, name, topic, {partition: offset}, b"OK")
 
 
 def batch_commit(call: Call) -> Outcome:

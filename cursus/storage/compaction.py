@@ -25,7 +25,7 @@ from cursus.formats.record import Record
 from cursus.storage.durable import FILE_MODE, FileSystem, WritableFile
 from cursus.storage.log_reading import Extent, segment_frames
 from cursus.storage.log_settings import LogSettings, dirty_ratio
-from cursus.storage.segment_files import IndexShape, PartitionPaths
+from cursus.storage.segment_files import IndexSizes, PartitionPaths
 from cursus.storage.segment_reader import Frame
 
 #: The remaining records are written in pieces of about this size, in bytes.
@@ -175,7 +175,7 @@ def rewrite(
     base: int,
     frames: Iterable[Frame],
     found: Survey,
-    shape: IndexShape,
+    sizes: IndexSizes,
 ) -> Rewritten:
     """Copy the remaining records of a segment to a new file (steps 1 to 4 of the specification)."""
     status = fs.status(paths.log(base))
@@ -184,7 +184,7 @@ def rewrite(
     remove_temporaries(fs, paths, base)
     log_path, index_path, _ = _temporaries(paths, base, 0)
     with fs.create(log_path) as log, fs.create(index_path) as index:
-        removed = _copy(log, index, frames, found, shape)
+        removed = _copy(log, index, frames, found, sizes)
         log.fsync()
         index.fsync()
         size = log.size
@@ -200,7 +200,7 @@ def _copy(
     index: WritableFile,
     frames: Iterable[Frame],
     found: Survey,
-    shape: IndexShape,
+    sizes: IndexSizes,
 ) -> int:
     """Write the remaining records and their index entries. Return the number of removed records."""
     removed = position = last = 0
@@ -211,7 +211,7 @@ def _copy(
         if found.is_removable(frame.record):
             removed += 1
             continue
-        if position - last >= shape.step:
+        if position - last >= sizes.step:
             entries.append((frame.record.offset, position))
             last = position
         piece.append(frame.data)
@@ -269,10 +269,10 @@ def compact_copies(
     if superseded / found.size < dirty_ratio(settings.log_min_cleanable_dirty_ratio):
         return replace(same, skipped_reason="dirty_ratio"), []
     copies: list[Rewritten] = []
-    shape = IndexShape(settings.log_index_size_bytes, settings.log_index_interval_bytes)
+    sizes = IndexSizes(settings.log_index_size_bytes, settings.log_index_interval_bytes)
     try:
         for base in sorted(found.removable):
-            copies.append(rewrite(fs, paths, base, read(base), found, shape))
+            copies.append(rewrite(fs, paths, base, read(base), found, sizes))
     except BaseException:
         remove_copies(fs, paths, found.removable)
         raise

@@ -30,7 +30,7 @@ from cursus.storage.retention import RetentionResult, retain
 from cursus.storage.segment_files import (
     ActiveSegment,
     Frames,
-    IndexShape,
+    IndexSizes,
     PartitionPaths,
     create_segment,
     open_segment,
@@ -38,9 +38,9 @@ from cursus.storage.segment_files import (
 from cursus.storage.truncation import drop_tail, make_writable
 
 
-def shape_of(settings: LogSettings) -> IndexShape:
+def index_sizes(settings: LogSettings) -> IndexSizes:
     """Return the size of an index file and the interval between its entries."""
-    return IndexShape(settings.log_index_size_bytes, settings.log_index_interval_bytes)
+    return IndexSizes(settings.log_index_size_bytes, settings.log_index_interval_bytes)
 
 
 def take_lock(take: TakeLock, log_dir: str, topic: str, partition: int) -> HeldLock:
@@ -78,7 +78,7 @@ class PartitionFiles:
         self._clock = clock
         self._take_lock = lock
         self._open_logs = open_logs
-        self.shape = shape_of(settings)
+        self.sizes = index_sizes(settings)
         self._internal = paths.topic == layout.INTERNAL_TOPIC
         #: ``_new`` is true if startup found no log. ``_settled`` is true if the log has been synced
         #: since startup.
@@ -142,7 +142,7 @@ class PartitionFiles:
         base = self._bases[-1]
         status = self.fs.status(self.paths.log(base))
         if status is None and self._new:
-            return create_segment(self.fs, self.paths, base, self.shape, self._clock())
+            return create_segment(self.fs, self.paths, base, self.sizes, self._clock())
         if status is None or status.size != self._size:
             raise RefusedError(
                 "file_changed_while_reading",
@@ -167,7 +167,7 @@ class PartitionFiles:
         self._settled = True
 
     def _reopened(self, base: int) -> ActiveSegment:
-        return open_segment(self.fs, self.paths, base, self.shape)
+        return open_segment(self.fs, self.paths, base, self.sizes)
 
     def _release(self) -> None:
         self._open_logs.holding.discard(self)
@@ -231,7 +231,7 @@ class PartitionFiles:
         assert old is not None
         old.sync_log()
         old.index.fsync()
-        new = create_segment(self.fs, self.paths, base, self.shape, self._clock())
+        new = create_segment(self.fs, self.paths, base, self.sizes, self._clock())
         try:
             self.fs.sync_directory(self.paths.directory)
         except BaseException:

@@ -212,7 +212,7 @@ class PartitionLog:
         return self._gather(Frames(frames, first, count, len(frames.data), True))
 
     def _gather(self, frames: Frames) -> int:
-        entries = frames.size // self._files.shape.step + 1 if frames.batch else 1
+        entries = frames.size // self._files.sizes.step + 1 if frames.batch else 1
         self._space.grant(frames.size + ENTRY_BYTES * entries)
         return self._queue.add(frames, frames.count)
 

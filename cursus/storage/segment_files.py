@@ -62,7 +62,7 @@ class PartitionPaths:
 
 
 @dataclass(frozen=True, slots=True)
-class IndexShape:
+class IndexSizes:
     """The size of an index file, and the number of log bytes between two entries."""
 
     size: int
@@ -116,7 +116,7 @@ class ActiveSegment:
         base: int,
         log: WritableFile,
         index: WritableFile,
-        shape: IndexShape,
+        sizes: IndexSizes,
         *,
         created_ns: int,
         index_used: int = 0,
@@ -129,7 +129,7 @@ class ActiveSegment:
         self.end = log.size
         self.index_used = index_used
         self._last_offset, self._last_indexed = last_entry
-        self._shape = shape
+        self._sizes = sizes
         self._gathered: list[bytes | memoryview] = []
         self._entries: list[tuple[int, int]] = []
         self._index_dirty = False
@@ -149,16 +149,16 @@ class ActiveSegment:
         if self.end + frames.size > limit:
             return True
         if frames.batch:
-            entries = frames.size // self._shape.step + 1
-        elif self.end - self._last_indexed >= self._shape.step:
+            entries = frames.size // self._sizes.step + 1
+        elif self.end - self._last_indexed >= self._sizes.step:
             entries = 1
         else:
             return False
-        return self.index_used + offset_index.ENTRY_BYTES * entries > self._shape.size
+        return self.index_used + offset_index.ENTRY_BYTES * entries > self._sizes.size
 
     def add(self, frames: Frames) -> None:
         """Collect frames. :meth:`write_out` writes them."""
-        due = self._last_indexed + self._shape.step
+        due = self._last_indexed + self._sizes.step
         if self.end + frames.size > due:
             self._add_entries(frames, due - self.end)
         self._gathered += frames.pieces
@@ -171,13 +171,13 @@ class ActiveSegment:
         is also omitted if its offset is not higher than that of the last entry. After a crash, the
         last entry can contain the offset of a lost record, and this offset is assigned again.
         """
-        starts, count, step = frames.starts(), frames.count, self._shape.step
+        starts, count, step = frames.starts(), frames.count, self._sizes.step
         found: list[tuple[int, int]] = []
         while (at := bisect_left(starts, due, hi=count)) < count:
             if frames.first + at > self._last_offset:
                 found.append((frames.first + at, self.end + starts[at]))
             due = starts[at] + step
-        room = (self._shape.size - self.index_used) // offset_index.ENTRY_BYTES
+        room = (self._sizes.size - self.index_used) // offset_index.ENTRY_BYTES
         found = found[: max(room, 0)]
         if found:
             self._entries += found
@@ -192,8 +192,8 @@ class ActiveSegment:
                 self.log.append(data)
         if self._entries:
             data = offset_index.encode(self._entries)
-            if self.index.size < self._shape.size:
-                self.index.truncate(self._shape.size)
+            if self.index.size < self._sizes.size:
+                self.index.truncate(self._sizes.size)
             self.index.overwrite(self.index_used - len(data), data)
             self._entries = []
             self._index_dirty = True
@@ -218,7 +218,7 @@ class ActiveSegment:
 
 
 def create_segment(
-    fs: FileSystem, paths: PartitionPaths, base: int, shape: IndexShape, now_ns: int
+    fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes, now_ns: int
 ) -> ActiveSegment:
     """Create an empty segment.
 
@@ -226,22 +226,22 @@ def create_segment(
     """
     log = fs.create(paths.log(base))
     try:
-        index = _empty_index(fs, paths.index(base), shape)
+        index = _empty_index(fs, paths.index(base), sizes)
     except BaseException:
         log.close()
         raise
-    return ActiveSegment(base, log, index, shape, created_ns=now_ns)
+    return ActiveSegment(base, log, index, sizes, created_ns=now_ns)
 
 
 def open_segment(
-    fs: FileSystem, paths: PartitionPaths, base: int, shape: IndexShape
+    fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes
 ) -> ActiveSegment:
     """Open the active segment. The index has zeros after its valid entries."""
     path = paths.log(base)
     status = fs.status(path)
     log = fs.open(path)
     try:
-        index, used, last_entry = _open_index(fs, paths.index(base), log.size, shape)
+        index, used, last_entry = _open_index(fs, paths.index(base), log.size, sizes)
     except BaseException:
         log.close()
         raise
@@ -249,14 +249,14 @@ def open_segment(
         base,
         log,
         index,
-        shape,
+        sizes,
         created_ns=status.mtime_ns if status else 0,
         index_used=used,
         last_entry=last_entry,
     )
 
 
-def _empty_index(fs: FileSystem, path: str, shape: IndexShape) -> WritableFile:
+def _empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> WritableFile:
     """Create an index filled with zeros.
 
     If a crash has left an index without its log, this index is cleared and used.
@@ -266,29 +266,29 @@ def _empty_index(fs: FileSystem, path: str, shape: IndexShape) -> WritableFile:
     else:
         index = fs.open(path)
         index.truncate(0)
-    index.truncate(shape.size)
+    index.truncate(sizes.size)
     return index
 
 
 def _open_index(
-    fs: FileSystem, path: str, log_bytes: int, shape: IndexShape
+    fs: FileSystem, path: str, log_bytes: int, sizes: IndexSizes
 ) -> tuple[WritableFile, int, tuple[int, int]]:
     """Open the index. Also return the size of its valid entries, and the last valid entry."""
     if fs.status(path) is None:
-        return _empty_index(fs, path, shape), 0, (0, 0)
-    used, last = _valid_entries(fs, path, log_bytes, shape)
+        return _empty_index(fs, path, sizes), 0, (0, 0)
+    used, last = _valid_entries(fs, path, log_bytes, sizes)
     return fs.open(path), used, last
 
 
 def _valid_entries(
-    fs: FileSystem, path: str, log_bytes: int, shape: IndexShape
+    fs: FileSystem, path: str, log_bytes: int, sizes: IndexSizes
 ) -> tuple[int, tuple[int, int]]:
     """Return the size of the valid entries at the start of an index, and the last valid entry.
 
     Rules 1 to 3 of docs/spec/segments.md, section 5, define the valid entries.
     """
     with fs.open_read(path) as file:
-        whole = min(file.size, shape.size)
+        whole = min(file.size, sizes.size)
         whole -= whole % offset_index.ENTRY_BYTES
         pieces, at = [], 0
         while at < whole:

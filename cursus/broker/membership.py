@@ -78,13 +78,17 @@ class Members:
         heartbeats = (member.heartbeat for member in self.by_id.values())
         return max(self.registered, self.rebalanced, *heartbeats)
 
+    def in_order(self) -> list[Member]:
+        """Return the members, sorted by the bytes of their IDs as the clients sent them."""
+        return sorted(self.by_id.values(), key=lambda m: m.id.encode("utf-8", "surrogateescape"))
+
     def deal(self, moment: int) -> None:
         """Start a new generation, and assign every partition to a member."""
         self.generation += 1
         self.rebalanced = moment
-        order = sorted(self.by_id, key=_bytes)
-        for name, share in zip(order, shares(self.partitions, len(order)), strict=True):
-            self.by_id[name].partitions = share
+        order = self.in_order()
+        for member, share in zip(order, shares(self.partitions, len(order)), strict=True):
+            member.partitions = share
 
 
 def shares(partitions: int, members: int) -> list[range]:
@@ -250,7 +254,3 @@ class Membership:
                 members.deal(self._moment())
                 count += len(silent)
         return count
-
-
-def _bytes(name: str) -> bytes:
-    return name.encode("utf-8", "surrogateescape")

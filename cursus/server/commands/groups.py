@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from cursus import layout
 from cursus.broker.membership import FencedError, Member, Members
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, timestamps
@@ -108,7 +109,7 @@ async def _registered(call: Call, topic: str, group: str) -> GroupState:
 
 def list_groups(call: Call) -> bytes:
     """Return the names of all groups."""
-    names = sorted(call.services.storage.groups.states, key=_bytes)
+    names = sorted(call.services.storage.groups.states, key=layout.name_order)
     return ok(count=len(names), groups=",".join(names))
 
 
@@ -140,7 +141,7 @@ def _members_document(members: Members) -> list[Any]:
             "last_heartbeat": timestamps.canonical(member.heartbeat),
             "assignments": list(member.partitions),
         }
-        for member in sorted(members.by_id.values(), key=lambda member: _bytes(member.id))
+        for member in members.in_order()
     ]
 
 
@@ -295,7 +296,3 @@ def _failure(error: BaseException) -> ErrorReply:
     code = getattr(error, "code", "")
     reason = getattr(error, "message", "") or str(error)
     return refuse(code if code in _SAME_CODE else "coordinator_error", reason=reason).reply
-
-
-def _bytes(name: str) -> bytes:
-    return name.encode("utf-8", "surrogateescape")

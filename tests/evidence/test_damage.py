@@ -83,7 +83,7 @@ def test_a_copy_in_text_mode(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("foreign", "told"),
     [
-        (gzip.compress(b"x" * 99), "another program wrote gzip data into the file"),
+        (gzip.compress(b"x" * 99, mtime=0), "another program wrote gzip data into the file"),
         (b"Sep 14 08:30:00 cron[12]: done\n", 'wrote the text "Sep 14 08:30:00 cron[12]: done"'),
         (b"PK\3\4" + bytes(20), "another program wrote a zip archive into the file"),
     ],

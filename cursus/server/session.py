@@ -5,16 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
+from weakref import ref
+
+from cursus.broker.partition import Partition
 
 
 class CursorKey(NamedTuple):
-    """Identifies a read position. Two members on one connection have separate positions."""
+    """Identifies a read position. Two members on one connection have separate positions.
+
+    ``partition`` refers to the object, because a name can belong to a new log after the topic is
+    deleted or truncated.
+    """
 
     group: str
     member: str
-    topic: str
-    generation: str
-    partition: int
+    partition: ref[Partition]
 
 
 @dataclass(slots=True, eq=False)

@@ -142,3 +142,14 @@ def test_the_broker_keeps_no_long_names(broker: RunningBroker) -> None:
         for field in ("member", "group"):
             fields = PLACE | {"offset": 0, "member": "m", field: "x" * 1025}
             assert client.refusal("CONSUME", **fields).code == "command_failed"
+
+
+@pytest.mark.parametrize("command", ["DELETE", "TRUNCATE"])
+def test_a_read_position_ends_with_its_topic(command: str, broker: RunningBroker) -> None:
+    with broker.client() as client:
+        client.ask("CONSUME", **PLACE, offset=0, member="m")
+        client.ask(command, topic="orders", expected_revision=1)
+        client.ask("CREATE", topic="orders", partitions=1)
+        client.ask("PUBLISH", topic="orders", producerId="p", message="new")
+        answer = client.ask("CONSUME", **PLACE, offset=0, member="m")
+    assert [record.payload for record in decode_batch(answer).records] == [b"new"]

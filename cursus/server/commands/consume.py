@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from typing import Final, TypeVar
+from weakref import ref
 
 from cursus import layout
 from cursus.broker.fetch import Fetched, fetch
@@ -189,10 +190,7 @@ async def consume(call: Call) -> Payload:
     wait_ms = _limited(call, "wait_ms", "invalid_wait_ms", "fetch_wait_too_large", MAX_WAIT_MS)
     partitions = find(services, session, wanted)
     generation = call.get("generation")
-    keys = [
-        CursorKey(wanted.group, wanted.member, partition.key[0], generation, wanted.partition)
-        for partition in partitions
-    ]
+    keys = [CursorKey(wanted.group, wanted.member, ref(partition)) for partition in partitions]
     offsets = [
         start_offset(services, wanted, p, 0 if generation else session.cursors.get(key, 0))
         for p, key in zip(partitions, keys, strict=True)

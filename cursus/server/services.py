@@ -64,8 +64,9 @@ class Services:
         storage.lifecycle.members = self.members.count
         #: Round-robin counters by topic name. They select the partition for the next record.
         self.turns: Counter[str] = Counter()
-        #: Round-robin counters by pattern. They select the topic that a CONSUME reads first.
-        self.pattern_turns: dict[str, int] = {}
+        #: Round-robin counters by pattern, partition and group. They select the topic that a
+        #: CONSUME reads first.
+        self.pattern_turns: dict[tuple[str, int, str], int] = {}
         #: Open streams by topic, partition and group.
         self.streams: dict[tuple[str, int, str], OpenStream] = {}
         self._ending: dict[str, Literal["delete", "truncate"]] = {}

@@ -153,3 +153,18 @@ def test_a_read_position_ends_with_its_topic(command: str, broker: RunningBroker
         client.ask("PUBLISH", topic="orders", producerId="p", message="new")
         answer = client.ask("CONSUME", **PLACE, offset=0, member="m")
     assert [record.payload for record in decode_batch(answer).records] == [b"new"]
+
+
+@pytest.mark.parametrize("field", ["partition", "group"])
+def test_a_busy_topic_starves_no_reader_of_a_pattern(field: str, broker: RunningBroker) -> None:
+    with broker.client() as client:
+        for topic in ("t1", "t2"):
+            client.ask("CREATE", topic=topic, partitions=2)
+            for partition in (0, 0, 1, 1):
+                client.ask(
+                    "PUBLISH", topic=topic, partition=partition, producerId="p", message=topic
+                )
+        poll = PLACE | {"topic": "t?", "offset": 0, "member": "m", "batch": 1}
+        answers = [client.ask("CONSUME", **poll | {field: reader}) for reader in (0, 1, 0, 1)]
+    topics = [decode_batch(answer).records[0].payload for answer in answers]
+    assert set(topics[::2]) == set(topics[1::2]) == {b"t1", b"t2"}

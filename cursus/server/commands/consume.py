@@ -301,9 +301,10 @@ async def _read(
     """
     count = len(partitions)
     found = [Fetched([], offset) for offset in offsets]
-    turn = services.pattern_turns.get(wanted.topic, 0)
+    reader = wanted.topic, wanted.partition, wanted.group
+    turn = services.pattern_turns.get(reader, 0)
     if count > 1:
-        _remember(services.pattern_turns, wanted.topic, turn + 1)
+        _remember(services.pattern_turns, reader, turn + 1)
     records = wanted.records
     for step in range(count):
         at = (turn + step) % count

@@ -168,3 +168,13 @@ def test_a_busy_topic_starves_no_reader_of_a_pattern(field: str, broker: Running
         answers = [client.ask("CONSUME", **poll | {field: reader}) for reader in (0, 1, 0, 1)]
     topics = [decode_batch(answer).records[0].payload for answer in answers]
     assert set(topics[::2]) == set(topics[1::2]) == {b"t1", b"t2"}
+
+
+def test_the_topics_of_a_pattern_share_one_byte_budget(broker: RunningBroker) -> None:
+    with broker.client() as client:
+        for topic in ("t1", "t2"):
+            client.ask("CREATE", topic=topic, partitions=1)
+            client.ask("PUBLISH", topic=topic, producerId="p", message="x" * 700_000)
+        poll = PLACE | {"topic": "t?", "offset": 0, "member": "m"}
+        counts = [len(decode_batch(client.ask("CONSUME", **poll)).records) for _ in range(3)]
+    assert counts == [1, 1, 0]

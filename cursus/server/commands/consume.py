@@ -310,11 +310,14 @@ async def _read(
         at = (turn + step) % count
         if records <= 0 or room <= 0:
             break
-        found[at] = await fetch_page(
+        page = await fetch_page(
             services, partitions[at], offsets[at], wanted.committed, records, room
         )
-        records -= found[at].records
-        room -= found[at].size
+        if records < wanted.records and page.size > room:
+            break  # only the first record of an answer may exceed the limit
+        found[at] = page
+        records -= page.records
+        room -= page.size
     return found
 
 

@@ -374,7 +374,7 @@ class Connection(asyncio.BufferedProtocol):
     def _begin_stream(self, slot: _Slot, streaming: Streaming) -> None:
         self._clients.tally.command(Command.STREAM, "", self._loop.time() - slot.started)
         self._clients.admission.release(slot.size)
-        self._request = slot.request
+        self._request = Request(slot.request.request_id, Command.STREAM, b"")  # frees the payload
         self._wire.begin_stream()
         self._stream = self._loop.create_task(streaming.run(self))
         self._stream.add_done_callback(partial(self._stream_done, streaming))

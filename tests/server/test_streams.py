@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -178,3 +179,27 @@ def test_the_topics_of_a_pattern_share_one_byte_budget(broker: RunningBroker) ->
         poll = PLACE | {"topic": "t?", "offset": 0, "member": "m"}
         counts = [len(decode_batch(client.ask("CONSUME", **poll)).records) for _ in range(3)]
     assert counts == [1, 1, 0]
+
+
+@pytest.mark.parametrize("large", ["request", "record"])
+def test_an_idle_stream_keeps_no_large_payload(large: str, broker: RunningBroker) -> None:
+    sizes = {"request": 1, "record": 1, large: 8 << 20}
+    with broker.client() as client, broker.client() as stream:
+        client.ask("PUBLISH", topic="orders", producerId="p", message="x" * sizes["record"])
+        client.ask("CREATE", topic="other", partitions=1)
+        client.ask("PUBLISH", topic="other", producerId="p", message="x" * 50_000)
+        tracemalloc.start()
+        try:
+            stream.begin("STREAM", **PLACE, offset=1, unused="x" * sizes["request"])
+            stream.pushed()
+
+            def freed() -> bool:
+                # Give the threads new work, because each thread keeps its last result.
+                client.ask(
+                    "CONSUME", topic="other", partition=0, offset=0, member="m", generation=1
+                )
+                return tracemalloc.get_traced_memory()[0] < 4 << 20
+
+            wait_for(freed, 20)
+        finally:
+            tracemalloc.stop()

@@ -130,6 +130,7 @@ class Stream:
                 self._services.responses.give_back(room)
             if found.records:
                 await outlet.send(batch, _DATA_SECONDS)
+                del batch  # an idle stream must not keep this memory
                 self.offset = found.next
                 continue
             self.offset = found.next

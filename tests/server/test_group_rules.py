@@ -192,6 +192,11 @@ def test_no_group_is_registered_behind_the_deletion_of_its_topic(
     assert scene.ask("LIST_GROUPS") == b"OK count=0 groups="
 
 
+def test_only_one_of_two_waiting_deletions_finds_the_topic(scene: Scene) -> None:
+    request = "DELETE", {"topic": "orders"}
+    assert answers_behind_a_slow_step(scene, request, request) == ["", "topic_not_found"]
+
+
 def test_a_group_gets_the_partitions_that_exist_when_it_is_registered(scene: Scene) -> None:
     requests = ("CREATE", {"topic": "orders", "partitions": 52}), ("REGISTER_GROUP", BILLING)
     assert answers_behind_a_slow_step(scene, *requests) == ["", ""]

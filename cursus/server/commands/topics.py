@@ -226,18 +226,24 @@ async def delete(call: Call) -> bytes:
     services = call.services
     known = services.exists(name)
     if not known and not services.storage.lifecycle.is_partly_deleted(name):
-        if if_exists:
-            return ok(topic=name, deleted=False)
-        raise refuse("topic_not_found", topic=name)
+        return _nothing_to_delete(name, if_exists)
     try:
         with services.ending(name, "delete"):
             gone = await services.storage.lifecycle.delete_topic(name)
     except StoreError as error:
+        if error.code == "topic_not_found":  # an earlier step has deleted the topic
+            return _nothing_to_delete(name, if_exists)
         if not known or services.exists(name):
             code = "topic_delete_blocked" if error.code in _BLOCKED else "delete_topic_failed"
             raise refuse(code, topic=name, reason=error.message) from error
         gone = False  # the topic is deleted, but its directory or one of its groups remains
     return ok(topic=name, deleted=known) + (b"" if gone else b" cleanup_pending=true")
+
+
+def _nothing_to_delete(name: str, if_exists: bool) -> bytes:
+    if not if_exists:
+        raise refuse("topic_not_found", topic=name)
+    return ok(topic=name, deleted=False)
 
 
 #: Error codes for a topic that a transaction, a group or another operation is using.

@@ -381,3 +381,10 @@ def test_a_pattern_group_has_offsets_for_each_topic(scene: Scene, size: int) -> 
     assert (scene.offset(0), scene.offset(0, topic="orders-eu")) == (7, 3)
     scene.ask("DELETE", topic="orders-eu")
     assert scene.ask("LIST_GROUPS") == b"OK count=1 groups=default-group"
+
+
+def test_a_pattern_has_at_most_256_characters(scene: Scene) -> None:
+    scene.ask("REGISTER_GROUP", **BILLING)
+    assert scene.offset(0, topic="*" * 256) == 0
+    refusal = scene.refusal("FETCH_OFFSET", topic="*" * 257, group="billing", partition=0)
+    assert refusal.code == "topic_not_assigned_to_group"

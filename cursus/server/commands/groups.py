@@ -17,6 +17,7 @@ from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.consumer_state import GroupState
 from cursus.server.answers import AfterDisk, Outcome, ok, refuse
 from cursus.server.calls import Call
+from cursus.server.commands.consume import MAX_PATTERN
 from cursus.server.services import require_access
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import parse_offsets, signed, unsigned
@@ -55,7 +56,7 @@ def _topic_of(call: Call, group: GroupState | None, topic: str) -> str:
         require_access(definition, call.session, "read")
     if group is None or topic_matches(group.topic, topic):
         return topic
-    if topic_matches(topic, group.topic):
+    if len(topic) <= MAX_PATTERN and topic_matches(topic, group.topic):
         return _topic_of(call, group, group.topic)
     raise refuse("topic_not_assigned_to_group", expected=group.topic, actual=topic)
 

@@ -23,8 +23,7 @@ from cursus.server.services import Services
 from cursus.server.session import Session
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import arguments, command_line, expects_no_answer
-from cursus.wire.batch import decode_head
-from cursus.wire.connection import Request
+from cursus.wire.connection import Request, batch_is_answered
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.frame import Command
 
@@ -63,12 +62,15 @@ def is_silent(request: Request, reply: ErrorReply) -> bool:
 
     With acks 0, the client gets a refusal only if a batch cannot be decoded.
     """
+    return reply.code != "batch_decode_failed" and has_acks_0(request)
+
+
+def has_acks_0(request: Request) -> bool:
+    """Is this a PUBLISH whose sender does not wait for an answer?"""
     if request.command != Command.PUBLISH:
         return False
     if isinstance(request.payload, bytes):
-        if reply.code == "batch_decode_failed":
-            return False
-        return decode_head(request.payload)[0].acks == "0"
+        return not batch_is_answered(request.payload)
     return expects_no_answer(request.payload)
 
 

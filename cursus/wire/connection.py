@@ -307,7 +307,7 @@ class ClientConnection(_Connection[Negotiated | Reply]):
             answered = command != Command.PUBLISH or not expects_no_answer(payload)
             payload = encode_command(payload)
         else:
-            answered = _batch_is_answered(bytes(payload[:_HEAD_BYTES]))
+            answered = batch_is_answered(bytes(payload[:_HEAD_BYTES]))
         self._last_id = self._last_id + 1 if request_id is None else request_id
         frame = encode_frame(
             Kind.REQUEST, command, Status.NONE, self._last_id, payload, self.compression
@@ -386,7 +386,7 @@ def _in_payload(header: Header, error: WireError) -> WireError:
     return WireError(error.code, error.message, HEADER_BYTES + inside)
 
 
-def _batch_is_answered(start: bytes) -> bool:
+def batch_is_answered(start: bytes) -> bool:
     """Does the broker answer this batch? It always answers a batch that cannot be decoded."""
     try:
         return decode_head(start)[0].acks != "0"

@@ -1,0 +1,35 @@
+"""Requests that are too large, malformed, or interrupted at a bad moment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cursus.wire.command import BATCH_START
+from cursus.wire.frame import Command
+from server.running import RefusedError, RunningBroker, wait_for
+
+
+@pytest.fixture
+def broker(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[RunningBroker]:
+    """A broker with the topic ``orders``. It must not log an error."""
+    with RunningBroker(tmp_path / "logs") as found:
+        with found.client() as client:
+            client.ask("CREATE", topic="orders", partitions=1)
+        wait_for(lambda: not len(found.serving.clients))
+        yield found
+    assert not [record for record in caplog.get_records("call") if record.levelname == "ERROR"]
+
+
+def test_a_malformed_batch_without_a_login_is_refused_and_frees_its_memory(tmp_path: Path) -> None:
+    with (
+        RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users="a:t:admin") as broker,
+        broker.client() as client,
+    ):
+        client.send(Command.PUBLISH, BATCH_START + b"\xff" * 10_000)
+        with pytest.raises((RefusedError, EOFError)) as raised:
+            client.reply()
+        assert broker.serving.clients.admission.bytes == 0
+        assert raised.match("authentication_required")

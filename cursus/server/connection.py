@@ -25,7 +25,7 @@ import numpy as np
 
 from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Streaming
 from cursus.server.clients import Clients
-from cursus.server.dispatch import DISCOVERY, failure, handle, is_silent
+from cursus.server.dispatch import DISCOVERY, failure, handle, has_acks_0, is_silent
 from cursus.server.session import Session
 from cursus.wire.compression import Compression
 from cursus.wire.connection import (
@@ -145,7 +145,7 @@ class Connection(asyncio.BufferedProtocol):
             self._clients.admission.release(self._size)
             self._size = 0
         for slot in self._slots:
-            if slot.task is not None and not slot.on_disk:
+            if slot.task is not None and not slot.on_disk and not has_acks_0(slot.request):
                 slot.task.cancel()
         if self._stream is not None:
             self._stream.cancel()

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import socket
+import struct
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +14,7 @@ import pytest
 from cursus.wire.command import BATCH_START
 from cursus.wire.frame import Command
 from server.running import RefusedError, RunningBroker, wait_for
+from server.test_transport import batch
 
 
 @pytest.fixture
@@ -33,3 +38,16 @@ def test_a_malformed_batch_without_a_login_is_refused_and_frees_its_memory(tmp_p
             client.reply()
         assert broker.serving.clients.admission.bytes == 0
         assert raised.match("authentication_required")
+
+
+def test_a_reset_does_not_cancel_a_received_batch_with_acks_0(broker: RunningBroker) -> None:
+    clients, decode = broker.serving.clients, threading.Event()
+    asyncio.run_coroutine_threadsafe(clients.services.beside(lambda: decode.wait(60)), broker.loop)
+    with broker.client() as client:
+        client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        client.send(Command.PUBLISH, batch(b"x", bytes(100_000), acks="0"))
+        wait_for(lambda: clients.admission.bytes and not clients.admission.requests)
+    wait_for(lambda: not len(clients))
+    decode.set()
+    wait_for(lambda: not clients.admission.bytes)
+    assert clients.tally.records == 2

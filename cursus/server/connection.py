@@ -163,7 +163,7 @@ class Connection(asyncio.BufferedProtocol):
         self._give_back_unsent()
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
-        self._advance()
+        self._loop.call_soon(self._advance)  # a transport must not be closed inside this callback
 
     def _give_back_unsent(self) -> None:
         unsent, self._unsent = self._unsent, 0

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from cursus.wire.batch import decode_batch
 from cursus.wire.command import BATCH_START
 from cursus.wire.frame import Command
 from server.running import RefusedError, RunningBroker, wait_for
@@ -51,3 +52,15 @@ def test_a_reset_does_not_cancel_a_received_batch_with_acks_0(broker: RunningBro
     decode.set()
     wait_for(lambda: not clients.admission.bytes)
     assert clients.tally.records == 2
+
+
+def test_a_client_can_close_its_side_before_it_reads_a_large_answer(broker: RunningBroker) -> None:
+    with broker.client() as client:
+        client.ask("PUBLISH", topic="orders", producerId="p", message="x" * (12 << 20))
+        client.begin("CONSUME", topic="orders", partition=0, offset=0, member="m")
+        client.socket.shutdown(socket.SHUT_WR)
+        assert len(decode_batch(client.reply()).records) == 1
+        with pytest.raises(EOFError):
+            client.reply()
+    with broker.client() as client:
+        client.ask("LIST")

@@ -41,7 +41,7 @@ from cursus.wire.arguments import expects_no_answer
 from cursus.wire.batch import decode_head
 from cursus.wire.command import CommandPayload, RequestDecoder, encode_command
 from cursus.wire.compression import Compression
-from cursus.wire.error_reply import ErrorReply, decode_error, encode_error
+from cursus.wire.error_reply import ErrorReply, decode_error, encode_error, refusal
 from cursus.wire.errors import WireError
 from cursus.wire.frame import (
     HEADER_BYTES,
@@ -251,9 +251,14 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
             kind = Kind.STREAM
             if status is Status.OK and self.state is State.OPEN:
                 self.begin_stream()
-        return encode_frame(
-            kind, request.command, status, request.request_id, answer, self.compression
-        )
+        try:
+            return encode_frame(
+                kind, request.command, status, request.request_id, answer, self.compression
+            )
+        except WireError:
+            if self.state is State.STREAMING:
+                raise
+            return self.reply(request, refusal("command_failed", reason="the answer is too large"))
 
     def begin_stream(self) -> None:
         """Use the connection for a stream only, and ignore everything that the client sends."""

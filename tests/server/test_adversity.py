@@ -13,7 +13,7 @@ import pytest
 
 from cursus.wire.batch import decode_batch
 from cursus.wire.command import BATCH_START
-from cursus.wire.frame import Command
+from cursus.wire.frame import MAX_PAYLOAD_BYTES, Command
 from server.running import RefusedError, RunningBroker, wait_for
 from server.test_transport import batch
 
@@ -63,4 +63,11 @@ def test_a_client_can_close_its_side_before_it_reads_a_large_answer(broker: Runn
         with pytest.raises(EOFError):
             client.reply()
     with broker.client() as client:
+        client.ask("LIST")
+
+
+def test_an_answer_above_the_frame_limit_becomes_an_error(broker: RunningBroker) -> None:
+    with broker.client() as client:
+        refusal = client.refusal("HELP", message="x" * (MAX_PAYLOAD_BYTES - 30))
+        assert refusal.code == "command_failed"
         client.ask("LIST")

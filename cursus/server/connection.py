@@ -91,7 +91,7 @@ class Connection(asyncio.BufferedProtocol):
         self._header: Header | None = None
         self._held: Request | None = None
         self._size = 0
-        self._active = self._loop.time()
+        self._active = self._seen_idle = self._loop.time()
         self._reading = True
         self._ended_input = self._closing = self._advancing = self._decoding = False
         self._blocked_since: float | None = None
@@ -472,10 +472,13 @@ class Connection(asyncio.BufferedProtocol):
             self._look_at_requests(now)
             return
         if self._wire.state is State.NEGOTIATING:
-            limit = min(times.idle, times.request)
+            deadline = self._active + min(times.idle, times.request)
+        elif self._received.in_frame:
+            deadline = max(self._active, self._seen_idle) + FRAME_SECONDS
         else:
-            limit = FRAME_SECONDS if self._received.in_frame else times.idle
-        if now - self._active > limit:
+            self._seen_idle = now
+            deadline = self._active + times.idle
+        if now > deadline:
             self.close()
 
     def _look_at_requests(self, now: float) -> None:

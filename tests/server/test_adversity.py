@@ -71,3 +71,28 @@ def test_an_answer_above_the_frame_limit_becomes_an_error(broker: RunningBroker)
         refusal = client.refusal("HELP", message="x" * (MAX_PAYLOAD_BYTES - 30))
         assert refusal.code == "command_failed"
         client.ask("LIST")
+
+
+def look(broker: RunningBroker, seconds: float) -> None:
+    """Check the time limits of all connections as if some seconds had passed."""
+
+    async def check() -> None:
+        for connection in list(broker.serving.clients._all):
+            connection.look(broker.loop.time() + seconds)
+
+    asyncio.run_coroutine_threadsafe(check(), broker.loop).result()
+
+
+@pytest.mark.parametrize(("seconds", "connections"), [(1, 2), (61, 1)])
+def test_a_frame_has_its_own_time_after_an_idle_period(
+    seconds: int, connections: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cursus.server.clients.LOOK_SECONDS", 3600)
+    with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
+        look(broker, 100)
+        header, _ = client.wire.request(Command.PUBLISH, batch(bytes(10_000)))[1]
+        client.socket.sendall(header)
+        wait_for(lambda: broker.serving.clients.admission.bytes)
+        look(broker, 100 + seconds)
+        with broker.client():
+            assert len(broker.serving.clients) == connections

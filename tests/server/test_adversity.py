@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from cursus.broker.machine import this_machine
+from cursus.storage.durable import Durable, Operation
 from cursus.wire.batch import decode_batch
 from cursus.wire.command import BATCH_START
 from cursus.wire.frame import MAX_PAYLOAD_BYTES, Command
@@ -96,3 +98,28 @@ def test_a_frame_has_its_own_time_after_an_idle_period(
         look(broker, 100 + seconds)
         with broker.client():
             assert len(broker.serving.clients) == connections
+
+
+def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cursus.server.commands.publish._LOOKS", 600)
+    fsync = threading.Event()
+
+    def hold_the_record(operation: Operation) -> None:
+        if operation.kind == "fsync" and "/late/" in operation.path and tally.records:
+            fsync.wait(60)
+
+    machine = this_machine(Durable(hold_the_record))
+    with (
+        RunningBroker(tmp_path / "logs", machine, publish_reply_timeout_ms=0) as broker,
+        broker.client() as client,
+        broker.client() as admin,
+    ):
+        tally = broker.serving.clients.tally
+        client.begin("PUBLISH", topic="late", producerId="p", message="x")
+        admin.ask("CREATE", topic="late")
+        wait_for(lambda: tally.records)
+        look(broker, 31)
+        fsync.set()
+        assert b'"last_offset":0' in client.reply()

@@ -226,25 +226,18 @@ def _with_topic(services: Services, session: Session, topic: str, add: Any) -> O
     return outcome
 
 
-async def _with_late_topic(services: Services, session: Session, topic: str, add: Any) -> Answer:
+async def _with_late_topic(
+    services: Services, session: Session, topic: str, add: Any
+) -> Answer | AfterDisk:
     for _ in range(_LOOKS):
         await asyncio.sleep(_BETWEEN_LOOKS)
         definition = services.storage.topics.definitions.get(topic)
         if definition is not None:
             services.refuse_if_ending(topic)
             require_access(definition, session, "write")
-            outcome = add(definition)
-            return await waited(outcome) if isinstance(outcome, AfterDisk) else outcome
+            outcome: Answer | AfterDisk = add(definition)
+            return outcome
     raise refuse("topic_not_found", topic=topic)
-
-
-async def waited(outcome: AfterDisk) -> Answer:
-    """Wait until the added records are on disk, then return the answer."""
-    try:
-        await outcome.accepted.durable()
-    except Exception as error:
-        return outcome.failed(error)
-    return outcome.answer
 
 
 def _check_acks(

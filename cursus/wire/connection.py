@@ -223,7 +223,7 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         if not self._announced:
             if header.kind != Kind.REQUEST:
                 raise WireError("request_kind_required", f"a client sent a {header.kind.name}", 6)
-            if header.encoded_length > AHEAD_BYTES:
+            if header.encoded_length > AHEAD_BYTES or header.decoded_length > AHEAD_BYTES:
                 self._announced = True
                 return Announced(header)
         data = self.receiver.payload()

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import socket
 import struct
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import google_crc32c
 import pytest
 
 from cursus.broker.machine import this_machine
 from cursus.storage.durable import Durable, Operation
 from cursus.wire.batch import decode_batch
 from cursus.wire.command import BATCH_START
+from cursus.wire.compression import Compression
 from cursus.wire.frame import MAX_PAYLOAD_BYTES, Command
 from server.running import RefusedError, RunningBroker, wait_for
 from server.test_transport import batch
@@ -123,3 +126,18 @@ def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
         look(broker, 31)
         fsync.set()
         assert b'"last_offset":0' in client.reply()
+
+
+def test_compression_does_not_bypass_the_memory_limit(broker: RunningBroker) -> None:
+    admission = broker.serving.clients.admission
+    admission.most_bytes = 1 << 20
+    with broker.client(compression=Compression.GZIP) as client:
+        payload = batch(bytes(2 << 20))
+        packed = gzip.compress(payload)
+        assert len(packed) < 4096
+        header = bytearray(client.wire.request(Command.PUBLISH, payload)[1][0])
+        header[20:] = struct.pack(">III", len(packed), len(payload), google_crc32c.value(packed))
+        client.socket.sendall(header + packed)
+        with pytest.raises((EOFError, ConnectionResetError)):
+            client.reply()
+    assert admission.rejected == 1

@@ -198,6 +198,8 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
             return None
         if header.kind != Kind.NEGOTIATION_REQUEST:
             raise WireError("negotiation_required", f"the first frame is a {header.kind.name}", 6)
+        if header.encoded_length > AHEAD_BYTES:  # no valid offer needs a large buffer
+            raise WireError("frame_too_large", f"an offer of {header.encoded_length} bytes", 20)
         payload = self.receiver.payload()
         if payload is None:
             return None

@@ -18,6 +18,7 @@ from cursus.storage.durable import Durable, Operation
 from cursus.wire.batch import decode_batch
 from cursus.wire.command import BATCH_START
 from cursus.wire.compression import Compression
+from cursus.wire.connection import ClientConnection, ServerConnection, Violation
 from cursus.wire.frame import MAX_PAYLOAD_BYTES, Command
 from server.running import RefusedError, RunningBroker, wait_for
 from server.test_transport import batch
@@ -141,3 +142,12 @@ def test_compression_does_not_bypass_the_memory_limit(broker: RunningBroker) -> 
         with pytest.raises((EOFError, ConnectionResetError)):
             client.reply()
     assert admission.rejected == 1
+
+
+def test_a_large_negotiation_is_refused_before_its_payload_arrives() -> None:
+    header = bytearray(ClientConnection().open()[:32])
+    header[20:28] = struct.pack(">II", MAX_PAYLOAD_BYTES, MAX_PAYLOAD_BYTES)
+    server = ServerConnection()
+    server.get_buffer()[:32] = header
+    server.buffer_updated(32)
+    assert isinstance(server.next_event(), Violation)

@@ -122,7 +122,7 @@ class Clients:
             self._named.clear()
         self._named[host] = now
         other = next((what for start, what in _OTHERS.items() if start in error.message), "")
-        log.warning("closed the connection of %s: %s%s", peer, error, other)
+        log.warning("closed the connection of %s: %.300s%s", peer, error, other)
 
     async def close(self) -> None:
         """Answer the requests in progress, notify all clients of the shutdown, then disconnect."""

@@ -151,3 +151,14 @@ def test_a_large_negotiation_is_refused_before_its_payload_arrives() -> None:
     server.get_buffer()[:32] = header
     server.buffer_updated(32)
     assert isinstance(server.next_event(), Violation)
+
+
+def test_a_long_invalid_name_does_not_fill_the_log(
+    broker: RunningBroker, caplog: pytest.LogCaptureFixture
+) -> None:
+    with broker.client() as client:
+        client.send(Command.AUTH, struct.pack(">4sHHHI", b"CRQ2", 2, 0, 1, 9000) + bytes(9000))
+        with pytest.raises(EOFError):
+            client.reply()
+    assert "field name" in caplog.text
+    assert len(caplog.text) < 1000

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Final
 
 from cursus.wire.command import CommandPayload
@@ -29,6 +30,8 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
 MAX_OFFSET_PAIRS: Final = 1024
+#: Maximum number of whitespace characters in the values before the message.
+MAX_SEPARATORS: Final = 1 << 16
 
 _MESSAGE: Final = "message="
 _WHITE_SPACE: Final = " \t\n\v\f\r"
@@ -89,6 +92,16 @@ def _parsed(command: Command, payload: CommandPayload) -> dict[str, str]:
         if name in payload.fields:
             found[name] = payload.fields[name]
     return found
+
+
+def check_separators(payload: CommandPayload) -> None:
+    """Raise :class:`WireError` ``too_many_arguments`` if the values split into too many parts."""
+    fields = takewhile(lambda item: item[0] != "message", payload.fields.items())
+    values = [*payload.positionals, *(value for _, value in fields)]
+    count = sum(value.count(space) for value in values for space in _WHITE_SPACE)
+    if count > MAX_SEPARATORS:
+        message = f"{count} whitespace characters in values; the limit is {MAX_SEPARATORS}"
+        raise WireError("too_many_arguments", message)
 
 
 def expects_no_answer(payload: CommandPayload) -> bool:

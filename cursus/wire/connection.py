@@ -37,7 +37,7 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import msgspec
 
-from cursus.wire.arguments import expects_no_answer
+from cursus.wire.arguments import MAX_SEPARATORS, check_separators, expects_no_answer
 from cursus.wire.batch import decode_head
 from cursus.wire.command import CommandPayload, RequestDecoder, encode_command
 from cursus.wire.compression import Compression
@@ -234,6 +234,8 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         self._announced = False
         try:
             payload = self._requests.decode(header.command, data)
+            if len(data) > MAX_SEPARATORS and isinstance(payload, CommandPayload):
+                check_separators(payload)
         except WireError as error:
             raise _in_payload(header, error) from None
         if header.command == Command.NEGOTIATE:

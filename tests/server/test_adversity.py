@@ -162,3 +162,11 @@ def test_a_long_invalid_name_does_not_fill_the_log(
             client.reply()
     assert "field name" in caplog.text
     assert len(caplog.text) < 1000
+
+
+def test_a_value_cannot_hide_any_number_of_arguments(broker: RunningBroker) -> None:
+    words = "a=b " * 70_000
+    with broker.client() as client:
+        client.ask("PUBLISH", topic="orders", producerId="p", message=words)
+        with pytest.raises(EOFError):
+            client.ask("METADATA", topic="orders", unused=words)

@@ -129,7 +129,8 @@ class Connection(asyncio.BufferedProtocol):
             return False
         self.session.left()
         self._advance()
-        return True
+        # asyncio cannot keep a half-closed TLS connection open.
+        return self._transport is not None and not self._transport.get_extra_info("sslcontext")
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Called when the client has disconnected.

@@ -156,6 +156,21 @@ def test_a_renewed_certificate_is_served_after_a_hangup(tmp_path: Path) -> None:
     run_process(tmp_path / "logs", look, **files)
 
 
+def test_a_tls_client_leaves_without_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    certificate, key = make_certificate(tmp_path, "first")
+
+    async def look(process: Process) -> None:
+        for _ in range(2):
+            await served_certificate(process.config.broker_port)
+
+    run_process(
+        tmp_path / "logs", look, use_tls="true", tls_cert_path=certificate, tls_key_path=key
+    )
+    assert not [record.message for record in caplog.records if record.name == "asyncio"]
+
+
 def test_a_bad_certificate_ends_the_process_before_anything_opens(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path, "x")
     key.write_text("no key")

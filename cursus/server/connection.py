@@ -358,7 +358,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _write(self, pieces: tuple[bytes, bytes | memoryview]) -> None:
         transport = self._transport
-        if transport is None:
+        if transport is None or transport.is_closing():
             return
         if len(pieces[1]) < _LARGE:
             transport.write(b"".join(pieces))

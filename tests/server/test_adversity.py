@@ -16,7 +16,7 @@ import pytest
 from cursus.broker.machine import this_machine
 from cursus.storage.durable import Durable, Operation
 from cursus.wire.batch import decode_batch
-from cursus.wire.command import BATCH_START
+from cursus.wire.command import BATCH_START, CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.connection import ClientConnection, ServerConnection, Violation
 from cursus.wire.frame import MAX_PAYLOAD_BYTES, Command
@@ -170,3 +170,17 @@ def test_a_value_cannot_hide_any_number_of_arguments(broker: RunningBroker) -> N
         client.ask("PUBLISH", topic="orders", producerId="p", message=words)
         with pytest.raises(EOFError):
             client.ask("METADATA", topic="orders", unused=words)
+
+
+def test_answers_to_a_reset_connection_do_not_fill_the_log(
+    broker: RunningBroker, caplog: pytest.LogCaptureFixture
+) -> None:
+    turn = threading.Barrier(2, timeout=60)
+    with broker.client() as client:
+        client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        broker.loop.call_soon_threadsafe(lambda: (turn.wait(), turn.wait()))
+        turn.wait()  # the broker pauses until the connection is reset
+        client.socket.sendall(b"".join(client.wire.request(Command.HELP, CommandPayload())[1]) * 50)
+    turn.wait()
+    wait_for(lambda: not len(broker.serving.clients))
+    assert not [record.message for record in caplog.records if record.name == "asyncio"]

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final
+from itertools import chain
+from typing import Final, NamedTuple
 
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -139,7 +140,7 @@ async def offsets_of(storage: Storage) -> Offsets:
 def collect(
     readiness: Readiness, runtime: Runtime, clients: Clients | None, offsets: Offsets
 ) -> Iterator[Metric]:
-    """Yield all metrics with their current values."""
+    """Yield the current values of all metrics except those of committed offsets."""
     yield _number("cursus_broker_ready", readiness.ready)
     yield from _recovery(readiness, runtime)
     yield _number("cursus_distribution_enabled", 0)
@@ -200,7 +201,6 @@ def _storage(storage: Storage, offsets: Offsets) -> Iterator[Metric]:
         high.add_metric(values, durable)
         end.add_metric(values, following)
     yield from (start, end, high)
-    yield from _groups(storage, offsets)
     transactions = _gauge("cursus_transactions", ["state"])
     states = [s.state for s in storage.transactions.journal.states.values() if not s.expired]
     for state in _STATES:
@@ -229,24 +229,36 @@ def _unix_seconds(moment: int) -> float:
     return (moment - timestamps.from_unix_ns(0)) / 1e9 if moment else 0
 
 
-def _groups(storage: Storage, logs: Offsets) -> Iterator[Metric]:
+class _Commits(NamedTuple):
+    """A copy of the offsets of a group. The first ``partitions`` have a lag without a commit."""
+
+    group: str
+    topic: str
+    partitions: int
+    offsets: dict[int, int]
+
+
+def _commits(storage: Storage) -> Iterator[_Commits]:
+    for name, group in storage.groups.states.items():
+        own = storage.topics.definitions.get(group.topic)
+        for topic, offsets in {group.topic: {}, **group.offsets}.items():
+            yield _Commits(name, topic, own.partitions if own else 0, dict(offsets))
+
+
+def _groups(commits: Iterable[_Commits], logs: Offsets) -> Iterator[Metric]:
+    """Runs in the thread that writes the page, because it can create millions of samples."""
     labels = ["group", "topic", "partition"]
     committed = _gauge("cursus_consumer_group_committed_offset", labels)
     lag = _gauge("cursus_consumer_group_lag", labels)
     outside = _gauge("cursus_consumer_group_offset_out_of_range", labels)
-    for name, group in storage.groups.states.items():
-        # A group that has never committed has a lag, too.
-        definition = storage.topics.definitions.get(group.topic)
-        own = dict.fromkeys(range(definition.partitions if definition else 0), 0)
-        own.update(group.offsets.get(group.topic, {}))
-        for topic, offsets in (group.offsets | {group.topic: own}).items():
-            for number, offset in offsets.items():
-                values = [name, topic, str(number)]
-                committed.add_metric(values, offset)
-                if (topic, number) in logs:
-                    first, durable, _ = logs[topic, number]
-                    lag.add_metric(values, max(durable - offset, 0))
-                    outside.add_metric(values, not first <= offset <= durable)
+    for name, topic, partitions, offsets in commits:
+        for number, offset in (dict.fromkeys(range(partitions), 0) | offsets).items():
+            values = [name, topic, str(number)]
+            committed.add_metric(values, offset)
+            if (topic, number) in logs:
+                first, durable, _ = logs[topic, number]
+                lag.add_metric(values, max(durable - offset, 0))
+                outside.add_metric(values, not first <= offset <= durable)
     yield from (committed, lag, outside)
 
 
@@ -302,10 +314,10 @@ def _by_label(name: str, label: str, counts: Mapping[str, int]) -> CounterMetric
 class _Collected:
     """Passes the metrics to the encoder, which calls :meth:`collect`."""
 
-    def __init__(self, metrics: list[Metric]) -> None:
+    def __init__(self, metrics: Iterable[Metric]) -> None:
         self._metrics = metrics
 
-    def collect(self) -> list[Metric]:
+    def collect(self) -> Iterable[Metric]:
         """Return the metrics."""
         return self._metrics
 
@@ -319,8 +331,10 @@ def application(
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
         storage = runtime.storage
         offsets = await offsets_of(storage) if storage is not None else {}
-        found = _Collected(list(collect(readiness, runtime, clients(), offsets)))
-        body = await run_in_threadpool(encode, found)
+        found: Iterable[Metric] = list(collect(readiness, runtime, clients(), offsets))
+        if storage is not None:
+            found = chain(found, _groups(list(_commits(storage)), offsets))
+        body = await run_in_threadpool(encode, _Collected(found))
         return Response(body, headers={"Content-Type": content_type})
 
     return Starlette(routes=[Route("/metrics", metrics)])

@@ -1,7 +1,7 @@
 """The rules of consumer groups over a real socket, with two and with fifty members.
 
-The expected values come from docs/spec/consumer-metadata.md, sections 7 and 8. Section 7.7 needs
-transactions, which the broker does not offer on the network yet.
+The expected values come from docs/spec/consumer-metadata.md, sections 7 and 8. The rules for
+transactions are missing, because the broker does not offer transactions on the network yet.
 """
 
 from __future__ import annotations

@@ -148,6 +148,9 @@ class Universe:
         """Nothing of this life does anything any more."""
         self.dead = True
         self.loop.close()
+        # The garbage collector later runs the ``finally`` blocks of unfinished tasks. A closed loop
+        # would raise an error if one of them woke another task.
+        self.loop.call_soon = lambda *_, **__: None
 
     def left_by_power_loss(self) -> Iterator[Tree]:
         """Disks that a loss of power may have left, in random order."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
+import os
 import random
 import socket
 import threading
@@ -28,14 +30,23 @@ from cursus.wire.frame import Command, Payload
 from cursus.wire.negotiation import Offer
 
 
-def free_port() -> int:
-    """A port that nobody listens on.
+def _ports() -> Iterator[int]:
+    """Return the ports of this test process, in random order. No other worker uses them.
 
-    It is below those that the system gives to outgoing connections: one of these could take it
-    before the server does, while many tests run.
+    They are below the ports that the system gives to outgoing connections.
     """
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    ports = range(10_000 + worker, 32_000, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
+    return itertools.cycle(random.Random().sample(ports, len(ports)))
+
+
+_PORTS = _ports()
+
+
+def free_port() -> int:
+    """Return a port that is not in use and that no recent call has returned."""
     while True:
-        port = random.SystemRandom().randrange(10_000, 32_000)
+        port = next(_PORTS)
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             return port
 

@@ -42,7 +42,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -375,7 +375,7 @@ def decode(data: bytes, start: int = 0, end: int | None = None) -> Record:
 
 
 def _decode_fast(data: bytes, start: int, end: int) -> Record:
-    # A damaged field can extend past ``end`` into the next record. The last check detects this.
+    # A damaged field can extend past ``end`` into the next record. ``_decode_tail`` detects this.
     u16 = _U16.unpack_from
     (n,) = u16(data, start + 4)
     at = start + 6
@@ -405,6 +405,29 @@ def _decode_fast(data: bytes, start: int, end: int) -> Record:
     at += 2
     key = data[at : at + n]
     at += n
+    if partition > MAX_PARTITION or epoch > MAX_EPOCH:
+        raise IndexError
+    tail = () if data[at:end] == _NO_TRANSACTION else _decode_tail(data, at, end)
+    return Record(
+        topic,
+        partition,
+        offset,
+        producer_id,
+        sequence,
+        epoch,
+        payload,
+        event_type,
+        schema_version,
+        aggregate_version,
+        metadata,
+        key,
+        *tail,
+    )
+
+
+def _decode_tail(data: bytes, at: int, end: int) -> tuple[Any, ...]:
+    """Decode the transaction and control fields. They must fill ``data[at:end]`` exactly."""
+    u16 = _U16.unpack_from
     (n,) = u16(data, at)
     at += 2
     transactional_id = data[at : at + n]
@@ -431,21 +454,9 @@ def _decode_fast(data: bytes, start: int, end: int) -> Record:
     at += 2
     control_value = data[at : at + n]
     at += n
-    if at != end or partition > MAX_PARTITION or epoch > MAX_EPOCH:
+    if at != end:
         raise IndexError
-    return Record(
-        topic,
-        partition,
-        offset,
-        producer_id,
-        sequence,
-        epoch,
-        payload,
-        event_type,
-        schema_version,
-        aggregate_version,
-        metadata,
-        key,
+    return (
         transactional_id,
         transaction_state,
         transaction_marker,

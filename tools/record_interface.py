@@ -1,0 +1,339 @@
+"""Print the public interface of the installed Cursus, so that a test can hold later versions to it.
+
+    python tools/record_interface.py > tests/released/VERSION/interface.txt
+
+To record an earlier release, run this file with the Python of that release. Each line is
+``KIND NAME: WORD...``, and a later version must still offer every word. A ``call`` line is a
+signature: ``=`` marks a parameter that has a default. docs/compatibility.md says what is public.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import io
+import json
+import re
+import tarfile
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import redirect_stderr, redirect_stdout
+from functools import cached_property
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+
+import click
+
+SAMPLE = Path(__file__).resolve().parents[1] / "fixtures/damaged-length-bit-flip/log_dir.tar.xz"
+PROGRAMS = {"cursus": "cursus.cli.main:main", "inspect-db": "inspect_db.cli.program:cli"}
+STORAGE_COMMANDS = (
+    "manifest inspect",
+    "consumer-metadata inspect",
+    "orphan inspect",
+    "orphan archive",
+    "backup validate",
+)
+#: Public modules, and single public names as ``module:name``.
+PYTHON = """
+    cursus cursus.admin cursus.async_consumer cursus.async_eventstore cursus.async_producer
+    cursus.config cursus.consumer cursus.errors cursus.eventstore cursus.metrics cursus.offsets
+    cursus.producer cursus.transaction cursus.types cursus.client cursus.client.sync
+    cursus.broker.runtime cursus.broker.blocking cursus.broker.settings cursus.broker.storage
+    cursus.storage.errors cursus.storage.blocking_log cursus.storage.log_settings:LogSettings
+    cursus.formats.record:Record cursus.replay.startup:plan
+    cursus.replay.plan:Plan cursus.replay.startup_config:StartupConfig cursus.wire.batch
+    cursus.wire.command cursus.wire.connection cursus.wire.frame:Command
+    inspect_db inspect_db.opened inspect_db.failure inspect_db.models inspect_db.values:from_name
+    inspect_db.load:BuildOptions
+"""
+_PROTOCOLS = {"__enter__", "__aenter__", "__iter__", "__aiter__", "__len__", "__await__"}
+#: JSON objects whose keys are data, such as the codes of findings.
+_KEYED_BY_DATA = {"details", "detail"}
+
+Interface = dict[str, list[str]]
+
+
+class Installed:
+    """Look up each part of the interface by name, as a program would. Aliases are found too."""
+
+    def __init__(self, scratch: Path) -> None:
+        self._scratch = scratch
+        self._log_dir = scratch / "log_dir"
+        self._database = str(scratch / "sample.db")
+        with tarfile.open(SAMPLE) as archive:
+            archive.extractall(scratch / "unpacked", filter="data")
+        next((scratch / "unpacked").rglob("__consumer_offsets")).parent.rename(self._log_dir)
+        _inspect_db("build", str(self._log_dir), "-o", self._database, "--jobs", "1")
+
+    def subjects(self) -> Iterator[str]:
+        """Everything that this version lists as public."""
+        from inspect_db.database import schema_objects
+        from inspect_db.queries_catalogue import named_queries
+
+        for program, place in PROGRAMS.items():
+            if _exists(place):
+                yield from self._commands(program)
+        yield from (f"storage {name}" for name in STORAGE_COMMANDS)
+        yield from (f"query {name}" for name in sorted(named_queries()))
+        yield from (f"relation {name}" for name in sorted(schema_objects()))
+        yield from (f"json {name}" for name in self._json)
+        yield "routes browser"
+        if _exists("cursus.server"):
+            yield from (f"broker {part}" for part in ("settings", "commands", "metrics"))
+        seen: set[object] = set()
+        for place in filter(_exists, PYTHON.split()):
+            yield from self._python(place, seen)
+
+    def words(self, subject: str) -> list[str]:
+        """What ``subject`` offers. Raises an exception if it does not exist."""
+        kind, name = subject.split(" ", 1)
+        return list(getattr(self, f"_of_{kind}")(name))
+
+    def _commands(self, path: str) -> Iterator[str]:
+        yield f"command {path}"
+        command = _command(path)
+        if isinstance(command, click.Group):
+            for name in command.list_commands(click.Context(command)):
+                yield from self._commands(f"{path} {name}")
+
+    def _of_command(self, path: str) -> Iterator[str]:
+        arguments = 0
+        for parameter in _command(path).params:
+            names = [*parameter.opts, *parameter.secondary_opts]
+            if isinstance(parameter, click.Option):
+                yield from (name + ("" if parameter.is_flag else "=") for name in names)
+            else:
+                arguments += 1
+                names = [f"<{arguments}>"]
+                yield names[0]
+            yield from (f"{names[-1]}={one}" for one in getattr(parameter.type, "choices", ()))
+
+    def _of_storage(self, name: str) -> list[str]:
+        from cursus.cli.storage import main
+
+        text = "".join(_printed(main, [*name.split(), "--help"]))
+        return sorted({f"--{flag}" for flag in re.findall(r"\s--?([a-z][a-z-]+)", text)})
+
+    def _rows(self, sql: str, values: dict[str, Any]) -> tuple[list[str], Any]:
+        """The column names and the first row of a statement."""
+        from inspect_db.queries_catalogue import execute
+        from inspect_db.questions import questioned
+
+        attached = [{"backup": self._database}] if "backup" in values else []
+        with questioned(self._database, str(self._log_dir), *attached) as connection:
+            columns, rows = execute(connection, sql, values)
+            return list(columns), next(iter(rows), None)
+
+    def _of_query(self, name: str) -> list[str]:
+        from inspect_db.queries_catalogue import get
+
+        query = get(name)
+        values = {one.name: 1 for one in query.parameters}
+        optional = [f":{one.name}=" for one in query.parameters if not one.required]
+        return [*(f":{name}" for name in values), *optional, *self._rows(query.sql, values)[0]]
+
+    def _of_relation(self, name: str) -> list[str]:
+        return self._rows(f'select * from "{name}" limit 0', {})[0]
+
+    def _of_routes(self, _: str) -> list[str]:
+        from inspect_db.datasette.pages import ROUTES
+
+        return [re.sub(r"\?P<\w+>", "", pattern) for pattern, _ in ROUTES]
+
+    def _of_broker(self, part: str) -> list[str]:
+        if part == "commands":
+            return sorted(one.name for one in resolve_name("cursus.server.registry:COMMANDS"))
+        if part == "metrics":
+            return sorted(resolve_name("cursus.server.metrics:METRICS"))
+        settings = resolve_name("cursus.server.settings:SETTINGS").items()
+        names = [(key, one.json_key, one.flag, one.variable) for key, one in settings]
+        return [name for four in names for name in four if name]
+
+    def _of_json(self, name: str) -> list[str]:
+        return sorted(self._json[name])
+
+    @cached_property
+    def _json(self) -> dict[str, set[str]]:
+        """The keys of each kind of object in the JSON of commands and pages."""
+        log_dir = str(self._log_dir)
+        commands = {name: [log_dir] for name in ("verdict", "findings", "inventory")}
+        commands["queries"] = []
+        if _exists("inspect_db.cli.salvage"):
+            commands["bootstrap-plan"] = [log_dir]
+            commands["salvage"] = [log_dir, "-o", str(self._scratch / "saved")]
+        found: dict[str, set[str]] = defaultdict(set)
+        for name, arguments in commands.items():
+            _collect_keys(json.loads(_inspect_db(name, *arguments, "--json")), name, found)
+        for name, document in asyncio.run(self._pages()).items():
+            _collect_keys(document, f"/{name}", found)
+        return dict(found)
+
+    async def _pages(self) -> dict[str, Any]:
+        from inspect_db import serving
+
+        first = "select file_id from files where path like 'orders/%.log' order by path"
+        pages = {
+            "overview": "overview",
+            "verdict": "verdict",
+            "inventory": "inventory",
+            "group": "group/billing",
+            "topic": "topic/orders",
+            "partition": "topic/orders/0",
+            "record": f"record/{self._rows(first, {})[1][0]}/0",
+        }
+        datasette = serving.instance(self._database, str(self._log_dir))
+        await datasette.invoke_startup()
+        found = {}
+        for name, path in pages.items():
+            answer = await datasette.client.get(f"/-/cursus/sample/{path}.json")
+            found[name] = answer.raise_for_status().json()
+        return found
+
+    def _python(self, place: str, seen: set[object]) -> Iterator[str]:
+        module, _, only = place.partition(":")
+        if not only:
+            yield f"module {module}"
+        for name in [only] if only else _exported(module):
+            value = resolve_name(f"{module}:{name}")
+            if not callable(value) or not _ours(value) or value in seen:
+                continue
+            seen.add(value)
+            if inspect.isclass(value):
+                yield f"class {module}:{name}"
+                for member in self._of_class(f"{module}:{name}"):
+                    method = getattr(value, member, None)
+                    if inspect.isroutine(method) and member[0] != "_" and method not in seen:
+                        seen.add(method)
+                        yield f"call {module}:{name}.{member}"
+                if not (_ours(value.__init__) or hasattr(value, "__match_args__")):
+                    continue
+            yield f"call {module}:{name}"
+
+    def _of_module(self, name: str) -> list[str]:
+        return _exported(name)
+
+    def _of_class(self, name: str) -> list[str]:
+        bases = [base for base in resolve_name(name).__mro__ if _ours(base)]
+        names = {one for base in bases for one in (*vars(base), *inspect.get_annotations(base))}
+        return sorted(one for one in names if one[0] != "_" or one in _PROTOCOLS)
+
+    def _of_call(self, name: str) -> Iterator[str]:
+        positional = True
+        for one in inspect.signature(resolve_name(name)).parameters.values():
+            if one.kind is one.VAR_KEYWORD:
+                yield "**"
+            elif one.kind is one.VAR_POSITIONAL:
+                yield "..."
+            elif one.name != "self":
+                if one.kind is one.KEYWORD_ONLY and positional:
+                    positional = False
+                    yield "*"
+                yield one.name + ("" if one.default is one.empty else "=")
+
+    def broken(self, recorded: Interface) -> Iterator[str]:
+        """Describe each part of ``recorded`` that this version does not offer."""
+        for subject, old in recorded.items():
+            kind, name = subject.split(" ", 1)
+            try:
+                new = self.words(subject)
+            except Exception as error:  # each kind of subject fails in its own way
+                yield f"{subject} is gone ({error!r})"
+                continue
+            if kind == "module":  # a name may now be imported from another module
+                new = [word for word in old if hasattr(import_module(name), word)]
+            if kind != "call":
+                yield from (f"{subject} lacks {word}" for word in old if word not in new)
+            elif not accepts_calls(new, old):
+                yield f"{subject} took ({' '.join(old)}) and now takes ({' '.join(new)})"
+
+
+def accepts_calls(new: list[str], old: list[str]) -> bool:
+    """Whether the signature ``new`` accepts every call that ``old`` accepted."""
+
+    def positional(words: list[str]) -> list[str]:
+        return [word.rstrip("=") for word in words[: [*words, "*"].index("*")] if word != "**"]
+
+    return (
+        positional(new)[: len(positional(old))] == positional(old)
+        and all(word in new or f"{word}=" in new for word in old if word != "*")
+        and all(word in old for word in new if word.isidentifier())
+    )
+
+
+def _exists(place: str) -> bool:
+    try:
+        return find_spec(place.partition(":")[0]) is not None
+    except ModuleNotFoundError:
+        return False
+
+
+def _ours(value: object) -> bool:
+    return str(getattr(value, "__module__", "")).startswith(("cursus", "inspect_db"))
+
+
+def _exported(name: str) -> list[str]:
+    """The names in ``__all__``, or else the classes and functions that the module defines."""
+    module = import_module(name)
+    return sorted(getattr(module, "__all__", ())) or [
+        one
+        for one in dir(module)
+        if one[0] != "_" and str(getattr(getattr(module, one), "__module__", "")).startswith(name)
+    ]
+
+
+def _command(path: str) -> click.Command:
+    program, *names = path.split()
+    command = resolve_name(PROGRAMS[program])
+    for name in names:
+        command = command.get_command(click.Context(command), name)
+    return command
+
+
+def _printed(main: Callable[[list[str]], int], arguments: Iterable[str]) -> list[str]:
+    """The text that a command prints on stdout and on stderr."""
+    out, err = (io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True) for _ in range(2))
+    with redirect_stdout(out), redirect_stderr(err):
+        main(list(arguments))
+    return [stream.buffer.getvalue().decode() for stream in (out, err)]
+
+
+def _inspect_db(*arguments: str) -> str:
+    out, err = _printed(resolve_name("inspect_db.cli.program:run"), arguments)
+    if not out and "error:" in err:
+        raise RuntimeError(err)
+    return out
+
+
+def _collect_keys(value: Any, path: str, found: dict[str, set[str]]) -> None:
+    if isinstance(value, list):
+        for item in value:
+            _collect_keys(item, f"{path}[]", found)
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            if key.isidentifier():
+                found[path].add(key)
+                if key not in _KEYED_BY_DATA:
+                    _collect_keys(item, f"{path}.{key}", found)
+
+
+def read(path: Path) -> Interface:
+    """Parse a record."""
+    lines = [f"{line} " for line in path.read_text("utf-8").splitlines() if line[:1] not in "#"]
+    return {name: words.split() for name, words in (line.split(": ", 1) for line in lines)}
+
+
+def main() -> None:
+    """Print the record."""
+    with tempfile.TemporaryDirectory() as scratch:
+        installed = Installed(Path(scratch))
+        lines = [" ".join([f"{one}:", *installed.words(one)]) for one in installed.subjects()]
+    print("# Generated by tools/record_interface.py. Never edit the record of a release.")
+    print(*lines, sep="\n")
+
+
+if __name__ == "__main__":
+    main()

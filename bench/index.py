@@ -27,7 +27,7 @@ from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, machine, ra
 from bench.index_data import Shape, append, make, make_consumers
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.startup import plan
-from cursus.replay.survey import survey
+from cursus.replay.survey.survey import survey
 from inspect_db import queries_catalogue
 from inspect_db.database import open_database, reading
 from inspect_db.digest import digest

@@ -25,7 +25,7 @@ from cursus.formats import canonical_json
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
-from cursus.replay.survey import survey
+from cursus.replay.survey.survey import survey
 from inspect_db.failure import Failure
 from inspect_db.reading import open_directory
 

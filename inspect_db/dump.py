@@ -40,9 +40,9 @@ from cursus.formats.record import Record
 from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
 from cursus.layout import DECODED_KINDS, FileKind
+from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
+from cursus.replay.checks.transactions import problem_finding
 from cursus.replay.interfaces import RecordBatch, SegmentRef
-from cursus.replay.journal_scan import JournalFrame, scan_journal
-from cursus.replay.transactions import problem_finding
 from inspect_db.failure import Failure
 from inspect_db.reading import read_fully
 

@@ -39,8 +39,8 @@ from cursus.formats.record import Record
 from cursus.formats.record_generations import decode_any
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence, RecordBatch, SegmentScan, UnreadableError
-from cursus.replay.partition_files import SurveyedPartition
-from cursus.replay.survey import survey
+from cursus.replay.survey.partition_files import SurveyedPartition
+from cursus.replay.survey.survey import survey
 from inspect_db.failure import Failure
 from inspect_db.reading import open_directory
 

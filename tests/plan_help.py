@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from cursus import layout
+from cursus.replay.checks.segments import CheckedLog, judge_partition
 from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch
-from cursus.replay.partition_files import PartitionFiles, survey_partition
 from cursus.replay.plan import Plan
 from cursus.replay.scan import Scanned, scan_segment
-from cursus.replay.segments import PartitionLog, judge_partition
 from cursus.replay.startup import judge
-from cursus.replay.survey import survey
+from cursus.replay.survey.partition_files import PartitionListing, survey_partition
+from cursus.replay.survey.survey import survey
 
 
 def scanned_log(
     evidence: Evidence,
     topic: str,
     partition: int,
-    files: PartitionFiles,
+    files: PartitionListing,
     visit: Callable[[RecordBatch], None] | None = None,
-) -> PartitionLog:
+) -> CheckedLog:
     """One partition by itself; ``visit`` sees the records of its segments."""
     internal = topic == layout.INTERNAL_TOPIC
     names = survey_partition(evidence, topic, partition, files, internal=internal)

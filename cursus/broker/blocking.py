@@ -22,7 +22,7 @@ from cursus.broker.upkeep import Upkeep
 from cursus.formats.record import Record
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.transaction_journal import Transaction
-from cursus.replay.consumer_state import GroupState
+from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.plan import Plan
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.callers_loop import CallersLoop

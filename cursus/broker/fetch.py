@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from cursus.broker.partition import Partition
-from cursus.replay.transaction_records import Decide
+from cursus.replay.checks.transaction_records import Decide
 from cursus.storage.raw_reading import read_raw
 from cursus.wire.stored_frames import RecordFrames, frames_in
 

@@ -41,7 +41,7 @@ from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import Record
 from cursus.formats.timestamps import MomentClock
 from cursus.formats.topic_pattern import topic_matches
-from cursus.replay.consumer_state import GroupState
+from cursus.replay.checks.consumer_state import GroupState
 from cursus.storage.errors import StoreError, UnwritableError, WriteFailedError
 from cursus.storage.partition_log import PartitionLog
 

@@ -23,7 +23,7 @@ from typing import Final
 
 from cursus.broker.groups import Groups
 from cursus.formats.timestamps import MomentClock, MonotonicClock
-from cursus.replay.consumer_state import GroupState
+from cursus.replay.checks.consumer_state import GroupState
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _SUFFIXES: Final = 10_000

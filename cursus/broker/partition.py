@@ -24,7 +24,7 @@ from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.record import Record
 from cursus.formats.timestamps import MonotonicClock
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.replay.storage_state import LogState
+from cursus.replay.changes.storage_state import LogState
 from cursus.storage.checkpoint_store import write_hwm, write_producers
 from cursus.storage.errors import StoreError, WriteRefusedError, reason
 from cursus.storage.log_queue import Told

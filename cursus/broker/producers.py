@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.record import Record
 from cursus.formats.timestamps import MonotonicClock
-from cursus.replay.idempotence import Idempotence, rejected
+from cursus.replay.checks.idempotence import Idempotence, rejected
 from cursus.storage.errors import WriteRefusedError
 from cursus.wire.even_batch import Sent
 

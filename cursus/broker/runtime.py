@@ -39,7 +39,7 @@ from cursus.findings import STEP_NAMES, Finding, FormatError, Step
 from cursus.replay import startup
 from cursus.replay.plan import Plan
 from cursus.replay.scan import Scanned, scan
-from cursus.replay.survey import Survey, survey
+from cursus.replay.survey.survey import Survey, survey
 from cursus.storage.door import Door, ThreadDoor, through
 from cursus.storage.errors import StoreError
 from cursus.storage.locks import HeldLock

@@ -30,8 +30,8 @@ from cursus.broker.transactions import Transactions
 from cursus.broker.visibility import visible_after
 from cursus.findings import Step
 from cursus.formats.record import Record
+from cursus.replay.changes.storage_state import StorageState
 from cursus.replay.plan import Plan
-from cursus.replay.storage_state import StorageState
 from cursus.storage.compaction import CompactionResult
 from cursus.storage.door import Door, Job, through
 from cursus.storage.errors import StoreError, WriteRefusedError

@@ -17,8 +17,8 @@ from cursus.broker.partition import Key, Partition
 from cursus.broker.visibility import Visibility
 from cursus.formats.timestamps import MonotonicClock
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.replay.storage_state import LogState
-from cursus.replay.transaction_records import TransactionIndex
+from cursus.replay.changes.storage_state import LogState
+from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings
 from cursus.storage.partition_log import Surroundings

@@ -31,7 +31,7 @@ from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.record import Record
 from cursus.formats.timestamps import MomentClock
 from cursus.formats.transaction_journal import Transaction
-from cursus.replay.commit import (
+from cursus.replay.changes.commit import (
     CommitPlanner,
     Written,
     due_records,
@@ -39,9 +39,9 @@ from cursus.replay.commit import (
     staged_offsets,
     staged_records,
 )
-from cursus.replay.idempotence import Idempotence
-from cursus.replay.storage_state import JournalState, LogState, StorageState
-from cursus.replay.transaction_records import TransactionIndex
+from cursus.replay.changes.storage_state import JournalState, LogState, StorageState
+from cursus.replay.checks.idempotence import Idempotence
+from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.storage.door import unaffected
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_log import Journal

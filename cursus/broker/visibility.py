@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cursus.formats.record import Record
-from cursus.replay.plan import Plan
-from cursus.replay.transaction_records import (
+from cursus.replay.checks.transaction_records import (
     Decide,
     Marker,
     OpenRecords,
@@ -21,6 +20,7 @@ from cursus.replay.transaction_records import (
     is_visible,
     last_stable_offset,
 )
+from cursus.replay.plan import Plan
 
 #: Topic and partition.
 Key = tuple[str, int]

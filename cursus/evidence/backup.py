@@ -16,8 +16,8 @@ from cursus.evidence.inventory import Inventory, Topic, take_inventory
 from cursus.evidence.inventory_documents import inventory_document
 from cursus.formats.canonical_json import Writable
 from cursus.formats.topic_manifest import TopicDefinition
+from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import Evidence
-from cursus.replay.journal_scan import scan_journal
 
 
 @dataclass(frozen=True, slots=True)

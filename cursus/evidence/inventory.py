@@ -35,6 +35,7 @@ from cursus.formats import checkpoints, compaction_marker, consumer_metadata, to
 from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, Record, decode
 from cursus.layout import FileKind
+from cursus.replay.checks.segments import seam_problem
 from cursus.replay.interfaces import (
     Entry,
     Evidence,
@@ -44,9 +45,8 @@ from cursus.replay.interfaces import (
     UnreadableError,
     Visit,
 )
-from cursus.replay.partition_files import segment_ref
-from cursus.replay.segments import seam_problem
-from cursus.replay.topics import unreadable_entries
+from cursus.replay.survey.partition_files import segment_ref
+from cursus.replay.survey.topics import unreadable_entries
 
 #: The messages for each code of the catalogue. Some codes have more than one message
 #: (docs/spec/manifest.md, section 8.4).

@@ -20,17 +20,17 @@ from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.transaction_journal import Transaction
 from cursus.layout import FileKind
-from cursus.replay.commit import staged_offsets, staged_records
-from cursus.replay.consumer_state import ConsumerResult
+from cursus.replay.changes.commit import staged_offsets, staged_records
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_state import ConsumerResult
+from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.checks.transaction_records import TransactionIndex
+from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
-from cursus.replay.segments import PartitionLog
-from cursus.replay.storage_state import PartitionKey
-from cursus.replay.transaction_records import TransactionIndex
-from cursus.replay.transactions import JournalReplay
 
 
-def head_missing(log: PartitionLog, definition: TopicDefinition | None) -> Finding | None:
+def head_missing(log: CheckedLog, definition: TopicDefinition | None) -> Finding | None:
     """Report a missing first segment if retention never removes segments of the log."""
     if not log.segments or log.log_start == 0 or definition is None:
         return None

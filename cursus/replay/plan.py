@@ -9,24 +9,24 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from cursus.findings import Finding
-from cursus.replay.aggregates import AggregateFiles
-from cursus.replay.checkpoints import HwmCheckpoint
-from cursus.replay.commit import CommitWrites
-from cursus.replay.consumer_state import ConsumerResult
-from cursus.replay.cross_checks import (
-    highest_epochs,
-)
-from cursus.replay.manifest import ManifestReplay
-from cursus.replay.openings import Action, Opening
-from cursus.replay.producers import ProducerState
-from cursus.replay.segments import PartitionLog
-from cursus.replay.storage_state import (
+from cursus.replay.changes.commit import CommitWrites
+from cursus.replay.changes.storage_state import (
     PartitionKey,
     StorageState,
 )
-from cursus.replay.topics import TopicsReplay
-from cursus.replay.transaction_records import TransactionIndex
-from cursus.replay.transactions import JournalReplay
+from cursus.replay.checks.aggregates import AggregateFiles
+from cursus.replay.checks.checkpoints import HwmCheckpoint
+from cursus.replay.checks.consumer_state import ConsumerResult
+from cursus.replay.checks.producers import ProducerState
+from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.checks.transaction_records import TransactionIndex
+from cursus.replay.checks.transactions import JournalReplay
+from cursus.replay.cross_checks import (
+    highest_epochs,
+)
+from cursus.replay.openings import Action, Opening
+from cursus.replay.survey.manifest import ManifestReplay
+from cursus.replay.survey.topics import TopicsReplay
 from cursus.replay.verdicts import StepOutcome, Verdict, first_cause, outcomes, verdict_of
 
 
@@ -38,7 +38,7 @@ class Partition:
     log is checked, and the other results are empty.
     """
 
-    log: PartitionLog
+    log: CheckedLog
     live: bool
     transactions: TransactionIndex
     producers: ProducerState

@@ -17,7 +17,7 @@ from cursus.findings import Effect, Finding, Step, finding
 from cursus.formats import offset_index
 from cursus.replay.index_check import load_index
 from cursus.replay.interfaces import Evidence, IndexMatch, RecordBatch, RowBatch, SegmentScan, Visit
-from cursus.replay.partition_files import SegmentFiles
+from cursus.replay.survey.partition_files import SegmentFiles
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,12 +37,24 @@ from typing import cast
 from cursus import layout
 from cursus.findings import STEP_NAMES, Finding, Lost, Step, finding
 from cursus.formats.consumer_keys import INTERNAL_PARTITIONS
-from cursus.replay.aggregates import AggregateFiles, AggregateIndex
 from cursus.replay.batches import Batch
-from cursus.replay.checkpoints import HwmCheckpoint, explain_torn_tail, judge_hwm
-from cursus.replay.commit import Written
-from cursus.replay.consumer_groups import ConsumerReplay
-from cursus.replay.consumer_state import ConsumerResult
+from cursus.replay.changes.commit import Written
+from cursus.replay.changes.planner import Planner
+from cursus.replay.changes.storage_state import (
+    JournalState,
+    LogAppend,
+    LogState,
+    PartitionKey,
+    StorageState,
+)
+from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex
+from cursus.replay.checks.checkpoints import HwmCheckpoint, explain_torn_tail, judge_hwm
+from cursus.replay.checks.consumer_groups import ConsumerReplay
+from cursus.replay.checks.consumer_state import ConsumerResult
+from cursus.replay.checks.producers import ProducerIndex, ProducerState
+from cursus.replay.checks.segments import CheckedLog, judge_partition
+from cursus.replay.checks.transaction_records import TransactionIndex
+from cursus.replay.checks.transactions import JournalReplay, replay_journal
 from cursus.replay.cross_checks import (
     CommittedInLogs,
     head_missing,
@@ -51,27 +63,15 @@ from cursus.replay.cross_checks import (
 )
 from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.limited import listed, not_a_file
-from cursus.replay.manifest import ManifestReplay
 from cursus.replay.openings import Opening
-from cursus.replay.partition_files import SurveyedPartition
 from cursus.replay.plan import Partition, Plan
-from cursus.replay.producers import ProducerIndex, ProducerState
 from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.scan import Scanned, SegmentReport, scan
-from cursus.replay.segments import PartitionLog, judge_partition
-from cursus.replay.start import Start
 from cursus.replay.startup_config import StartupConfig
-from cursus.replay.storage_state import (
-    JournalState,
-    LogAppend,
-    LogState,
-    PartitionKey,
-    StorageState,
-)
-from cursus.replay.survey import Survey, survey
-from cursus.replay.topics import downgrade
-from cursus.replay.transaction_records import TransactionIndex
-from cursus.replay.transactions import JournalReplay, replay_journal
+from cursus.replay.survey.manifest import ManifestReplay
+from cursus.replay.survey.partition_files import SurveyedPartition
+from cursus.replay.survey.survey import Survey, survey
+from cursus.replay.survey.topics import downgrade
 from cursus.replay.verdicts import outcomes, stops, verdict_of
 
 
@@ -100,7 +100,7 @@ class _Part:
     """The data that is collected from the segments of one partition."""
 
     files: SurveyedPartition
-    log: PartitionLog
+    log: CheckedLog
     transactions: TransactionIndex
     producers: ProducerState
     hwm: HwmCheckpoint
@@ -139,11 +139,11 @@ class _Judge:
         groups = self._consumers(manifest, consumers)
         self._at_stake()
         journal = replay_journal(self.evidence)
-        start = self._start(groups, journal)
-        self._internal_topic(start)
-        self._journal(start, journal, groups)
+        planner = self._planner(groups, journal)
+        self._internal_topic(planner)
+        self._journal(planner, journal, groups)
         partitions = {key: self._checkpoints(part) for key, part in self.parts.items()}
-        return self._conclude(groups, journal, partitions, start)
+        return self._conclude(groups, journal, partitions, planner)
 
     # -- findings ------------------------------------------------------------------
 
@@ -215,7 +215,7 @@ class _Judge:
             files, log, transactions, state, hwm, aggregates, openable
         )
 
-    def _log(self, files: SurveyedPartition, reports: Sequence[SegmentReport]) -> PartitionLog:
+    def _log(self, files: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
         """Check the segments of a partition against each other and against their topic."""
         topic = self.survey.topics.topics[files.topic]
         log = judge_partition(files, reports)
@@ -228,7 +228,7 @@ class _Judge:
 
     def _at_stake(self) -> None:
         """Add the amount of affected data to the findings about unfinished truncations."""
-        by_topic: dict[str, list[PartitionLog]] = {}
+        by_topic: dict[str, list[CheckedLog]] = {}
         for (topic, _), part in self.parts.items():
             by_topic.setdefault(topic, []).append(part.log)
         self.found[2] = [
@@ -262,7 +262,7 @@ class _Judge:
 
     # -- what the broker does at startup ---------------------------------------------------
 
-    def _start(self, consumers: ConsumerResult, journal: JournalReplay) -> Start:
+    def _planner(self, consumers: ConsumerResult, journal: JournalReplay) -> Planner:
         """Create the planner, with the state before any changes."""
         storage = StorageState.of(
             self.survey.manifest.definitions or (),
@@ -274,14 +274,14 @@ class _Judge:
             consumers,
             JournalState.of(journal),
         )
-        return Start(self.evidence, storage, self.config.index_bytes, self.as_of)
+        return Planner(self.evidence, storage, self.config.index_bytes, self.as_of)
 
-    def _internal_topic(self, start: Start) -> None:
+    def _internal_topic(self, planner: Planner) -> None:
         manifest, topics = self.survey.manifest, self.survey.topics
         if manifest.definitions is not None and layout.INTERNAL_TOPIC not in topics.undeclared:
-            self._add(start.internal_topic(), 3)
+            self._add(planner.internal_topic(), 3)
 
-    def _journal(self, start: Start, journal: JournalReplay, groups: ConsumerResult) -> None:
+    def _journal(self, planner: Planner, journal: JournalReplay, groups: ConsumerResult) -> None:
         """Step 4: check the journal, and compare it with the logs."""
         self._add(journal.findings, 4)
         manifest = self.survey.manifest
@@ -289,16 +289,16 @@ class _Judge:
         known = whole and manifest.definitions is not None
         expiry: list[Finding] = []
         if not journal.later_versions:
-            expiry += start.journal(journal, self.config.transactional_id_expiration_ms)
+            expiry += planner.journal(journal, self.config.transactional_id_expiration_ms)
             topics = self.survey.topics.findings
             decided = (item for item in topics if item.code == "truncation_resumable")
-            self._add(start.truncations(decided, groups_known=known), 4)
+            self._add(planner.truncations(decided, groups_known=known), 4)
         written = {
             key: Written(part.transactions, part.producers.from_log)
             for key, part in self.parts.items()
             if part.openable
         }
-        commits = start.finish_commits(journal, manifest.partitions, written, groups_known=known)
+        commits = planner.finish_commits(journal, manifest.partitions, written, groups_known=known)
         self._add(commits, 4)
         self._add(expiry, 4)
         live = [part for part in self.parts.values() if part.files.live]
@@ -307,8 +307,8 @@ class _Judge:
             self._committed(journal, groups)
         for part in live:
             self._add(part.transactions.findings(journal), 4)
-        self._take_commits(start)
-        self._written_again(start)
+        self._take_commits(planner)
+        self._written_again(planner)
 
     def _committed(self, journal: JournalReplay, groups: ConsumerResult) -> None:
         """Compare committed transactions with the logs.
@@ -333,23 +333,23 @@ class _Judge:
                 if (item.code, item.path) == (told.code, told.path):
                     step[at] = replace(item, message=f"{item.message}. Among them are {missing}")
 
-    def _take_commits(self, start: Start) -> None:
+    def _take_commits(self, planner: Planner) -> None:
         """Check the events that the broker will append to complete commits."""
-        for append in (each for writes in start.commits for each in writes.appends):
+        for append in (each for writes in planner.commits for each in writes.appends):
             first = append.records[0]
             key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)
             part = self.parts[key]
             if part.files.aggregates:
                 part.aggregates.visit(_as_batch(append, part.log).to_rows())
 
-    def _written_again(self, start: Start) -> None:
+    def _written_again(self, planner: Planner) -> None:
         """Find producer checkpoints that are ahead of the log only because of unfinished commits.
 
         The broker writes the missing records when it finishes these commits, so nothing is lost.
         """
         written = {
             (record.topic, record.partition, record.producer_id, record.epoch, record.sequence)
-            for writes in start.commits
+            for writes in planner.commits
             for append in writes.appends
             for record in append.records
         }
@@ -394,13 +394,13 @@ class _Judge:
         consumers: ConsumerResult,
         journal: JournalReplay,
         partitions: Mapping[PartitionKey, Partition],
-        start: Start,
+        planner: Planner,
     ) -> Plan:
         steps = outcomes(self.found)
         verdict = verdict_of(steps)
         openings: list[Opening] = []
         if verdict != "refuses":
-            openings = _openings(start, self.parts, partitions)
+            openings = _openings(planner, self.parts, partitions)
         findings = [item for step in steps for item in step.findings]
         self.without_step.extend(times_in_future(self.evidence, journal, self.as_of))
         return Plan(
@@ -410,8 +410,8 @@ class _Judge:
             verdict=verdict,
             steps=steps,
             openings=tuple(openings),
-            commits=tuple(start.commits) if openings else (),
-            after=start.storage if verdict != "refuses" else None,
+            commits=tuple(planner.commits) if openings else (),
+            after=planner.storage if verdict != "refuses" else None,
             findings=(*findings, *self.without_step),
             manifest=self.survey.manifest,
             topics=self.survey.topics,
@@ -425,7 +425,7 @@ def _raw(name: str) -> bytes:
     return name.encode("utf-8", "surrogateescape")
 
 
-def _as_batch(append: LogAppend, log: PartitionLog) -> RecordBatch:
+def _as_batch(append: LogAppend, log: CheckedLog) -> RecordBatch:
     """Create a batch for the active segment.
 
     It contains the records that the broker appends at startup.
@@ -438,7 +438,7 @@ def _as_batch(append: LogAppend, log: PartitionLog) -> RecordBatch:
     return Batch(log.segments[-1].segment, items, reachable=True)
 
 
-def _with_losses(item: Finding, logs: Sequence[PartitionLog]) -> Finding:
+def _with_losses(item: Finding, logs: Sequence[CheckedLog]) -> Finding:
     """Extend a finding with the amount of data that a truncation would remove.
 
     The finding gets the number of records and bytes. For a single partition, it also gets the
@@ -454,20 +454,22 @@ def _with_losses(item: Finding, logs: Sequence[PartitionLog]) -> Finding:
 
 
 def _openings(
-    start: Start, parts: Mapping[PartitionKey, _Part], partitions: Mapping[PartitionKey, Partition]
+    planner: Planner,
+    parts: Mapping[PartitionKey, _Part],
+    partitions: Mapping[PartitionKey, Partition],
 ) -> list[Opening]:
     """Return all planned changes, in order."""
-    planned, start.openings = start.openings, []
+    planned, planner.openings = planner.openings, []
     for part in parts.values():
-        start.log(part.log)
-    start.openings += planned
-    for key in sorted(start.storage.logs):
+        planner.log(part.log)
+    planner.openings += planned
+    for key in sorted(planner.storage.logs):
         found = partitions.get(key)
         if key in parts and parts[key].openable:
-            start.marker(key, parts[key].files.files.markers)
-        start.index(key)
-        start.hwm(key, found.hwm if found is not None else None)
+            planner.marker(key, parts[key].files.files.markers)
+        planner.index(key)
+        planner.hwm(key, found.hwm if found is not None else None)
         if found is not None:
-            start.producers(key, found.producers)
-            start.aggregates(key, found.aggregates)
-    return start.openings
+            planner.producers(key, found.producers)
+            planner.aggregates(key, found.aggregates)
+    return planner.openings

@@ -13,7 +13,7 @@ from typing import Self
 
 from cursus.formats.record import Record
 from cursus.formats.timestamps import UnixClock
-from cursus.replay.storage_state import LogState
+from cursus.replay.changes.storage_state import LogState
 from cursus.storage.callers_loop import CallersLoop
 from cursus.storage.compaction import CompactionResult, compact_copies
 from cursus.storage.door import inline_door

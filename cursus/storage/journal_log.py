@@ -22,7 +22,7 @@ from types import MappingProxyType
 from cursus import layout
 from cursus.formats import control_marker
 from cursus.formats.transaction_journal import Transaction
-from cursus.replay.transactions import UNDER_WAY, refers_to
+from cursus.replay.checks.transactions import UNDER_WAY, refers_to
 from cursus.storage.door import Door
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_store import (

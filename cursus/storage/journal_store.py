@@ -31,10 +31,9 @@ from cursus.findings import FormatError
 from cursus.formats import transaction_journal as tj
 from cursus.formats.timestamps import MomentClock
 from cursus.formats.transaction_journal import Transaction
-from cursus.replay.journal_scan import import_problem
-from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
-from cursus.replay.storage_state import JournalState
-from cursus.replay.transactions import (
+from cursus.replay.changes.storage_state import JournalState
+from cursus.replay.checks.journal_scan import import_problem
+from cursus.replay.checks.transactions import (
     NEVER,
     UNDER_WAY,
     expire,
@@ -42,6 +41,7 @@ from cursus.replay.transactions import (
     refers_to,
     without_topic,
 )
+from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
 from cursus.storage.durable import FileSystem, WritableFile, discard
 from cursus.storage.errors import StoreError, reason
 

@@ -18,7 +18,7 @@ from functools import partial
 
 from cursus import layout
 from cursus.formats.timestamps import UnixClock
-from cursus.replay.storage_state import LogState
+from cursus.replay.changes.storage_state import LogState
 from cursus.storage.compaction import Rewritten, remove_temporaries, replace_segment
 from cursus.storage.durable import FileSystem
 from cursus.storage.errors import RefusedError, WriteRefusedError

@@ -26,7 +26,7 @@ from cursus import layout
 from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.timestamps import UnixClock
-from cursus.replay.storage_state import LogState
+from cursus.replay.changes.storage_state import LogState
 from cursus.storage.compaction import (
     CompactionResult,
     CompactionStoppedError,

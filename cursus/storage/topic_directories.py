@@ -23,7 +23,7 @@ from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import checkpoints
 from cursus.layout import FileKind
-from cursus.replay.topics import is_leftover
+from cursus.replay.survey.topics import is_leftover
 from cursus.storage.durable import FileSystem, FileType, discard, write_new
 from cursus.storage.errors import StoreError, reason
 

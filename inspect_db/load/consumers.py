@@ -11,14 +11,14 @@ import msgspec
 
 from cursus.formats.consumer_keys import REGISTRATION, SNAPSHOT, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord
-from cursus.replay.consumer_groups import ConsumerReplay
-from cursus.replay.consumer_state import (
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_groups import ConsumerReplay
+from cursus.replay.checks.consumer_state import (
     ConsumerResult,
     ConsumerRow,
     GroupState,
 )
-from cursus.replay.storage_state import PartitionKey
-from cursus.replay.survey import Survey
+from cursus.replay.survey.survey import Survey
 from inspect_db.load.logs import Logs
 from inspect_db.load.partition_offsets import NO_LOG, PartitionOffsets, Reached
 from inspect_db.load.scan_cache import KnownSegments

@@ -26,7 +26,7 @@ from cursus.formats import canonical_json
 from cursus.replay.interfaces import Entry, Evidence, SegmentScan
 from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
-from cursus.replay.survey import Survey, survey
+from cursus.replay.survey.survey import Survey, survey
 from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION, schema_scripts
 from inspect_db.load.consumers import load_consumers, replay_all
 from inspect_db.load.digests import DigestingDirectory

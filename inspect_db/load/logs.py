@@ -8,12 +8,12 @@ from typing import Final
 
 from cursus.findings import Finding
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.replay.checkpoints import judge_hwm
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.checkpoints import judge_hwm
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.plan import Partition, Plan
-from cursus.replay.segments import PartitionLog
-from cursus.replay.storage_state import PartitionKey
-from cursus.replay.topics import TopicStorage
+from cursus.replay.survey.topics import TopicStorage
 from inspect_db.load.partition_offsets import (
     LiveSegment,
     PartitionOffsets,
@@ -122,7 +122,7 @@ def judge_logs(evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary
     return logs
 
 
-def _keeps_head(log: PartitionLog, definition: TopicDefinition | None) -> bool:
+def _keeps_head(log: CheckedLog, definition: TopicDefinition | None) -> bool:
     """Is it certain that retention never removes the start of this log?
 
     Source: docs/spec/README.md, decision 61.
@@ -195,7 +195,7 @@ def _partition(
     }
 
 
-def _segments(log: PartitionLog, logs: Logs, summaries: Mapping[str, Summary]) -> Iterator[Row]:
+def _segments(log: CheckedLog, logs: Logs, summaries: Mapping[str, Summary]) -> Iterator[Row]:
     before: SegmentScan | None = None
     unknown = False
     found = {item.path: item for item in log.findings if item.code in _SEAMS}

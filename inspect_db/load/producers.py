@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from cursus.formats.checkpoints import ProducerCheckpoint
+from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition, Plan
-from cursus.replay.producers import ProducerIndex, ProducerState
 from inspect_db.load.offset_runs import SequenceRun
 from inspect_db.load.scan_cache import Summary
 from inspect_db.load.writer import Row, Writer

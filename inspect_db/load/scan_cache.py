@@ -23,7 +23,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch, SegmentRef, SegmentScan
-from cursus.replay.partition_files import SegmentFiles
 from cursus.replay.replay_rows import (
     AggregateEvents,
     Frames,
@@ -33,6 +32,7 @@ from cursus.replay.replay_rows import (
     ScannedRecord,
 )
 from cursus.replay.scan import Scanned, SegmentReport
+from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.load.offset_runs import OffsetRuns, SequenceRun
 
 #: Maximum size in bytes of decompressed data. No batch is larger.

@@ -17,8 +17,8 @@ import numpy as np
 from cursus.formats.record_columns import RecordColumns
 from cursus.replay import replay_rows
 from cursus.replay.interfaces import Entry, RecordBatch, RowBatch, SegmentScan
-from cursus.replay.partition_files import SegmentFiles
 from cursus.replay.scan import SegmentReport, scan_segment
+from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.load.digests import Blocks, DigestingDirectory
 from inspect_db.load.offset_runs import RunCollector
 from inspect_db.load.options import BuildOptions

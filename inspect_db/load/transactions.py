@@ -20,11 +20,11 @@ from cursus.findings import FormatError
 from cursus.formats import canonical_json, timestamps, transaction_journal
 from cursus.formats.canonical_json import JsonError
 from cursus.formats.transaction_journal import Transaction
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.journal_scan import VERSIONS, JournalFrame
+from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import Evidence
-from cursus.replay.journal_scan import VERSIONS, JournalFrame
 from cursus.replay.plan import Plan
-from cursus.replay.storage_state import PartitionKey
-from cursus.replay.transactions import JournalReplay
 from inspect_db.load.offset_runs import OffsetRuns
 from inspect_db.load.scan_cache import Summary
 from inspect_db.load.writer import Row, Writer

@@ -28,9 +28,9 @@ from cursus import __version__
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.index_check import index_prefix
 from cursus.replay.interfaces import Entry
-from cursus.replay.partition_files import SegmentFiles
 from cursus.replay.scan import digest_of_entries
-from cursus.replay.survey import Survey
+from cursus.replay.survey.partition_files import SegmentFiles
+from cursus.replay.survey.survey import Survey
 from inspect_db.database import (
     SCHEMA_VERSION,
     DatabaseFileError,

@@ -14,7 +14,7 @@ from test_consumer_replay_vectors import as_vector, fed
 from cursus.broker.groups import Groups
 from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.formats.record import Record
-from cursus.replay.consumer_state import ConsumerResult
+from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.storage.errors import (
     StoreError,
     UnwritableError,

@@ -26,7 +26,7 @@ from cursus.formats import control_marker, timestamps
 from cursus.formats import transaction_journal as tj
 from cursus.formats.record import Record
 from cursus.formats.transaction_journal import Transaction
-from cursus.replay.commit import staged_records
+from cursus.replay.changes.commit import staged_records
 from cursus.replay.interfaces import RecordBatch
 from cursus.replay.plan import Plan
 from cursus.storage.errors import StoreError

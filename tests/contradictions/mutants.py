@@ -17,9 +17,11 @@ from contradictions import encoding
 from cursus import layout
 from cursus.broker.opening import Opener
 from cursus.formats import control_marker
-from cursus.replay import aggregates, commit, openings, start, startup, storage_state, transactions
+from cursus.replay import openings, startup
+from cursus.replay.changes import commit, planner, storage_state
+from cursus.replay.checks import aggregates, transactions
+from cursus.replay.checks.producers import ProducerIndex
 from cursus.replay.openings import Opening, Write
-from cursus.replay.producers import ProducerIndex
 
 Patched = Callable[[], AbstractContextManager[Any]]
 
@@ -187,7 +189,7 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "truncation-not-blocked": Mutant(
         "a truncation is resumed although an open transaction needs the topic",
-        _replaced(start.Start, "_blocker", lambda *_: None),
+        _replaced(planner.Planner, "_blocker", lambda *_: None),
     ),
     "events-not-foreseen": Mutant(
         "the events that a commit writes are not judged",

@@ -15,8 +15,8 @@ from cursus import layout
 from cursus.evidence.plain_scan import scan_plain
 from cursus.evidence.segment_scan import scan_segment
 from cursus.evidence.walk import LogDirectory
-from cursus.replay import aggregates
-from cursus.replay.journal_scan import scan_journal
+from cursus.replay.checks import aggregates
+from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.startup import plan
 from inspect_db import fixtures, load
 from inspect_db.load.digests import BLOCK_BYTES, BlockDigester

@@ -43,8 +43,8 @@ from cursus.formats import (
 )
 from cursus.formats.consumer_evidence import decode_unversioned
 from cursus.formats.record_generations import decode_any
+from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.journal_scan import scan_journal
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
 

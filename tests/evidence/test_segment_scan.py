@@ -24,12 +24,12 @@ from cursus.findings import Finding, Lost
 from cursus.formats import compaction_marker, offset_index
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode, encode_frame
 from cursus.formats.record_generations import crc32c
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.limited import MAX_FINDINGS
-from cursus.replay.manifest import replay_manifest
 from cursus.replay.replay_rows import MarkerRow, OpenRun, ScannedRecord
-from cursus.replay.segments import PartitionLog
-from cursus.replay.topics import judge_topics
+from cursus.replay.survey.manifest import replay_manifest
+from cursus.replay.survey.topics import judge_topics
 
 TOPIC = "orders"
 
@@ -529,7 +529,7 @@ def write(log_dir: Path, logs: dict[int, bytes], topic: str = TOPIC) -> Path:
     return directory
 
 
-def judge(log_dir: Path, topic: str = TOPIC) -> PartitionLog:
+def judge(log_dir: Path, topic: str = TOPIC) -> CheckedLog:
     with LogDirectory.at(str(log_dir)) as evidence:
         storage = judge_topics(evidence, replay_manifest(evidence)).topics[topic]
         return scanned_log(evidence, topic, 0, storage.partitions[0])

@@ -21,13 +21,13 @@ from cursus.formats.record_columns import from_records
 from cursus.formats.record_fields import VALUES
 from cursus.formats.text_column import TextColumn
 from cursus.replay import replay_rows
-from cursus.replay.aggregates import AggregateIndex
 from cursus.replay.batches import Batch
+from cursus.replay.checks.aggregates import AggregateIndex
+from cursus.replay.checks.producers import ProducerIndex
+from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.interfaces import RecordBatch, RowBatch, SegmentRef
-from cursus.replay.partition_files import PartitionFiles
-from cursus.replay.producers import ProducerIndex
 from cursus.replay.replay_rows import ScannedRecord
-from cursus.replay.transaction_records import TransactionIndex
+from cursus.replay.survey.partition_files import PartitionListing
 
 FEW = st.sampled_from([b"", b"a", b"b", b"a\0", b"a\0\0", b"longer than eight bytes"])
 RECORDS = st.lists(
@@ -145,7 +145,7 @@ def test_rows_from_columns_are_rows_from_records(records: list[Record]) -> None:
 def finished(index: ProducerIndex | AggregateIndex) -> Any:
     """Return the result of an index in a directory without checkpoints."""
     with TemporaryDirectory() as empty, LogDirectory.at(empty) as evidence:
-        log = scanned_log(evidence, "orders", 0, PartitionFiles())
+        log = scanned_log(evidence, "orders", 0, PartitionListing())
         return index.finish(evidence, log, openable=True)
 
 

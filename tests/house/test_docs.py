@@ -16,8 +16,8 @@ from cursus.broker.settings import UpkeepSettings
 from cursus.catalogue import FINDINGS, REFUSALS, FindingCode, Refusal
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import Lost, finding
+from cursus.replay.changes.planner import ACTION_KINDS
 from cursus.replay.openings import Action, FileOutcome
-from cursus.replay.start import ACTION_KINDS
 from cursus.replay.startup import plan
 from cursus.storage.log_settings import LogSettings
 from inspect_db.verdict import action_json, finding_json, lost_json, outcome_json, verdict_json

@@ -52,6 +52,11 @@ ALLOWED["cursus"] = OFFICIAL
 ALLOWED["inspect_db"] = (ALLOWED["cursus.evidence"] | {"cursus", "cursus.evidence"}) - {
     "cursus.wire"
 }
+#: The configuration is below replay, so that broker and inspector read it with the same code.
+ALLOWED["cursus.settings"] = {"cursus.findings", "cursus.layout", "cursus.formats"}
+for _part, _below in ALLOWED.items():
+    if _part == "cursus.replay" or "cursus.replay" in _below:
+        ALLOWED[_part] = _below | {"cursus.settings"}
 for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
     ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue"}
 #: Only its commands talk to a running broker, as those of ``cursus`` do.
@@ -130,6 +135,32 @@ def cycle(sources: Mapping[str, str]) -> list[str]:
 
 def test_imports_go_down_only() -> None:
     assert not upward(SOURCES)
+
+
+#: The parts of ``cursus.replay`` from the bottom up. All other modules are below these.
+REPLAY_ORDER = (
+    {"survey"},
+    {"scan", "index_check"},
+    {"checks"},
+    {"changes"},
+    {"startup", "plan", "cross_checks", "verdict_text"},
+)
+
+
+def test_imports_inside_replay_go_down_only() -> None:
+    level = {
+        module: next((n for n, row in enumerate(REPLAY_ORDER) if module.split(".")[2] in row), -1)
+        for module in SOURCES
+        if module.startswith("cursus.replay.")
+    }
+    found = imports(SOURCES)
+    assert set(level.values()) == set(range(-1, len(REPLAY_ORDER)))
+    assert not [
+        (module, name)
+        for module in level
+        for name in found[module]
+        if level.get(name, -1) > level[module]
+    ]
 
 
 def test_there_is_no_import_cycle() -> None:

@@ -25,15 +25,15 @@ from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import Record
 from cursus.layout import FileKind
-from cursus.replay import aggregates as aggregates_module
-from cursus.replay.aggregates import AggregateFiles, AggregateIndex
 from cursus.replay.batches import Batch
-from cursus.replay.checkpoints import HwmCheckpoint, judge_hwm
-from cursus.replay.idempotence import Idempotence, rejected
+from cursus.replay.checks import aggregates as aggregates_module
+from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex
+from cursus.replay.checks.checkpoints import HwmCheckpoint, judge_hwm
+from cursus.replay.checks.idempotence import Idempotence, rejected
+from cursus.replay.checks.producers import ProducerIndex, ProducerState
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.producers import ProducerIndex, ProducerState
 from cursus.replay.replay_rows import ScannedRecord
-from cursus.replay.segments import PartitionLog
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads((GOLDEN / "journal" / "vectors.json").read_text("utf-8"))
@@ -45,8 +45,8 @@ OVERRIDES = {
 EVENTS = VECTORS["event_sourcing"]
 
 
-def log_of(next_offset: int, *, log_start: int = 0, internal: bool = False) -> PartitionLog:
-    return PartitionLog(
+def log_of(next_offset: int, *, log_start: int = 0, internal: bool = False) -> CheckedLog:
+    return CheckedLog(
         topic=layout.INTERNAL_TOPIC if internal else "t",
         partition=0,
         internal=internal,
@@ -71,7 +71,7 @@ def codes(findings: Sequence[Finding]) -> list[str]:
 # -- high watermark ----------------------------------------------------------------
 
 
-def hwm_of(tmp_path: Path, data: bytes | None, log: PartitionLog) -> HwmCheckpoint:
+def hwm_of(tmp_path: Path, data: bytes | None, log: CheckedLog) -> HwmCheckpoint:
     (tmp_path / log.topic).mkdir()
     if data is not None:
         (tmp_path / log.topic / layout.hwm(0)).write_bytes(data)
@@ -166,7 +166,7 @@ def producer_expectation(vector: dict[str, Any]) -> dict[str, Any]:
 
 
 def producers_of(
-    tmp_path: Path, data: bytes, log: PartitionLog, records: Sequence[Record] = ()
+    tmp_path: Path, data: bytes, log: CheckedLog, records: Sequence[Record] = ()
 ) -> ProducerState:
     (tmp_path / "t").mkdir()
     (tmp_path / "t" / layout.producers(0)).write_bytes(data)
@@ -385,7 +385,7 @@ def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
         )
 
 
-def judged(tmp_path: Path, index: AggregateIndex, data: bytes, log: PartitionLog) -> AggregateFiles:
+def judged(tmp_path: Path, index: AggregateIndex, data: bytes, log: CheckedLog) -> AggregateFiles:
     keys = b"".join(map(af.encode_key, [b"a", b"b"]))
     with aggregate_directory(tmp_path, AGGREGATE_INDEX=data, AGGREGATE_KEYS=keys) as evidence:
         return index.finish(evidence, log, openable=True)

@@ -14,8 +14,8 @@ import pytest
 from cursus.broker.membership import shares
 from cursus.formats.record import Record
 from cursus.replay.batches import Batch
-from cursus.replay.consumer_groups import ConsumerReplay
-from cursus.replay.consumer_state import ConsumerResult, GroupState, infrastructure_failure
+from cursus.replay.checks.consumer_groups import ConsumerReplay
+from cursus.replay.checks.consumer_state import ConsumerResult, GroupState, infrastructure_failure
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.limited import MAX_FINDINGS
 from cursus.replay.replay_rows import ScannedRecord

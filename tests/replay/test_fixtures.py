@@ -31,10 +31,14 @@ from cursus.findings import Finding
 from cursus.formats import canonical_json, timestamps, topic_manifest
 from cursus.formats.json_members import written
 from cursus.replay import verdict_text
+from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.checks.transaction_records import (
+    TransactionIndex,
+    is_visible,
+    last_stable_offset,
+)
 from cursus.replay.interfaces import Entry, RecordBatch
 from cursus.replay.plan import Plan
-from cursus.replay.segments import PartitionLog
-from cursus.replay.transaction_records import TransactionIndex, is_visible, last_stable_offset
 from inspect_db import fixtures
 
 ROOT = Path(__file__).resolve().parents[2] / "fixtures"
@@ -71,7 +75,7 @@ class Result:
     peak: int
 
     @property
-    def application(self) -> dict[str, PartitionLog]:
+    def application(self) -> dict[str, CheckedLog]:
         """Partitions of application topics that have a log, as ``topic/partition``."""
         return {
             f"{topic}/{partition}": found.log
@@ -79,7 +83,7 @@ class Result:
             if topic != INTERNAL and found.log.segments
         }
 
-    def only(self) -> PartitionLog:
+    def only(self) -> CheckedLog:
         """The only partition that the case is about: the one with a fault, or the only one."""
         logs = self.application
         for fault in self.fixture.case["fault"]:
@@ -603,7 +607,7 @@ def identical_copies(result: Result, expected: Any) -> object:
     return sum(count - 1 for count in copies.values())
 
 
-def of_partition(result: Result, log: PartitionLog) -> Iterator[Seen]:
+def of_partition(result: Result, log: CheckedLog) -> Iterator[Seen]:
     return (
         item
         for item in result.seen
@@ -757,7 +761,7 @@ def decide(result: Result) -> Callable[[bytes, int], tuple[str, int] | None]:
     return decision
 
 
-def index_of(result: Result, name: str) -> tuple[TransactionIndex, PartitionLog]:
+def index_of(result: Result, name: str) -> tuple[TransactionIndex, CheckedLog]:
     log = result.application[name]
     return result.plan.partitions[log.topic, log.partition].transactions, log
 
@@ -917,7 +921,7 @@ def partitions(result: Result, expected: Mapping[str, Mapping[str, Any]]) -> obj
     return found
 
 
-def segment_facts(result: Result, key: tuple[str, int], log: PartitionLog) -> object:
+def segment_facts(result: Result, key: tuple[str, int], log: CheckedLog) -> object:
     return [
         {
             "active": scan.segment.active,
@@ -936,7 +940,7 @@ def entries_of(producers: Mapping[str, Any]) -> dict[str, dict[str, int]]:
     return {name: {"epoch": item.epoch, "seq": item.sequence} for name, item in producers.items()}
 
 
-def producers_checkpoint(result: Result, key: tuple[str, int], log: PartitionLog) -> object:
+def producers_checkpoint(result: Result, key: tuple[str, int], log: CheckedLog) -> object:
     checkpoint = result.plan.partitions[key].producers.checkpoint
     return entries_of(checkpoint.producers) if checkpoint else None
 
@@ -949,14 +953,14 @@ def aggregate_bytes(result: Result, key: tuple[str, int], kind: layout.FileKind)
     return None
 
 
-def versions(result: Result, key: tuple[str, int], log: PartitionLog) -> object:
+def versions(result: Result, key: tuple[str, int], log: CheckedLog) -> object:
     return {
         name.decode(): version
         for name, version in result.plan.partitions[key].aggregates.versions.items()
     }
 
 
-def latest_snapshots(result: Result, key: tuple[str, int], log: PartitionLog) -> object:
+def latest_snapshots(result: Result, key: tuple[str, int], log: CheckedLog) -> object:
     return {
         row.key.decode(): {"payload_bytes": row.payload_bytes, "version": row.version}
         for row in result.plan.partitions[key].aggregates.snapshots
@@ -964,7 +968,7 @@ def latest_snapshots(result: Result, key: tuple[str, int], log: PartitionLog) ->
     }
 
 
-PartitionFact = Callable[[Result, tuple[str, int], PartitionLog], object]
+PartitionFact = Callable[[Result, tuple[str, int], CheckedLog], object]
 PARTITION_FACTS: dict[str, PartitionFact] = {
     "log_start_base": lambda result, key, log: log.log_start,
     "first_offset": lambda result, key, log: log.first_offset,

@@ -21,10 +21,10 @@ from cursus.findings import FormatError
 from cursus.formats import canonical_json, control_marker, timestamps
 from cursus.formats import transaction_journal as tj
 from cursus.formats.record import Record
-from cursus.replay import journal_scan
-from cursus.replay import transaction_records as in_logs
-from cursus.replay import transactions as tx
 from cursus.replay.batches import Batch
+from cursus.replay.checks import journal_scan
+from cursus.replay.checks import transaction_records as in_logs
+from cursus.replay.checks import transactions as tx
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.replay_rows import ScannedRecord
 

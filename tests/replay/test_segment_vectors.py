@@ -22,11 +22,11 @@ from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding
 from cursus.formats import offset_index
 from cursus.layout import FileKind
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import RecordBatch, SegmentScan
-from cursus.replay.manifest import persisted_topics, replay_manifest
 from cursus.replay.replay_rows import ScannedRecord
-from cursus.replay.segments import PartitionLog
-from cursus.replay.topics import judge_topics
+from cursus.replay.survey.manifest import persisted_topics, replay_manifest
+from cursus.replay.survey.topics import judge_topics
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 SEGMENTS = GOLDEN / "segments"
@@ -133,7 +133,7 @@ class Judged:
 
     candidates: set[str]
     names: tuple[Finding, ...]
-    logs: dict[int, PartitionLog] = field(default_factory=dict)
+    logs: dict[int, CheckedLog] = field(default_factory=dict)
     reachable: dict[str, list[ScannedRecord]] = field(default_factory=dict)
     unreachable: dict[str, list[ScannedRecord]] = field(default_factory=dict)
 
@@ -380,7 +380,7 @@ def test_judgement_of_opening(case: dict[str, Any], judged: Judged) -> None:
     } == reference
 
 
-def read_forward(judged: Judged, log: PartitionLog) -> list[int]:
+def read_forward(judged: Judged, log: CheckedLog) -> list[int]:
     """Offsets that a reader gets: it asks for the next one and skips what lies below it."""
     offsets: list[int] = []
     for scan in log.segments:

@@ -19,10 +19,10 @@ from cursus.findings import EFFECT_ORDER, finding
 from cursus.formats import timestamps
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import Record, encode_frame
+from cursus.replay.changes.planner import ACTION_KINDS
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.openings import Replace
 from cursus.replay.plan import Plan
-from cursus.replay.start import ACTION_KINDS
 from cursus.replay.startup import plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db import fixtures

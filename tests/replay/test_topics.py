@@ -18,8 +18,8 @@ from cursus.formats import topic_manifest
 from cursus.formats.record import Record, encode_frame
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay import startup
-from cursus.replay.manifest import ManifestReplay, replay_manifest
-from cursus.replay.topics import TopicsReplay, judge_topics
+from cursus.replay.survey.manifest import ManifestReplay, replay_manifest
+from cursus.replay.survey.topics import TopicsReplay, judge_topics
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads((GOLDEN / "manifest" / "vectors.json").read_text("utf-8"))

@@ -19,7 +19,7 @@ from cursus.broker.producers import Producers
 from cursus.broker.topics import Topics
 from cursus.broker.transactions import Transactions
 from cursus.formats.consumer_keys import REGISTRATION
-from cursus.replay.consumer_state import GroupState
+from cursus.replay.checks.consumer_state import GroupState
 from cursus.storage.aggregate_files import AggregateFiles
 from cursus.storage.log_queue import LogQueue
 from cursus.storage.partition_files import PartitionFiles

@@ -11,11 +11,11 @@ from plan_help import scanned_log
 from cursus.broker.opening import Opener
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding
-from cursus.replay.manifest import replay_manifest
-from cursus.replay.segments import PartitionLog
-from cursus.replay.start import Start
-from cursus.replay.storage_state import JournalState, LogState, StorageState
-from cursus.replay.topics import judge_topics
+from cursus.replay.changes.planner import Planner
+from cursus.replay.changes.storage_state import JournalState, LogState, StorageState
+from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.survey.manifest import replay_manifest
+from cursus.replay.survey.topics import judge_topics
 from cursus.storage.durable import FileSystem, real_file_system
 from cursus.storage.errors import RefusedError
 
@@ -23,9 +23,7 @@ from cursus.storage.errors import RefusedError
 LOCKS = (".lock",)
 
 
-def judge_log(
-    log_dir: Path, topic: str, partition: int
-) -> tuple[list[Finding], PartitionLog | None]:
+def judge_log(log_dir: Path, topic: str, partition: int) -> tuple[list[Finding], CheckedLog | None]:
     """What the replay says about one partition; ``None`` where nothing of it is there."""
     with LogDirectory.at(str(log_dir)) as evidence:
         topics = judge_topics(evidence, replay_manifest(evidence))
@@ -37,7 +35,7 @@ def judge_log(
 
 
 def put_in_order(
-    log_dir: Path, found: PartitionLog | None, index_bytes: int, files: FileSystem | None = None
+    log_dir: Path, found: CheckedLog | None, index_bytes: int, files: FileSystem | None = None
 ) -> LogState | None:
     """What a start does to the files of one log; the state that its store opens from.
 
@@ -50,7 +48,7 @@ def put_in_order(
             raise RefusedError(item.code, item.message, path=item.path)
     nothing = StorageState({}, {}, {}, {}, JournalState())
     with LogDirectory.at(str(log_dir)) as evidence:
-        start = Start(evidence, nothing, index_bytes, 0)
+        start = Planner(evidence, nothing, index_bytes, 0)
         start.log(found)
     Opener(real_file_system() if files is None else files, str(log_dir)).carry_out(start.openings)
     return LogState.of(found, None, {})

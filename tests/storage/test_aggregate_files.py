@@ -19,8 +19,8 @@ from cursus.evidence.walk import LogDirectory
 from cursus.formats import aggregate_files as af
 from cursus.formats.record import Record
 from cursus.layout import FileKind
-from cursus.replay.aggregates import AggregateFiles as Judged
-from cursus.replay.aggregates import AggregateIndex
+from cursus.replay.checks.aggregates import AggregateFiles as Judged
+from cursus.replay.checks.aggregates import AggregateIndex
 from cursus.storage.aggregate_files import AggregateFiles, Event
 from cursus.storage.errors import StoreError
 

@@ -11,8 +11,8 @@ from test_checkpoint_vectors import VECTORS, log_of
 from cursus import layout
 from cursus.evidence.walk import LogDirectory
 from cursus.formats.checkpoints import ProducerEntry
-from cursus.replay.checkpoints import judge_hwm
-from cursus.replay.producers import ProducerIndex
+from cursus.replay.checks.checkpoints import judge_hwm
+from cursus.replay.checks.producers import ProducerIndex
 from cursus.storage.checkpoint_store import write_hwm, write_producers
 
 HWM = f"t/{layout.hwm(0)}"

@@ -17,7 +17,7 @@ from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats import transaction_journal as tj
 from cursus.formats.transaction_journal import Transaction
-from cursus.replay.storage_state import JournalState
+from cursus.replay.changes.storage_state import JournalState
 from cursus.storage import journal_store
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_store import JournalStore, compaction_due

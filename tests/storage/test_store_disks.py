@@ -16,7 +16,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
 from cursus.formats import transaction_journal as tj
 from cursus.formats.transaction_journal import Transaction
-from cursus.replay.storage_state import JournalState
+from cursus.replay.changes.storage_state import JournalState
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_store import JournalStore
 from cursus.storage.log_settings import LogSettings

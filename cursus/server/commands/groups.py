@@ -14,7 +14,7 @@ from cursus.broker.membership import FencedError, Member, Members
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, timestamps
 from cursus.formats.topic_pattern import topic_matches
-from cursus.replay.consumer_state import GroupState
+from cursus.replay.checks.consumer_state import GroupState
 from cursus.server.answers import AfterDisk, Outcome, ok, refuse
 from cursus.server.calls import Call
 from cursus.server.commands.consume import MAX_PATTERN

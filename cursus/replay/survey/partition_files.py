@@ -24,7 +24,7 @@ _TEMP: Final = FileKind.COMPACTION_TEMP
 
 
 @dataclass(slots=True)
-class PartitionFiles:
+class PartitionListing:
     """The files of one partition by kind. Every list is sorted by base offset."""
 
     logs: list[Entry] = field(default_factory=list)
@@ -59,7 +59,7 @@ class SurveyedPartition:
     internal: bool
     live: bool
     aggregates: bool
-    files: PartitionFiles
+    files: PartitionListing
     segments: tuple[SegmentFiles, ...]
     findings: tuple[Finding, ...]
 
@@ -68,7 +68,7 @@ def survey_partition(
     evidence: Evidence,
     topic: str,
     partition: int,
-    files: PartitionFiles,
+    files: PartitionListing,
     *,
     internal: bool,
     live: bool = True,
@@ -112,7 +112,7 @@ def segment_ref(
     )
 
 
-def _leftovers(files: PartitionFiles, internal: bool) -> Iterable[Finding]:
+def _leftovers(files: PartitionListing, internal: bool) -> Iterable[Finding]:
     for entry in files.leftovers:
         if entry.type == "directory" and not (internal and entry.kind is not _TEMP):
             yield _not_ours(entry)
@@ -131,7 +131,7 @@ def _not_ours(entry: Entry) -> Finding:
 
 
 def _markers(
-    evidence: Evidence, files: PartitionFiles, step: Step
+    evidence: Evidence, files: PartitionListing, step: Step
 ) -> tuple[set[str], list[Finding]]:
     """Return the paths of the logs that can have gaps, and findings about invalid markers."""
     logs = {entry.base: entry for entry in files.logs}
@@ -170,7 +170,7 @@ def _markers(
     return proven, found
 
 
-def _misspelt(evidence: Evidence, files: PartitionFiles, marker: Entry, step: Step) -> Finding:
+def _misspelt(evidence: Evidence, files: PartitionListing, marker: Entry, step: Step) -> Finding:
     """Report a marker with an unusual name. Give its correct name if only the name is wrong."""
     text = "the number in its name has an unusual form, which another build may accept"
     item = finding("compaction_marker_invalid", marker.path, message=text, step=step)

@@ -14,7 +14,7 @@ Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from typing import Final
 
@@ -25,10 +25,10 @@ from cursus.formats.consumer_evidence import LaterRecord, UnversionedRecord
 from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, SNAPSHOT, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord, quoted
 from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.terminal import counted
 from cursus.formats.topic_pattern import topic_matches
-from cursus.layout import MAX_OFFSET, name_order
-from cursus.replay import group_findings
-from cursus.replay.consumer_state import (
+from cursus.layout import INTERNAL_TOPIC, MAX_OFFSET, name_order
+from cursus.replay.checks.consumer_state import (
     FAILURE_PREFIX,
     ConsumerResult,
     ConsumerRow,
@@ -46,6 +46,26 @@ from cursus.replay.replay_rows import ScannedRecord
 _KEPT_PAYLOAD: Final = 4096
 #: Maximum number of partitions to try when checking whether a record is in the right partition.
 _MOST_PARTITIONS: Final = 10_000
+#: Message about a record without a version.
+OLD_OFFSETS: Final = "an older build wrote these committed offsets; no broker reads them"
+#: Messages of the findings about rejected records. The status of the broker uses the wording of the
+#: specification instead.
+SENTENCES: Final[Mapping[str, str]] = {
+    "record_offset_not_increasing": "offset {found} comes after offset {previous}",
+    "record_key_mismatch": 'the payload of the record names group "{group}", but the key of the '
+    "record belongs to another group or topic",
+    "lifecycle_conflict": 'group "{group}" has two different lifecycle records with epoch {epoch}',
+    "offset_snapshot_conflict": 'group "{group}" has two different offset snapshots for topic '
+    '"{topic}" with epoch {epoch} and revision {revision}',
+    "initial_offset_revision_conflict": 'the registration of group "{group}" and this snapshot '
+    'have different offsets for topic "{topic}" under revision {revision}',
+    "snapshot_dropped_partition": 'this snapshot lacks partition {partition} of topic "{topic}", '
+    'for which group "{group}" had committed an offset',
+    "snapshot_offset_regression": 'this snapshot moves group "{group}" back from offset {current} '
+    'to offset {recovered} in partition {partition} of topic "{topic}"',
+}
+#: Log start and log end of each partition that the broker can open.
+Bounds = Mapping[tuple[str, int], tuple[int, int]]
 
 
 class ConsumerReplay:
@@ -90,7 +110,7 @@ class ConsumerReplay:
                 if state == "unreachable" and row.code == "unversioned_record":
                     # An older build wrote this record. If its frame also has an old format, the
                     # scan of the segment stopped at this frame. Add a finding that explains why.
-                    text = group_findings.OLD_OFFSETS
+                    text = OLD_OFFSETS
                     self._tell(row, "unversioned_record", text, shape=row.form)
 
     def _row(self, segment: SegmentRef, item: ScannedRecord, state: RecordState) -> ConsumerRow:
@@ -177,7 +197,7 @@ class ConsumerReplay:
         self._fail(error.code, f"decode internal metadata {place}: {error.message}")
         reason = error.message.removeprefix("decode consumer metadata ")
         text = f"the record at offset {row.log_offset} is not valid: {reason}"
-        text = text if row.unversioned is None else group_findings.OLD_OFFSETS
+        text = text if row.unversioned is None else OLD_OFFSETS
         self._tell(row, error.code, text, **facts)
         if row.later is not None:
             self._tell(
@@ -288,9 +308,9 @@ class ConsumerReplay:
         self._fail(code, text)
         row.disposition = "rejected"
         row.code = code
-        if code in group_findings.SENTENCES:
+        if code in SENTENCES:
             shown = {name: shorten(str(value)) for name, value in facts.items()}
-            text = group_findings.SENTENCES[code].format(**shown)
+            text = SENTENCES[code].format(**shown)
         self._tell(row, code, text, **facts)
 
     def _tell(self, row: ConsumerRow, code: str, text: str | None, **facts: object) -> None:
@@ -348,10 +368,10 @@ class ConsumerReplay:
             text = f"this file has {more:,} more findings of this kind"
             self.findings.append(finding(code, path, message=text, step=3, repeated=more))
         floors = self._floors()
-        self.findings += group_findings.of_logs(self._first)
-        self.findings += group_findings.of_orphans(orphans, floors)
+        self.findings += of_logs(self._first)
+        self.findings += of_orphans(orphans, floors)
         for group in groups.values():
-            self.findings += group_findings.of_group(group, declared, bounds or {})
+            self.findings += of_group(group, declared, bounds or {})
         return ConsumerResult(
             groups=groups,
             epochs=dict(sorted(epochs.items(), key=lambda item: name_order(item[0]))),
@@ -494,3 +514,89 @@ class ConsumerReplay:
                 name = row.record.group
                 highest[name] = max(highest.get(name, 0), row.record.epoch)
         return {name: epoch + 1 for name, epoch in highest.items()}
+
+
+# -- findings about the replayed groups --------------------------------------------------
+
+
+def of_logs(first_offsets: Mapping[int, int]) -> Iterator[Finding]:
+    """Report partitions of the internal topic that do not begin at offset 0."""
+    for partition, offset in sorted(first_offsets.items()):
+        if offset > 0:
+            yield _note(
+                "log_starts_at",
+                f"partition {partition} begins at offset {offset}",
+                partition=partition,
+                offset=offset,
+            )
+
+
+def of_orphans(orphans: Iterable[tuple[str, str]], floors: Mapping[str, int]) -> Iterator[Finding]:
+    """Report committed offsets of groups without a registration.
+
+    ``orphans`` contains pairs of group and topic.
+    """
+    for name, topic in sorted(orphans, key=lambda pair: tuple(map(name_order, pair))):
+        yield _note(
+            "offsets_without_registration",
+            f"group {quoted(name)} has committed offsets for topic {quoted(topic)} but no "
+            "registration, so the broker does not load the group when it starts. If the group is "
+            f"registered again below epoch {floors[name]}, these old offsets return",
+            group=name,
+            topic=topic,
+            floor=floors[name],
+        )
+
+
+def of_group(
+    group: GroupState, declared: Mapping[str, int] | None, bounds: Bounds
+) -> Iterator[Finding]:
+    """Compare a group with the manifest and the logs.
+
+    ``declared`` contains the number of partitions of each topic.
+    """
+    if declared is not None and "*" not in group.topic and "?" not in group.topic:
+        yield from _topic(group, declared.get(group.topic))
+    for topic in sorted(group.offsets, key=name_order):
+        for partition, offset in sorted(group.offsets[topic].items()):
+            start, end = bounds.get((topic, partition), (offset, offset))
+            if start <= offset <= end:
+                continue
+            yield _note(
+                "committed_offset_out_of_range",
+                f"group {quoted(group.name)} committed offset {offset} in partition "
+                f"{partition} of topic {quoted(topic)}, whose log "
+                + (f"begins at {start}" if offset < start else f"ends at {end}"),
+                group=group.name,
+                topic=topic,
+                partition=partition,
+                offset=offset,
+                log_start=start,
+                log_end=end,
+            )
+
+
+def _topic(group: GroupState, count: int | None) -> Iterator[Finding]:
+    if count is None:
+        yield _note(
+            "group_topic_missing",
+            f"group {quoted(group.name)} consumes topic {quoted(group.topic)}, which the "
+            "manifest does not declare",
+            group=group.name,
+            topic=group.topic,
+        )
+    elif count != group.partition_count:
+        yield _note(
+            "group_partition_count_differs",
+            f"group {quoted(group.name)} was registered for "
+            f"{counted(group.partition_count, 'partition')} of topic {quoted(group.topic)}, "
+            f"which now has {count:,}",
+            group=group.name,
+            topic=group.topic,
+            registered=group.partition_count,
+            declared=count,
+        )
+
+
+def _note(code: str, text: str, **facts: object) -> Finding:
+    return finding(code, INTERNAL_TOPIC, message=text, step=3, **facts)  # type: ignore[arg-type]

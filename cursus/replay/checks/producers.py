@@ -24,10 +24,10 @@ from cursus.findings import Finding, FormatError, finding
 from cursus.formats import checkpoints
 from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.formats.text_column import UInt64s
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, RowBatch, UnreadableError
 from cursus.replay.limited import listed, not_a_file
 from cursus.replay.replay_rows import ProducerRuns, grouped, spans
-from cursus.replay.segments import PartitionLog
 
 #: If a run has more parts than this in one batch, arrays are faster than a loop.
 _MANY: Final = 8
@@ -74,7 +74,7 @@ class ProducerState:
     in_gap: tuple[str, ...] = ()
 
     @classmethod
-    def of_none(cls, log: PartitionLog) -> ProducerState:
+    def of_none(cls, log: CheckedLog) -> ProducerState:
         """Return an empty result, for a partition that the broker does not open."""
         path = layout.topic_file(log.topic, layout.producers(log.partition))
         return cls(log.topic, log.partition, path, False, {}, None, {}, (), ())
@@ -195,7 +195,7 @@ class ProducerIndex:
             self._runs[producer, epoch] = run
         return run
 
-    def finish(self, evidence: Evidence, log: PartitionLog, *, openable: bool) -> ProducerState:
+    def finish(self, evidence: Evidence, log: CheckedLog, *, openable: bool) -> ProducerState:
         """Combine the state from the log with the checkpoint.
 
         If ``openable`` is False, the broker cannot open this partition. The end of its log is then
@@ -242,7 +242,7 @@ class ProducerIndex:
             in_gap=tuple(in_gap),
         )
 
-    def _ahead(self, stored: Mapping[str, ProducerEntry], log: PartitionLog) -> list[str]:
+    def _ahead(self, stored: Mapping[str, ProducerEntry], log: CheckedLog) -> list[str]:
         """Return the producers whose checkpoint is ahead of the log.
 
         The result is empty if compaction could explain the difference.
@@ -290,7 +290,7 @@ def _read(
         return None, [finding(error.code, path, position=error.position, message=error.message)]
 
 
-def _covered(stored: Mapping[str, ProducerEntry], log: PartitionLog) -> dict[str, ProducerEntry]:
+def _covered(stored: Mapping[str, ProducerEntry], log: CheckedLog) -> dict[str, ProducerEntry]:
     """From a version 4 checkpoint, return the producers whose last record is still in the log."""
     first = log.log_start if log.first_offset is None else log.first_offset
     return {

@@ -18,8 +18,13 @@ from cursus.formats import transaction_journal as tj
 from cursus.formats.canonical_json import UINT64
 from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
+from cursus.replay.checks.journal_scan import (
+    JournalFrame,
+    JournalScan,
+    import_problem,
+    scan_journal,
+)
 from cursus.replay.interfaces import Evidence, UnreadableError
-from cursus.replay.journal_scan import JournalFrame, JournalScan, import_problem, scan_journal
 from cursus.replay.limited import not_a_file
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
 

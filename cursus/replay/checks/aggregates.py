@@ -29,6 +29,7 @@ from cursus.formats import aggregate_files as af
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.terminal import counted
 from cursus.layout import FileKind
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import (
     ByteSource,
     Evidence,
@@ -38,7 +39,6 @@ from cursus.replay.interfaces import (
 )
 from cursus.replay.limited import not_a_file
 from cursus.replay.replay_rows import AggregateEvents
-from cursus.replay.segments import PartitionLog
 
 MAX_GAPS: Final = 100
 #: Maximum number of keys and snapshots to read from one file. The rest is ignored.
@@ -76,7 +76,7 @@ class AggregateFiles:
     findings: tuple[Finding, ...]
 
     @classmethod
-    def of_none(cls, log: PartitionLog) -> AggregateFiles:
+    def of_none(cls, log: CheckedLog) -> AggregateFiles:
         """Return an empty result, for a partition that the broker does not open."""
         return cls(log.topic, log.partition, False, {}, 0, 0, (), ())
 
@@ -172,7 +172,7 @@ class AggregateIndex:
                 )
             )
 
-    def finish(self, evidence: Evidence, log: PartitionLog, *, openable: bool) -> AggregateFiles:
+    def finish(self, evidence: Evidence, log: CheckedLog, *, openable: bool) -> AggregateFiles:
         """Compare the files with the log.
 
         ``openable`` is True if the broker would open this partition.
@@ -247,7 +247,7 @@ class AggregateIndex:
         return found
 
     def _compare(
-        self, file: _File, hashes: set[int] | None, log: PartitionLog, *, openable: bool, live: bool
+        self, file: _File, hashes: set[int] | None, log: CheckedLog, *, openable: bool, live: bool
     ) -> Iterable[Finding]:
         """Compare the index with the log. ``hashes`` is ``None`` if some keys are unknown."""
         whole = file.size - file.size % af.INDEX_ENTRY_BYTES

@@ -19,9 +19,9 @@ from cursus.findings import Finding, Severity, finding
 from cursus.formats import canonical_json
 from cursus.formats.record import Record
 from cursus.formats.terminal import counted
+from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import RowBatch
 from cursus.replay.replay_rows import MAX_ADDRESSES, MarkerRow, OpenRun, add_sequences
-from cursus.replay.transactions import JournalReplay
 
 
 @dataclass(frozen=True, slots=True)

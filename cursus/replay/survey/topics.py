@@ -1,8 +1,8 @@
 """Step 2 of startup: compare the manifest with the topic directories.
 
 This step reports undeclared directories with logs, declared topics without files, missing and
-additional partitions, invalid file names, and wrong lifecycle markers. ``cursus.replay.segments``
-checks the contents of segments.
+additional partitions, invalid file names, and wrong lifecycle markers.
+``cursus.replay.checks.segments`` checks the contents of segments.
 
 A broker checks undeclared directories first and then declared topics, both in order of their names.
 It stops at the first problem, but the inspector reports all problems.
@@ -25,8 +25,8 @@ from cursus.formats.topic_manifest import TopicDefinition
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.limited import not_a_file
-from cursus.replay.manifest import ManifestReplay, persisted_topics
-from cursus.replay.partition_files import PartitionFiles
+from cursus.replay.survey.manifest import ManifestReplay, persisted_topics
+from cursus.replay.survey.partition_files import PartitionListing
 
 #: Maximum number of missing partitions to report for one topic. After :data:`MAX_MISSING_IN_ALL`
 #: findings, only the lowest missing partition of each topic is reported.
@@ -66,7 +66,7 @@ class TopicStorage:
     definition: TopicDefinition | None
     directory: bool
     state: str
-    partitions: dict[int, PartitionFiles] = field(default_factory=dict)
+    partitions: dict[int, PartitionListing] = field(default_factory=dict)
     marker_epoch: int | None = None
 
 
@@ -208,7 +208,7 @@ def _collect(evidence: Evidence, topic: TopicStorage) -> None:
             continue
         if kind not in _PARTITION_KINDS or (kind is FileKind.SEGMENT_LOG and entry.type != "file"):
             continue
-        files = topic.partitions.setdefault(entry.partition, PartitionFiles())
+        files = topic.partitions.setdefault(entry.partition, PartitionListing())
         if kind is FileKind.SEGMENT_LOG:
             files.logs.append(entry)
         elif kind is FileKind.SEGMENT_INDEX:

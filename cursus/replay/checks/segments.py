@@ -20,12 +20,12 @@ from cursus.findings import Finding, Lost, Step, finding
 from cursus.formats.compaction_marker import follows
 from cursus.formats.terminal import spanned
 from cursus.replay.interfaces import SegmentScan
-from cursus.replay.partition_files import SurveyedPartition
 from cursus.replay.scan import SegmentReport
+from cursus.replay.survey.partition_files import SurveyedPartition
 
 
 @dataclass(frozen=True, slots=True)
-class PartitionLog:
+class CheckedLog:
     """The combined result for all segments of a partition.
 
     ``log_start`` is the base offset of the first segment. ``first_offset`` is the offset of the
@@ -72,7 +72,7 @@ class PartitionLog:
         return self.log_start == 0 and not self.was_compacted
 
 
-def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) -> PartitionLog:
+def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
     """Check all segments of a partition. ``reports`` contains one report per segment, in order."""
     step: Step = 3 if files.internal else 2
     found = list(files.findings)
@@ -254,7 +254,7 @@ def _together(
     scans: list[SegmentScan],
     gone: list[SegmentScan],
     found: list[Finding],
-) -> PartitionLog:
+) -> CheckedLog:
     first: int | None = None
     end = start = scans[0].segment.base if scans else 0
     for scan in scans:
@@ -270,7 +270,7 @@ def _together(
         if active.end == "torn":
             left = active.segment.size - active.end_position
             cut = (active.segment.path, active.end_position, left)
-    return PartitionLog(
+    return CheckedLog(
         topic=files.topic,
         partition=files.partition,
         internal=files.internal,

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from cursus import layout
 from cursus.replay.interfaces import Evidence
-from cursus.replay.manifest import ManifestReplay, replay_manifest
-from cursus.replay.partition_files import SegmentFiles, SurveyedPartition, survey_partition
-from cursus.replay.topics import TopicsReplay, TopicStorage, judge_topics
+from cursus.replay.survey.manifest import ManifestReplay, replay_manifest
+from cursus.replay.survey.partition_files import SegmentFiles, SurveyedPartition, survey_partition
+from cursus.replay.survey.topics import TopicsReplay, TopicStorage, judge_topics
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,9 +25,9 @@ from cursus.catalogue import FINDINGS
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats import checkpoints
 from cursus.formats.terminal import counted
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.limited import not_a_file
-from cursus.replay.segments import PartitionLog
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,13 +48,13 @@ class HwmCheckpoint:
     findings: tuple[Finding, ...]
 
     @classmethod
-    def of_none(cls, log: PartitionLog) -> HwmCheckpoint:
+    def of_none(cls, log: CheckedLog) -> HwmCheckpoint:
         """Return an empty result, for a partition that the broker does not open."""
         path = layout.topic_file(log.topic, layout.hwm(log.partition))
         return cls(log.topic, log.partition, path, False, None, None, ())
 
 
-def judge_hwm(evidence: Evidence, log: PartitionLog, *, openable: bool) -> HwmCheckpoint:
+def judge_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmCheckpoint:
     """Compare the high watermark of a partition with its log.
 
     If ``openable`` is False, the broker cannot open the log. The checkpoint is then read, but not
@@ -84,7 +84,7 @@ def judge_hwm(evidence: Evidence, log: PartitionLog, *, openable: bool) -> HwmCh
     return HwmCheckpoint(log.topic, log.partition, path, True, stored, effective, told)
 
 
-def explain_torn_tail(log: PartitionLog, hwm: HwmCheckpoint) -> tuple[list[Finding], HwmCheckpoint]:
+def explain_torn_tail(log: CheckedLog, hwm: HwmCheckpoint) -> tuple[list[Finding], HwmCheckpoint]:
     """Add the number of missing records to the finding about a torn tail.
 
     The high watermark shows how many records are missing. Returns the findings of the log, and the
@@ -108,7 +108,7 @@ def explain_torn_tail(log: PartitionLog, hwm: HwmCheckpoint) -> tuple[list[Findi
 
 
 def _read(
-    evidence: Evidence, log: PartitionLog, path: str, kind: str
+    evidence: Evidence, log: CheckedLog, path: str, kind: str
 ) -> tuple[int | None, Finding | None]:
     if kind != "file":
         text = not_a_file("the high-watermark checkpoint", kind)
@@ -129,7 +129,7 @@ def _read(
 
 
 def _compare(
-    evidence: Evidence, log: PartitionLog, path: str, stored: int, end: int
+    evidence: Evidence, log: CheckedLog, path: str, stored: int, end: int
 ) -> Finding | None:
     if stored == end:
         return None
@@ -158,7 +158,7 @@ def _compare(
 
 def _finding(
     code: str,
-    log: PartitionLog,
+    log: CheckedLog,
     path: str,
     message: str,
     lost: Lost | None = None,

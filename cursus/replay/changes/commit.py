@@ -29,10 +29,10 @@ from cursus.formats.record import Record
 from cursus.formats.terminal import counted
 from cursus.formats.topic_pattern import topic_matches
 from cursus.formats.transaction_journal import StagedRecord, Transaction
-from cursus.replay.consumer_state import GroupState
-from cursus.replay.idempotence import Idempotence, rejected
-from cursus.replay.storage_state import LogAppend, PartitionKey, StorageState, raised
-from cursus.replay.transaction_records import TransactionIndex
+from cursus.replay.changes.storage_state import LogAppend, PartitionKey, StorageState, raised
+from cursus.replay.checks.consumer_state import GroupState
+from cursus.replay.checks.idempotence import Idempotence, rejected
+from cursus.replay.checks.transaction_records import TransactionIndex
 
 
 def staged_records(state: Transaction) -> dict[PartitionKey, list[Record]]:

@@ -25,9 +25,9 @@ from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.transaction_journal import Transaction
-from cursus.replay.consumer_state import ConsumerResult, GroupState
-from cursus.replay.segments import PartitionLog
-from cursus.replay.transactions import JournalReplay
+from cursus.replay.checks.consumer_state import ConsumerResult, GroupState
+from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.checks.transactions import JournalReplay
 
 #: Topic and partition.
 PartitionKey = tuple[str, int]
@@ -52,9 +52,7 @@ class LogState:
     producers: dict[str, ProducerEntry] = field(default_factory=dict)
 
     @classmethod
-    def of(
-        cls, log: PartitionLog, hwm: int | None, producers: dict[str, ProducerEntry]
-    ) -> LogState:
+    def of(cls, log: CheckedLog, hwm: int | None, producers: dict[str, ProducerEntry]) -> LogState:
         """Create the state of a log after its torn tail has been removed."""
         active = log.segments[-1]
         return cls(

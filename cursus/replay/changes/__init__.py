@@ -1,0 +1,1 @@
+"""Plan what a broker changes at startup, from the results of the checks."""

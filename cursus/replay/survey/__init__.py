@@ -1,0 +1,1 @@
+"""Find out from the manifest and the file names what a log directory holds."""

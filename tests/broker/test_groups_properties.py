@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from store_help import NOW
-from test_consumer_replay_vectors import as_vector, fed
+from support.consumer_vectors import as_vector, fed
+from support.store_help import NOW
 
 from cursus.broker.groups import Groups
 from cursus.formats.consumer_metadata import ConsumerRecord

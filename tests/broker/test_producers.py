@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from upkeep_help import (
+from support.upkeep_help import (
     CHECKPOINT,
     HOUR,
     SETTINGS,

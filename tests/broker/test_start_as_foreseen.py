@@ -23,6 +23,7 @@ from crash.harness import write_tree
 from crash.memory import Tree, replayed
 from crash.recording import NOON, SETTINGS, record
 from crash.workloads import WORKLOADS
+from support.directory_entries import entries
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -83,25 +84,6 @@ def recorded(name: str) -> tuple[Tree, ...]:
 def judged(log_dir: Path) -> Plan:
     with LogDirectory.at(str(log_dir), held=True) as evidence:
         return plan(evidence, SETTINGS.startup, machine().moment())
-
-
-def entries(log_dir: Path, *, times: bool = True) -> dict[str, tuple[object, ...]]:
-    """Everything that stands there, the lock file of the directory left out."""
-    found: dict[str, tuple[object, ...]] = {}
-    for folder, folders, files in os.walk(log_dir):
-        for name in [*folders, *files]:
-            path = Path(folder, name)
-            status = path.lstat()
-            where = str(path.relative_to(log_dir))
-            if where == layout.LOG_DIR_LOCK:
-                continue
-            found[where] = (status.st_mode,)
-            if stat.S_ISREG(status.st_mode):
-                moment = status.st_mtime_ns if times else 0
-                found[where] = (status.st_mode, moment, path.read_bytes())
-            elif stat.S_ISLNK(status.st_mode):
-                found[where] = (os.readlink(path),)
-    return found
 
 
 def place(path: Path, kind: str) -> None:

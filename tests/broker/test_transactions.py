@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from msgspec import structs
 from msgspec.structs import asdict
-from plan_help import plan_with_records
-from store_help import NOW, Tape, plan_of
-from test_groups import SETTINGS, Storage
+from support.group_storage import SETTINGS, Storage
+from support.plan_help import plan_with_records
+from support.store_help import NOW, Tape, plan_of
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from upkeep_help import (
+from support.upkeep_help import (
     CHECKPOINT,
     COMPACTS,
     DELETES,

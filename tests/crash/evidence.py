@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Self
 
-from sources import Positioned
+from support.sources import Positioned
 
 from crash.memory import ROOT, Leaf, Tree
 from cursus import layout

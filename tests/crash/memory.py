@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, Literal, Self
 
-from sources import Positioned
+from support.sources import Positioned
 
 from cursus.storage.durable import (
     DIRECTORY_MODE,

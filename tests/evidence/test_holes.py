@@ -6,10 +6,10 @@ import os
 import random
 from pathlib import Path
 
-import database_help
 import pytest
-import test_column_scan as scans
-from sources import Positioned
+from support import database_help
+from support import segment_scans as scans
+from support.sources import Positioned
 
 from cursus import layout
 from cursus.evidence.plain_scan import scan_plain

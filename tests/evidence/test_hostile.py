@@ -22,8 +22,8 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from sources import Positioned
-from test_column_scan import ByColumns, Plainly, judged_by
+from support.segment_scans import ByColumns, Plainly, judged_by
+from support.sources import Positioned
 
 from cursus.catalogue import FINDINGS
 from cursus.evidence.segment_scan import scan_segment

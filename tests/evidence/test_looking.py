@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from broker.upkeep_help import COMPACTS, DELETES, Store, World, store
+from support.upkeep_help import COMPACTS, DELETES, Store, World, store
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime

@@ -19,8 +19,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from test_fixtures import FIXTURES as ALL_FIXTURES
-from test_fixtures import tree
+from support.fixture_cases import FIXTURES as ALL_FIXTURES
+from support.fixture_cases import tree
 
 from inspect_db import fixtures
 

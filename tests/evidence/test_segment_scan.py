@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from plan_help import scanned_log
-from sources import Positioned
+from support.plan_help import scanned_log
+from support.sources import Positioned
 
 from cursus.catalogue import FINDINGS
 from cursus.evidence import after_damage

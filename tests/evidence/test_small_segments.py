@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from msgspec import structs
-from test_column_scan import Plainly, entries_of, log_of, mutations, prefix_of, records
+from support.segment_scans import Plainly, entries_of, log_of, mutations, prefix_of, records
 
 from cursus import layout
 from cursus.evidence import small_segments

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from reading_commands import NOT_RUN, commands, registered, watching, wrong_ends
-from test_fixtures import FIXTURES
+from support.fixture_cases import FIXTURES
 
 from inspect_db import fixtures
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from sources import Positioned
+from support.sources import Positioned
 
 from cursus import layout
 from cursus.evidence import in_use as use

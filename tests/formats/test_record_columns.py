@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from plan_help import scanned_log
+from support.plan_help import scanned_log
 
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import text_column

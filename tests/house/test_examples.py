@@ -17,11 +17,11 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-import database_help as help_
 import pytest
 from demo import on_a_terminal
 from house.warm_commands import warm_commands
 from server.running import free_port
+from support import database_help as help_
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("docs/*.md"), ROOT / "README.md"])

@@ -16,9 +16,9 @@ import venv
 import zipfile
 from pathlib import Path
 
-import database_help as help_
 import pytest
 from client import typed_examples
+from support import database_help as help_
 
 from inspect_db.queries_catalogue import named_queries
 

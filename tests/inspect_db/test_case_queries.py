@@ -13,10 +13,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import database_help
 import pytest
-import question_help
-import test_fixtures
+from support import database_help, fixture_cases, question_help
 
 from inspect_db import fixtures, judging, queries_catalogue
 from inspect_db.database import open_database
@@ -57,7 +55,7 @@ def test_a_draft_has_one_entry_for_many_findings_of_a_file(tmp_path: Path) -> No
     entries = drafted.case["inspector"]["findings"]
     (entry,) = [item for item in entries if item["code"] == "record_identity_mismatch"]
     assert entry["count"] == 4
-    result = test_fixtures.judge(drafted, fixtures.materialise(drafted, tmp_path / "copy"))
-    assert test_fixtures.compare_findings(result) == []
+    result = fixture_cases.judge(drafted, fixtures.materialise(drafted, tmp_path / "copy"))
+    assert fixture_cases.compare_findings(result) == []
     entry["count"] = 3
-    assert len(test_fixtures.compare_findings(result)) == 1
+    assert len(fixture_cases.compare_findings(result)) == 1

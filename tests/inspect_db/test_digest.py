@@ -7,9 +7,9 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
-import database_help
 import pytest
 from click.testing import CliRunner
+from support import database_help
 
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import record as codec

@@ -15,9 +15,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import database_help as help_
 import pytest
 from msgspec.structs import replace
+from support import database_help as help_
 
 from cursus.formats.record import Record, decode, encode_frame
 from inspect_db import fixtures, load, queries_catalogue

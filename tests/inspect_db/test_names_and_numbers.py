@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-import database_help as help_
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support import database_help as help_
 
 from cursus.formats.display import cell_text, safe_bytes
 from inspect_db.cli import output

@@ -12,11 +12,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-import database_help as help_
 import pytest
-import second_answers
-from browse_help import site
-from second_opinion import Directory
+from support import database_help as help_
+from support import second_answers
+from support.browse_help import site
+from support.second_opinion import Directory
 
 from cursus import layout
 from cursus.findings import Finding

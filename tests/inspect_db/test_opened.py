@@ -6,8 +6,8 @@ import os
 from datetime import UTC, datetime
 from pathlib import Path
 
-import database_help as help_
 import pytest
+from support import database_help as help_
 
 import inspect_db
 from inspect_db.cli.program import run

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing
 
-import database_help
 import pytest
+from support import database_help
 
 from inspect_db import queries_catalogue
 from inspect_db.database import open_database

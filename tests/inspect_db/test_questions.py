@@ -9,12 +9,12 @@ from pathlib import Path
 from random import Random
 
 import pytest
-import question_help as help_
-from browse_help import Site
 from click.testing import CliRunner
-from mutated import damage
-from second_answers import ANSWERS
-from second_opinion import Directory
+from support import question_help as help_
+from support.browse_help import Site
+from support.mutated import damage
+from support.second_answers import ANSWERS
+from support.second_opinion import Directory
 
 from inspect_db import load
 from inspect_db.cli.program import cli

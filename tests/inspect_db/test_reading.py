@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import database_help as help_
 import pytest
-from browse_help import Site
 from click.testing import CliRunner
+from support import database_help as help_
+from support.browse_help import Site
 
 from cursus.evidence.walk import LogDirectory
 from cursus.formats.record import Record, decode, encode_frame

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from database_help import log_dir
+from support.database_help import log_dir
 
 from cursus import layout
 from cursus.formats.record import Record, encode_frame

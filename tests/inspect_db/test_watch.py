@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import database_help
 import pytest
-from test_update import append, roll, tear
+from support import database_help
+from support.growing_logs import append, roll, tear
 
 from inspect_db import fixtures
 from inspect_db.watch import State, differences

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.checkpoint_vectors import EVENTS, GOLDEN, VECTORS, batch_of, event, log_of
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -25,43 +26,18 @@ from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import Record
 from cursus.layout import FileKind
-from cursus.replay.batches import Batch
 from cursus.replay.checks import aggregates as aggregates_module
 from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex
 from cursus.replay.checks.checkpoints import HwmCheckpoint, judge_hwm
 from cursus.replay.checks.idempotence import Idempotence, rejected
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.interfaces import SegmentRef
-from cursus.replay.replay_rows import ScannedRecord
 
-GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
-VECTORS: dict[str, Any] = json.loads((GOLDEN / "journal" / "vectors.json").read_text("utf-8"))
 OVERRIDES = {
     (item["match"]["decoded"], item["match"]["durable_tail"]): item
     for item in json.loads((GOLDEN / "overrides.json").read_text("utf-8"))["overrides"]
     if item["topic"] == "journal" and item["list"] == "hwm_checkpoints"
 }
-EVENTS = VECTORS["event_sourcing"]
-
-
-def log_of(next_offset: int, *, log_start: int = 0, internal: bool = False) -> CheckedLog:
-    return CheckedLog(
-        topic=layout.INTERNAL_TOPIC if internal else "t",
-        partition=0,
-        internal=internal,
-        log_start=log_start,
-        first_offset=log_start if log_start < next_offset else None,
-        log_end=next_offset,
-        next_offset=next_offset,
-        record_count=next_offset - log_start,
-        segments=(),
-        deleted=(),
-        findings=(),
-        cut=None,
-        readable=True,
-        damaged=False,
-    )
 
 
 def codes(findings: Sequence[Finding]) -> list[str]:
@@ -174,12 +150,6 @@ def producers_of(
     index.visit(batch_of(records).to_rows())
     with LogDirectory.at(str(tmp_path)) as evidence:
         return index.finish(evidence, log, openable=True)
-
-
-def batch_of(records: Sequence[Record], base: int = 0) -> Batch:
-    ref = SegmentRef("t/" + layout.segment_log(0, base), "t", 0, base, 0, True, False, True, False)
-    scanned = [ScannedRecord(100 * number, 100, item) for number, item in enumerate(records)]
-    return Batch(ref, scanned, reachable=True)
 
 
 @pytest.mark.parametrize(
@@ -343,10 +313,6 @@ def events_of_good() -> AggregateIndex:
         batch_of([event(offset, key, version) for offset, key, version in events]).to_rows()
     )
     return index
-
-
-def event(offset: int, key: bytes, version: int) -> Record:
-    return Record(b"t", 0, offset, key=key, aggregate_version=version)
 
 
 def test_index_entries_are_written_byte_for_byte() -> None:

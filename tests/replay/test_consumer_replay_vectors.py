@@ -2,78 +2,21 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import re
 from collections import Counter
-from pathlib import Path
 from typing import Any
 
 import pytest
+from support.consumer_vectors import VECTORS, as_vector, fed, feed, replay
 
 from cursus.broker.membership import shares
-from cursus.formats.record import Record
-from cursus.replay.batches import Batch
 from cursus.replay.checks.consumer_groups import ConsumerReplay
-from cursus.replay.checks.consumer_state import ConsumerResult, GroupState, infrastructure_failure
-from cursus.replay.interfaces import SegmentRef
+from cursus.replay.checks.consumer_state import infrastructure_failure
 from cursus.replay.limited import MAX_FINDINGS
-from cursus.replay.replay_rows import ScannedRecord
 
-GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
-VECTORS: dict[str, Any] = json.loads(
-    (GOLDEN / "consumer-metadata" / "vectors.json").read_text("utf-8")
-)
 #: Dispositions that the orphan counter does not count.
 NOT_ORPHANS = {"lifecycle_current", "snapshot_current", "snapshot_superseded"}
-
-
-def replay(records: list[dict[str, Any]], partitions: int) -> ConsumerResult:
-    return fed(records, partitions).finish()
-
-
-def fed(records: list[dict[str, Any]], partitions: int) -> ConsumerReplay:
-    state = ConsumerReplay(partitions)
-    feed(state, records, partitions)
-    return state
-
-
-def feed(state: ConsumerReplay, records: list[dict[str, Any]], partitions: int) -> None:
-    for partition in range(partitions):
-        batch = []
-        for number, item in enumerate(r for r in records if r["partition"] == partition):
-            payload = (
-                base64.b64decode(item["payload_base64"])
-                if "payload_base64" in item
-                else item["payload"].encode()
-            )
-            record = Record(
-                b"__consumer_offsets",
-                partition,
-                item["offset"],
-                key=item["key"].encode(),
-                payload=payload,
-            )
-            batch.append(ScannedRecord(number, 100, record))
-        ref = SegmentRef(
-            f"p{partition}", "__consumer_offsets", partition, 0, 0, True, False, True, True
-        )
-        state.visit(Batch(ref, batch, reachable=True))
-
-
-def as_vector(group: GroupState) -> dict[str, Any]:
-    return {
-        "epoch": group.epoch,
-        "generation": 0,
-        "members": 0,
-        "offsets": {
-            topic: {str(p): o for p, o in offsets.items()}
-            for topic, offsets in group.offsets.items()
-        },
-        "partition_count": group.partition_count,
-        "revisions": group.revisions,
-        "topic": group.topic,
-    }
 
 
 @pytest.mark.parametrize("vector", VECTORS["replay"], ids=lambda v: str(v["name"]))

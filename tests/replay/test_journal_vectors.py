@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sources import Positioned
+from support.journal_vectors import GOLDEN, JOURNALS, OVERRIDES, VECTORS
+from support.sources import Positioned
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -28,14 +29,6 @@ from cursus.replay.checks import transactions as tx
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.replay_rows import ScannedRecord
 
-GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
-VECTORS: dict[str, Any] = json.loads((GOLDEN / "journal" / "vectors.json").read_text("utf-8"))
-JOURNALS = VECTORS["journal"]
-OVERRIDES = {
-    item["name"]: item["value"]
-    for item in json.loads((GOLDEN / "overrides.json").read_text("utf-8"))["overrides"]
-    if item["topic"] == "journal" and item["list"] == "journal"
-}
 #: Refused by docs/spec/README.md, decisions 16 and 30 wherever they stand, so no reader of
 #: ours accepts them.
 STRICTER = {"payload_duplicate_member", "payload_key_case"}

@@ -8,13 +8,12 @@ names those members, and a member that nobody names fails here.
 from __future__ import annotations
 
 import hashlib
-import json
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import pytest
-from plan_help import scanned_log
+from support.plan_help import scanned_log
+from support.segment_vectors import LOGS, OVERRIDES, SEGMENTS, WRITING
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -28,15 +27,6 @@ from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.survey.manifest import persisted_topics, replay_manifest
 from cursus.replay.survey.topics import judge_topics
 
-GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
-SEGMENTS = GOLDEN / "segments"
-LOGS: list[dict[str, Any]] = json.loads((SEGMENTS / "vectors.json").read_text("utf-8"))["logs"]
-OVERRIDES = {
-    (item["name"], item["field"]): item["value"]
-    for item in json.loads((GOLDEN / "overrides.json").read_text("utf-8"))["overrides"]
-    if item["topic"] == "segments"
-}
-
 #: Members of a case that this file reads.
 READING = {
     "name",
@@ -49,16 +39,6 @@ READING = {
     "broker_open",
     "recommended_open",
     "recommended_inspect_codes",
-}
-#: Members that say what a writer does, with the reason why they are not judged here.
-WRITING = {
-    "config": "writing: settings of the broker that wrote the files",
-    "files_after": "writing: files after opening, an action and closing",
-    "after_dir": "writing: the directory of files_after",
-    "append": "writing",
-    "compaction": "writing",
-    "truncate": "writing",
-    "retention": "writing",
 }
 
 #: Codes that the reference inspector has too (docs/spec/segments.md, section 18, last

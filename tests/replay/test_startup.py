@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from plan_help import plan_with_records
+from support.plan_help import plan_with_records
 
 from cursus import layout
 from cursus.evidence.walk import LogDirectory

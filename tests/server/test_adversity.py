@@ -12,6 +12,7 @@ from pathlib import Path
 
 import google_crc32c
 import pytest
+from support.batches import batch
 
 from cursus.broker.machine import this_machine
 from cursus.storage.durable import Durable, Operation
@@ -21,7 +22,6 @@ from cursus.wire.compression import Compression
 from cursus.wire.connection import ClientConnection, ServerConnection, Violation
 from cursus.wire.frame import MAX_PAYLOAD_BYTES, Command
 from server.running import RefusedError, RunningBroker, wait_for
-from server.test_transport import batch
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import stat
 from pathlib import Path
 
 import pytest
-from broker.test_start_as_foreseen import entries
+from support.directory_entries import entries
 
 from cursus import layout
 from cursus.evidence.walk import LogDirectory

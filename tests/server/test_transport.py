@@ -9,18 +9,13 @@ import time
 from pathlib import Path
 
 import pytest
+from support.batches import batch
 
-from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch
+from cursus.wire.batch import decode_batch
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.frame import Command, Kind, Status, encode_frame
-from cursus.wire.record import WireRecord
 from server.running import Client, RunningBroker, wait_for
-
-
-def batch(*payloads: bytes, acks: str = "1", partition: int = 0) -> bytes:
-    records = [WireRecord(payload=payload) for payload in payloads]
-    return encode_batch(Batch(BatchHead(b"orders", partition, acks), records))
 
 
 def test_clients_that_announce_much_and_send_nothing_stop_nobody(tmp_path: Path) -> None:

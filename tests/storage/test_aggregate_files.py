@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from store_help import Tape, files
-from test_checkpoint_vectors import EVENTS, batch_of, log_of
-from test_checkpoint_vectors import event as scanned
+from support.checkpoint_vectors import EVENTS, batch_of, log_of
+from support.checkpoint_vectors import event as scanned
+from support.store_help import Tape, files
 
 from cursus import layout
 from cursus.broker.aggregates import EventTable

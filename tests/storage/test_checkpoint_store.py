@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from store_help import Tape, files, tree_of
-from test_checkpoint_vectors import VECTORS, log_of
+from support.checkpoint_vectors import VECTORS, log_of
+from support.store_help import Tape, files, tree_of
 
 from cursus import layout
 from cursus.evidence.walk import LogDirectory

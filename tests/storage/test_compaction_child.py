@@ -11,7 +11,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from test_partition_log import TOPIC, compactable
+from support.compactable_logs import TOPIC, compactable
 
 from cursus.storage import compaction_child
 from cursus.storage.compaction import CompactionStoppedError, compact_copies

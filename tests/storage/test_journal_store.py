@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from store_help import NOW, Tape, append, files, plan_of, refusal_of, tree_of
-from test_journal_vectors import GOLDEN, JOURNALS, OVERRIDES, VECTORS
+from support.journal_vectors import GOLDEN, JOURNALS, OVERRIDES, VECTORS
+from support.store_help import NOW, Tape, append, files, plan_of, refusal_of, tree_of
 
 from cursus import layout
 from cursus.catalogue import explained

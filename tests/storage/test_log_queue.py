@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from msgspec import structs
-from storage_help import judge_log, put_in_order
+from support.storage_help import judge_log, put_in_order
 
 from cursus.formats.record import Record, decode, encode_frame
 from cursus.storage.compaction import compact_copies

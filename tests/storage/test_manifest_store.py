@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from store_help import Tape, Topics, files, plan_of, refusal_of, tree_of
-from test_manifest_vectors import GOLDEN, VECTORS, definition_of, plain
+from support.manifest_vectors import GOLDEN, VECTORS, definition_of, plain
+from support.store_help import Tape, Topics, files, plan_of, refusal_of, tree_of
 
 from cursus import layout
 from cursus.catalogue import explained

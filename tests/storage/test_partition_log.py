@@ -9,11 +9,11 @@ import os
 import random
 import tempfile
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from storage_help import judge_log, put_in_order, tree
+from support.compactable_logs import SMALL, TOPIC, compactable, opened, sized, value
+from support.storage_help import judge_log, put_in_order, tree
 
 from cursus import layout
 from cursus.findings import FormatError
@@ -27,22 +27,7 @@ from cursus.storage.errors import (
     WriteFailedError,
     WriteRefusedError,
 )
-from cursus.storage.log_settings import LogSettings
 
-TOPIC = "orders"
-
-
-def sized(**changes: object) -> LogSettings:
-    """Settings with a small index: one of ten MiB for each segment takes its time."""
-    return replace(LogSettings(log_index_size_bytes=4096), **changes)  # type: ignore[arg-type]
-
-
-SMALL = sized(
-    log_segment_bytes=600,
-    log_index_interval_bytes=200,
-    log_min_cleanable_dirty_ratio=0.01,
-    log_retention_hours=-1,
-)
 HOUR_NS = 3600 * 10**9
 
 
@@ -56,31 +41,6 @@ class Clock:
         return self.now
 
 
-def opened(
-    place: Path,
-    settings: LogSettings = SMALL,
-    *,
-    topic: str = TOPIC,
-    observer: Callable[[Operation], None] = lambda _operation: None,
-    fs: Durable | None = None,
-    **options: object,
-) -> BlockingLog:
-    """The partition as a broker would open it now."""
-    place.mkdir(exist_ok=True)
-    _, found = judge_log(place, topic, 0)
-    files = fs or Durable(observer)
-    state = put_in_order(place, found, settings.log_index_size_bytes, files)
-    return BlockingLog.open(
-        files,
-        str(place),
-        topic,
-        0,
-        state,
-        settings=settings,
-        **options,  # type: ignore[arg-type]
-    )
-
-
 @pytest.fixture
 def quick(tmp_path: Path) -> Iterator[Path]:
     """A directory in memory, where there is one: hundreds of stores are opened in it."""
@@ -89,10 +49,6 @@ def quick(tmp_path: Path) -> Iterator[Path]:
         return
     with tempfile.TemporaryDirectory(dir="/dev/shm") as place:
         yield Path(place)
-
-
-def value(number: int, key: bytes = b"") -> Record:
-    return Record(payload=b"value %06d" % number, key=key)
 
 
 def payloads(store: BlockingLog) -> list[bytes]:
@@ -392,24 +348,6 @@ def test_retention_never_touches_the_internal_topic(tmp_path: Path) -> None:
             store.append(value(at))
         assert store.apply_retention().skipped_reason == "policy_disabled"
         assert store.log_start == 0
-
-
-def compactable(
-    place: Path, observer: Callable[[Operation], None] = lambda _operation: None
-) -> tuple[BlockingLog, dict[bytes, bytes]]:
-    settings = sized(
-        log_segment_bytes=1500,
-        log_index_interval_bytes=200,
-        log_cleanup_policy="compact",
-        log_min_cleanable_dirty_ratio=0.01,
-    )
-    store = opened(place, settings, observer=observer)
-    latest = {}
-    for at in range(120):
-        key = b"key %d" % (at * 7 % 11)
-        store.append(value(at, key))
-        latest[key] = value(at).payload
-    return store, latest
 
 
 def latest_of(store: BlockingLog) -> dict[bytes, bytes]:

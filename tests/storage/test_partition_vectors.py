@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from storage_help import judge_log, put_in_order, tree
-from test_segment_vectors import LOGS, OVERRIDES, SEGMENTS, WRITING
+from support.segment_vectors import LOGS, OVERRIDES, SEGMENTS, WRITING
+from support.storage_help import judge_log, put_in_order, tree
 
 from cursus import layout
 from cursus.catalogue import FINDINGS

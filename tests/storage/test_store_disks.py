@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from store_help import NOW, Topics, append, files, plan_of, tree_of
+from support.store_help import NOW, Topics, append, files, plan_of, tree_of
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from database_help import built, log_dir
+from support.database_help import built, log_dir
 
 from cursus import layout
 from inspect_db.cli.program import run

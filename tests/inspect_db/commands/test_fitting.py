@@ -6,9 +6,9 @@ import io
 import re
 from contextlib import redirect_stdout
 
-import database_help
 import pytest
 from screen import shown
+from support import database_help
 
 from cursus.formats.terminal import display_width
 from inspect_db.cli.program import run

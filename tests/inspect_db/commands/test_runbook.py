@@ -17,7 +17,7 @@ from urllib.request import urlopen
 
 import pytest
 from client.help import BrokerProcess
-from database_help import log_dir
+from support.database_help import log_dir
 
 from inspect_db.bootstrap import plan
 from inspect_db.failure import Failure

@@ -16,9 +16,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import database_help
 import pytest
 from click.testing import CliRunner, Result
+from support import database_help
 
 from inspect_db.cli.program import cli, run
 

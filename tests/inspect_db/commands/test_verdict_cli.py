@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 from screen import shown
-from test_fixtures import as_ordinary_user, open_directory
+from support.fixture_cases import as_ordinary_user, open_directory
 
 from cursus.catalogue import FINDINGS
 from cursus.findings import STEP_NAMES

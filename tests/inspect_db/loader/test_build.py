@@ -13,8 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import apsw
-import database_help as help_
 import pytest
+from support import database_help as help_
 
 from cursus.formats.record import Record, decode, encode_frame
 from inspect_db import digest, fixtures, load, models, queries_catalogue, values

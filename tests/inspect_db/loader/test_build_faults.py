@@ -13,8 +13,8 @@ from contextlib import closing
 from pathlib import Path
 
 import apsw
-import database_help
 import pytest
+from support import database_help
 
 from cursus import layout
 from inspect_db import digest, fixtures, load

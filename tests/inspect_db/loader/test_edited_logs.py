@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import test_update as updates
 from msgspec.structs import replace
-from test_update import Bench
+from support import growing_logs as updates
+from support.growing_logs import Bench
 
 from cursus.evidence.window import FrameWindow
 from cursus.formats import record as codec

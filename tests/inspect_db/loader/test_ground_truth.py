@@ -6,9 +6,9 @@ import json
 from collections import Counter
 from typing import Any
 
-import database_help as help_
 import pytest
 from click.testing import CliRunner
+from support import database_help as help_
 
 from cursus.evidence.walk import LogDirectory
 from cursus.replay import verdict_text

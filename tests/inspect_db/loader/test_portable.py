@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import apsw
-import database_help
 import pytest
 from click.testing import CliRunner
+from support import database_help
 
 from cursus.formats import record as codec
 from inspect_db import fixtures, load, queries_catalogue

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import apsw
-import database_help as help_
 import pytest
-from test_consumer_replay_vectors import VECTORS, replay
+from support import database_help as help_
+from support.consumer_vectors import VECTORS, replay
 
 from cursus.findings import Finding
 from inspect_db import load

@@ -10,12 +10,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-import database_help
 import httpx
 import pytest
 import rich
 import rich.console
-from browse_help import Site, site
+from support import database_help
+from support.browse_help import Site, site
 
 from inspect_db import load, queries_catalogue
 from inspect_db.database import schema_objects

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import database_help as help_
 import pytest
-from browse_help import Site
+from support import database_help as help_
+from support.browse_help import Site
 
 from inspect_db.database import schema_objects
 from inspect_db.datasette import pages

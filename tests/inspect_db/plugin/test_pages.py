@@ -20,9 +20,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import database_help as help_
 import pytest
-from browse_help import Site, site
+from support import database_help as help_
+from support.browse_help import Site, site
 
 from cursus.catalogue import FINDINGS
 from cursus.formats.record import Record, decode, encode_frame

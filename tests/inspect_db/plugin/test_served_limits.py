@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-import database_help
 import pytest
-from browse_help import Site
+from support import database_help
+from support.browse_help import Site
 
 from inspect_db.datasette import connections, metadata
 from inspect_db.queries_catalogue import named_queries

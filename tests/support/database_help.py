@@ -16,7 +16,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
 from inspect_db import fixtures, load
 
-ROOT = Path(__file__).resolve().parent.parent / "fixtures"
+ROOT = Path(__file__).resolve().parents[2] / "fixtures"
 FIXTURES = {fixture.name: fixture for fixture in fixtures.find(ROOT)}
 
 

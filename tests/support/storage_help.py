@@ -6,8 +6,6 @@ import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from plan_help import scanned_log
-
 from cursus.broker.opening import Opener
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding
@@ -18,6 +16,7 @@ from cursus.replay.survey.manifest import replay_manifest
 from cursus.replay.survey.topics import judge_topics
 from cursus.storage.durable import FileSystem, real_file_system
 from cursus.storage.errors import RefusedError
+from support.plan_help import scanned_log
 
 #: Files that an opening adds beside those of the vectors.
 LOCKS = (".lock",)

@@ -8,7 +8,17 @@ from collections.abc import Callable, Iterable
 from itertools import pairwise
 from typing import Any
 
-from second_opinion import INTERNAL, Directory, Entry, Replay, Rows, Segment, moment, number, shown
+from support.second_opinion import (
+    INTERNAL,
+    Directory,
+    Entry,
+    Replay,
+    Rows,
+    Segment,
+    moment,
+    number,
+    shown,
+)
 
 Answer = Callable[..., Rows]
 

@@ -10,11 +10,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-import database_help
 import httpx
 from datasette.app import Datasette
 
 from inspect_db.datasette.databases import PLUGIN
+from support import database_help
 
 # As `inspect-db serve` does: no page of local variables for each refusal.
 sys.modules["datasette.handle_exception"].rich = None  # type: ignore[attr-defined]

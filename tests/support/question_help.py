@@ -9,10 +9,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-import database_help
-
 from cursus.formats import timestamps
 from inspect_db import load
+from support import database_help
 
 ROOT = database_help.ROOT / "questions"
 #: Every answer is that of a start at this moment.

@@ -1,0 +1,11 @@
+"""Batches for requests to a broker."""
+
+from __future__ import annotations
+
+from cursus.wire.batch import Batch, BatchHead, encode_batch
+from cursus.wire.record import WireRecord
+
+
+def batch(*payloads: bytes, acks: str = "1", partition: int = 0) -> bytes:
+    records = [WireRecord(payload=payload) for payload in payloads]
+    return encode_batch(Batch(BatchHead(b"orders", partition, acks), records))

@@ -1,0 +1,75 @@
+"""Partition logs that compaction can shorten."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from cursus.formats.record import Record
+from cursus.storage.blocking_log import BlockingLog
+from cursus.storage.durable import Durable, Operation
+from cursus.storage.log_settings import LogSettings
+from support.storage_help import judge_log, put_in_order
+
+TOPIC = "orders"
+
+
+def sized(**changes: object) -> LogSettings:
+    """Settings with a small index: one of ten MiB for each segment takes its time."""
+    return replace(LogSettings(log_index_size_bytes=4096), **changes)  # type: ignore[arg-type]
+
+
+SMALL = sized(
+    log_segment_bytes=600,
+    log_index_interval_bytes=200,
+    log_min_cleanable_dirty_ratio=0.01,
+    log_retention_hours=-1,
+)
+
+
+def opened(
+    place: Path,
+    settings: LogSettings = SMALL,
+    *,
+    topic: str = TOPIC,
+    observer: Callable[[Operation], None] = lambda _operation: None,
+    fs: Durable | None = None,
+    **options: object,
+) -> BlockingLog:
+    """The partition as a broker would open it now."""
+    place.mkdir(exist_ok=True)
+    _, found = judge_log(place, topic, 0)
+    files = fs or Durable(observer)
+    state = put_in_order(place, found, settings.log_index_size_bytes, files)
+    return BlockingLog.open(
+        files,
+        str(place),
+        topic,
+        0,
+        state,
+        settings=settings,
+        **options,  # type: ignore[arg-type]
+    )
+
+
+def value(number: int, key: bytes = b"") -> Record:
+    return Record(payload=b"value %06d" % number, key=key)
+
+
+def compactable(
+    place: Path, observer: Callable[[Operation], None] = lambda _operation: None
+) -> tuple[BlockingLog, dict[bytes, bytes]]:
+    settings = sized(
+        log_segment_bytes=1500,
+        log_index_interval_bytes=200,
+        log_cleanup_policy="compact",
+        log_min_cleanable_dirty_ratio=0.01,
+    )
+    store = opened(place, settings, observer=observer)
+    latest = {}
+    for at in range(120):
+        key = b"key %d" % (at * 7 % 11)
+        store.append(value(at, key))
+        latest[key] = value(at).payload
+    return store, latest

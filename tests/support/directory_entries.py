@@ -1,0 +1,28 @@
+"""The content of a directory, for comparisons."""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+
+from cursus import layout
+
+
+def entries(log_dir: Path, *, times: bool = True) -> dict[str, tuple[object, ...]]:
+    """Everything that stands there, the lock file of the directory left out."""
+    found: dict[str, tuple[object, ...]] = {}
+    for folder, folders, files in os.walk(log_dir):
+        for name in [*folders, *files]:
+            path = Path(folder, name)
+            status = path.lstat()
+            where = str(path.relative_to(log_dir))
+            if where == layout.LOG_DIR_LOCK:
+                continue
+            found[where] = (status.st_mode,)
+            if stat.S_ISREG(status.st_mode):
+                moment = status.st_mtime_ns if times else 0
+                found[where] = (status.st_mode, moment, path.read_bytes())
+            elif stat.S_ISLNK(status.st_mode):
+                found[where] = (os.readlink(path),)
+    return found

@@ -1,0 +1,117 @@
+"""A log directory that changes between the updates of its database."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from cursus import layout
+from cursus.formats import record as codec
+from inspect_db import digest, fixtures, load
+from inspect_db.database import open_database
+from support import database_help
+
+NAME = "small-healthy"
+AS_OF = database_help.FIXTURES[NAME].as_of
+
+
+def tables(path: Path) -> dict[str, str]:
+    with closing(open_database(str(path))) as connection:
+        return {table: f"{rows} {value}" for table, rows, value in digest.table_digests(connection)}
+
+
+class Bench:
+    """A log directory that changes, and its database."""
+
+    def __init__(self, place: Path, name: str = NAME, **options: object) -> None:
+        (place / "evidence").mkdir(parents=True)
+        self.log_dir = fixtures.materialise(database_help.FIXTURES[name], place / "evidence")
+        self.database = place / "broker.db"
+        self.full_database = place / "full.db"
+        self.options = {"as_of": database_help.FIXTURES[name].as_of} | options
+        self.build()
+
+    def build(self, **changes: object) -> load.BuildResult:
+        options = load.BuildOptions(**(self.options | changes))  # type: ignore[arg-type]
+        return load.build(str(self.log_dir), str(self.database), options)
+
+    def update(self, **changes: object) -> load.BuildResult:
+        return self.build(update=True, **changes)
+
+    def agrees(self) -> None:
+        """Hold the database against one that is built from nothing."""
+        options = load.BuildOptions(**self.options)  # type: ignore[arg-type]
+        result = load.build(str(self.log_dir), str(self.full_database), options)
+        updated, full = tables(self.database), tables(self.full_database)
+        different = {table for table in full if updated[table] != full[table]}
+        assert not different
+        stored = "select verdict, inventory, inventory_error from build"
+        assert database_help.rows(self.database, stored) == database_help.rows(
+            self.full_database, stored
+        )
+        listing = "select path, size, mtime_ns, ctime_ns, sha256, changed from files order by path"
+        assert database_help.rows(self.database, listing) == database_help.rows(
+            self.full_database, listing
+        )
+        assert database_help.rows(self.database, stored)[0][0] == result.verdict
+
+    def logs(self, topic: str = "*") -> list[Path]:
+        return sorted(self.log_dir.glob(f"{topic}/partition_*_segment_*.log"))
+
+
+def frames(path: Path) -> list[tuple[int, codec.Record]]:
+    """Position and record of every whole frame."""
+    data = path.read_bytes()
+    found, at = [], 0
+    while at + 4 <= len(data):
+        length = int.from_bytes(data[at : at + 4], "big")
+        if not 0 < length <= len(data) - at - 4:
+            break
+        try:
+            found.append((at, codec.decode(data[at + 4 : at + 4 + length])))
+        except ValueError:
+            break
+        at += 4 + length
+    return found
+
+
+def following(path: Path, count: int) -> list[codec.Record]:
+    """Records that may follow the last one of a log."""
+    held = frames(path)
+    if not held:
+        return []
+    last = held[-1][1]
+    return [
+        codec.Record(
+            last.topic,
+            last.partition,
+            last.offset + at,
+            b"app",
+            at,
+            payload=b"later %d" % at,
+            key=b"key-%d" % at,
+        )
+        for at in range(1, count + 1)
+    ]
+
+
+def append(path: Path, count: int = 3) -> None:
+    with path.open("ab") as log:
+        for record in following(path, count):
+            log.write(codec.encode_frame(record))
+
+
+def tear(path: Path) -> None:
+    with path.open("ab") as log:
+        for record in following(path, 1):
+            log.write(codec.encode_frame(record)[:-5])
+
+
+def roll(path: Path) -> None:
+    """The next segment begins."""
+    records = following(path, 2)
+    if records:
+        partition = records[0].partition
+        following_path = path.with_name(layout.segment_log(partition, records[0].offset))
+        following_path.write_bytes(b"".join(map(codec.encode_frame, records)))
+        append(following_path)

@@ -1,0 +1,28 @@
+"""The vectors of the topic manifest."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from cursus.formats import topic_manifest as tm
+from cursus.formats.json_members import written
+
+GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
+VECTORS: dict[str, Any] = json.loads((GOLDEN / "manifest" / "vectors.json").read_text("utf-8"))
+
+
+def policy_of(value: dict[str, Any]) -> tm.Policy:
+    lists = {k: tuple(v) for k, v in value.items() if isinstance(v, list)}
+    base = {"cleanup_policy": "", "partitioner": "", "auth_policy": ""}
+    return tm.Policy(**{**base, **value, **lists})
+
+
+def definition_of(value: dict[str, Any]) -> tm.TopicDefinition:
+    rest = {k: v for k, v in value.items() if k != "policy"}
+    return tm.TopicDefinition(**rest, policy=policy_of(value.get("policy") or {}))
+
+
+def plain(definition: tm.TopicDefinition) -> Any:
+    return json.loads(tm.canonical_json.compact(written(definition, tm.DEFINITION)))

@@ -1,0 +1,191 @@
+"""Generated segments, and the scanners whose results are compared on them."""
+
+from __future__ import annotations
+
+import random
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import fields, is_dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from cursus.evidence.plain_scan import scan_plain
+from cursus.evidence.segment_scan import Tuning, scan_segment
+from cursus.evidence.walk import LogDirectory
+from cursus.formats import offset_index
+from cursus.formats.offset_index import Prefix
+from cursus.formats.record import Record, encode_frame
+from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.startup import plan
+from support.sources import Positioned
+
+#: Each makes other boundaries. The first leaves the sizes as they are.
+TUNINGS = [
+    Tuning(plain_below=0),
+    Tuning(window=1, records=1, plain_below=0),
+    Tuning(window=700, records=3, plain_below=0),
+    Tuning(window=4096, records=7, lanes=5, plain_below=0),
+    Tuning(window=20_000, records=64, lanes=40, plain_below=0),
+]
+#: Those with which larger files take no minutes.
+LARGER = [TUNINGS[0], *TUNINGS[3:]]
+
+
+class Source(Positioned):
+    """Bytes as a file, read in pieces."""
+
+    def __init__(self, data: bytes, piece: int = 1 << 30) -> None:
+        self.data = data
+        self.size = len(data)
+        self.piece = piece
+
+    def pread(self, length: int, position: int) -> bytes:
+        return self.data[position : position + min(length, self.piece)]
+
+
+def ref(size: int, **changes: Any) -> SegmentRef:
+    values: dict[str, Any] = {
+        "path": "orders/partition_0_segment_00000000000000000000.log",
+        "topic": "orders",
+        "partition": 0,
+        "base": 0,
+        "size": size,
+        "active": True,
+        "deleted": False,
+        "gaps_allowed": False,
+        "internal": False,
+        "in_use": False,
+    }
+    return SegmentRef(**(values | changes))
+
+
+def judged_by(kind: type[LogDirectory], log_dir: Path, as_of: int = 0) -> Any:
+    with kind.at(str(log_dir)) as evidence:
+        return plain(plan(evidence, as_of=as_of))
+
+
+def plain(value: Any) -> Any:
+    """A value without identities, so that two judgements can be compared."""
+    if isinstance(value, np.ndarray):
+        return value.tolist()
+    if is_dataclass(value) and not isinstance(value, type):
+        return {item.name: plain(getattr(value, item.name)) for item in fields(value)}
+    if isinstance(value, dict):
+        return {key: plain(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [plain(item) for item in value]
+    if hasattr(value, "__dict__"):
+        return plain(vars(value))
+    return value
+
+
+class Plainly(LogDirectory):
+    """Scans record by record."""
+
+    def scan(
+        self,
+        segment: SegmentRef,
+        visit: Callable[[RecordBatch], None] | None = None,
+        index: Prefix | None = None,
+        *,
+        resume_from: SegmentScan | None = None,
+    ) -> SegmentScan:
+        with self.open(segment.path) as source:
+            return scan_plain(source, segment, visit, index)
+
+
+class ByColumns(LogDirectory):
+    """Scans by columns, small files too, and reduces every batch before it is visited."""
+
+    def scan(
+        self,
+        segment: SegmentRef,
+        visit: Callable[[RecordBatch], None] | None = None,
+        index: Prefix | None = None,
+        *,
+        resume_from: SegmentScan | None = None,
+    ) -> SegmentScan:
+        def reduced(batch: RecordBatch) -> None:
+            assert visit is not None
+            visit(batch.to_rows())
+
+        with self.open(segment.path) as source:
+            several = TUNINGS if segment.size < 10_000 else LARGER
+            chosen = several[segment.size % len(several)]
+            return scan_segment(source, segment, visit and reduced, index, tuning=chosen)
+
+
+def records(count: int, chance: random.Random, **changes: Any) -> list[Record]:
+    """Records of all shapes; offsets ascend."""
+    found = []
+    for offset in range(count):
+        kind = chance.randrange(8)
+        values: dict[str, Any] = {
+            "topic": b"orders",
+            "offset": offset,
+            "payload": chance.randbytes(chance.randrange(60)),
+        }
+        if kind > 2:
+            values |= {"producer_id": b"p%d" % (kind % 3), "sequence": offset + 1, "epoch": kind}
+        if kind == 5:
+            values |= {"key": b"customer", "aggregate_version": offset, "event_type": b"Paid"}
+        if kind == 6:
+            values |= {"transactional_id": b"t", "transaction_state": b"open", "metadata": b"{}"}
+        if kind == 7:
+            values |= {
+                "transaction_marker": b"commit",
+                "control_type": b"transaction",
+                "control_version": -2,
+                "control_coordinator_epoch": -7,
+                "control_key": b"\0\0\0\1",
+                "control_value": b"v",
+            }
+        found.append(Record(**(values | changes)))
+    return found
+
+
+def log_of(found: Iterable[Record]) -> bytes:
+    return b"".join(map(encode_frame, found))
+
+
+def entries_of(data: bytes, every: int = 3) -> list[tuple[int, int]]:
+    """Honest entries of an undamaged log, for every third record."""
+    found, at, offset = [], 0, 0
+    while at + 4 <= len(data):
+        if offset % every == every - 1:
+            found.append((offset, at))
+        at += 4 + int.from_bytes(data[at : at + 4], "big")
+        offset += 1
+    return found
+
+
+def prefix_of(entries: Iterable[tuple[int, int]]) -> Prefix:
+    return offset_index.valid_prefix(offset_index.encode(entries))
+
+
+def mutations(data: bytes, count: int, chance: random.Random) -> Iterator[bytes]:
+    for _ in range(count):
+        changed = bytearray(data)
+        for _ in range(chance.choice((1, 1, 1, 2, 5))):
+            at = chance.randrange(len(changed))
+            what = chance.randrange(6)
+            if what == 0:
+                changed[at] ^= 1 << chance.randrange(8)
+            elif what == 1:
+                changed[at] = chance.choice((0, 1, 0x7F, 0x80, 0xFF))
+            elif what == 2:
+                del changed[at : at + chance.randrange(1, 200)]
+            elif what == 3:
+                changed[at:at] = chance.randbytes(chance.randrange(1, 40))
+            elif what == 4:
+                changed[at : at + 4] = struct.pack(
+                    ">I", chance.randrange(1 << chance.randrange(1, 33))
+                )
+            else:
+                other = chance.randrange(len(changed))
+                changed[at : at + 300] = changed[other : other + 300]
+            if not changed:
+                break
+        yield bytes(changed)

@@ -270,10 +270,10 @@ def pages() -> dict[str, Callable[[], str]]:
         "protocol.md": protocol_page,
         "broker-reference.md": broker_page,
     }
-    from inspect_db import reference
+    import database_reference
 
-    found["schema.md"] = lambda: reference.schema_page(NOTE)
-    found["queries.md"] = lambda: reference.queries_page(NOTE)
+    found["schema.md"] = lambda: database_reference.schema_page(NOTE)
+    found["queries.md"] = lambda: database_reference.queries_page(NOTE)
     return found
 
 

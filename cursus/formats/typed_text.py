@@ -1,0 +1,68 @@
+"""The text of a file that a person typed, as editors and Windows save it.
+
+Notepad writes a byte order mark, and `>` in Windows PowerShell writes UTF-16. Both can be read
+without a guess. A code page such as Windows-1252 cannot: a wrong guess would silently change a
+name or a token, so such a file is refused.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+
+# UTF-32 comes first, because its little-endian mark begins with the mark of UTF-16.
+_MARKS = (
+    (codecs.BOM_UTF32_LE, "UTF-32-LE"),
+    (codecs.BOM_UTF32_BE, "UTF-32-BE"),
+    (codecs.BOM_UTF16_LE, "UTF-16-LE"),
+    (codecs.BOM_UTF16_BE, "UTF-16-BE"),
+)
+_LINE_END = re.compile(r"\r\r?\n|\r")
+
+
+def encoding_of(head: bytes) -> str:
+    """Name the codec of a typed file from its first four bytes. The codec keeps the mark."""
+    for mark, encoding in _MARKS:
+        if head.startswith(mark):
+            return encoding
+    # YAML, JSON and SQL begin with ASCII, so zero bytes reveal UTF-16 that has no mark.
+    zeros = tuple(byte == 0 for byte in head[:4])
+    if zeros == (False, True, False, True):
+        return "UTF-16-LE"
+    if zeros == (True, False, True, False):
+        return "UTF-16-BE"
+    return "UTF-8"
+
+
+def decode_typed(data: bytes) -> str:
+    """Return the text of a UTF-8, UTF-16 or UTF-32 file, with a line feed for every line end.
+
+    Byte order marks at the start and the end-of-file character of DOS are dropped.
+
+    Raises ValueError for any other content. The message names the line, the cause and the fix,
+    and reads well after "FILE: ". It quotes nothing from the file, which may hold secrets.
+    """
+    encoding = encoding_of(data)
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        place = _place_after(data[: error.start].decode(encoding))
+        raise ValueError(
+            f"{place} is not valid {encoding} text; save the file with the encoding UTF-8"
+        ) from None
+    if "\0" in text:
+        place = _place_after(text[: text.index("\0")])
+        raise ValueError(
+            f"{place} is a zero byte, so the file is binary or mixes encodings; "
+            "save it as plain text with the encoding UTF-8"
+        )
+    return _plain(text).removesuffix("\x1a")
+
+
+def _plain(text: str) -> str:
+    return _LINE_END.sub("\n", text.lstrip("\ufeff"))
+
+
+def _place_after(text: str) -> str:
+    lines = _plain(text).split("\n")
+    return f"line {len(lines)}, column {len(lines[-1]) + 1}"

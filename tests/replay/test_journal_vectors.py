@@ -34,6 +34,9 @@ from cursus.replay.replay_rows import ScannedRecord
 STRICTER = {"payload_duplicate_member", "payload_key_case"}
 
 each_journal = pytest.mark.parametrize("vector", JOURNALS, ids=lambda v: str(v["name"]))
+each_accepted_journal = pytest.mark.parametrize(
+    "vector", [v for v in JOURNALS if v["name"] not in STRICTER], ids=lambda v: str(v["name"])
+)
 
 
 class Bytes(Positioned):
@@ -110,11 +113,9 @@ def test_start_of_this_broker(vector: dict[str, Any]) -> None:
         assert states_of(scan, later=False) == with_instants(expected["state"])
 
 
-@each_journal
+@each_accepted_journal
 def test_frames(vector: dict[str, Any]) -> None:
     """Every good frame of every version is found at its place."""
-    if vector["name"] in STRICTER:
-        pytest.skip("refused by docs/spec/README.md, decisions 16 and 30")
     scan = scan_of(vector, "B")
     found = [(f.position, f.length, f.version, f.kind) for f in scan.frames]
     good = []
@@ -132,10 +133,8 @@ def test_frames(vector: dict[str, Any]) -> None:
     assert found == good
 
 
-@each_journal
+@each_accepted_journal
 def test_start_of_a_later_release_as_evidence(vector: dict[str, Any]) -> None:
-    if vector["name"] in STRICTER:
-        pytest.skip("refused by docs/spec/README.md, decisions 16 and 30")
     scan = scan_of(vector, "B")
     expected = vector["v3_broker"]
     found = outcome_of(scan, "B")
@@ -149,12 +148,10 @@ def test_start_of_a_later_release_as_evidence(vector: dict[str, Any]) -> None:
         assert len(scan.frames) == expected["record_count"]
 
 
-@each_journal
+@each_accepted_journal
 @pytest.mark.parametrize("profile", ["A", "B"])
 def test_inspection(vector: dict[str, Any], profile: journal_scan.Profile) -> None:
     """The walk itself, before any repair is considered and without import validation."""
-    if vector["name"] in STRICTER:
-        pytest.skip("refused by docs/spec/README.md, decisions 16 and 30")
     expected = vector["v1_inspector" if profile == "A" else "v3_inspector"]
     scan = scan_of(vector, profile)
     if expected["outcome"] == "ok":

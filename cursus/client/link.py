@@ -108,7 +108,8 @@ class Link(asyncio.BufferedProtocol):
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         self._encrypted = transport.get_extra_info("ssl_object") is not None
-        transport.set_write_buffer_limits(high=0)
+        # Pause as soon as data is left unsent. With high=0, TLS would pause on an empty buffer.
+        transport.set_write_buffer_limits(high=1, low=0)
         transport.write(self._wire.open())
 
     def get_buffer(self, sizehint: int) -> memoryview:

@@ -105,7 +105,8 @@ class Connection(asyncio.BufferedProtocol):
         """Called when the client has connected."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        transport.set_write_buffer_limits(high=0)
+        # Pause as soon as data is left unsent. With high=0, TLS would pause on an empty buffer.
+        transport.set_write_buffer_limits(high=1, low=0)
         peer = transport.get_extra_info("peername")
         self.session.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "?"
         self._clients.joined(self)

@@ -59,6 +59,10 @@ for _part, _below in ALLOWED.items():
         ALLOWED[_part] = _below | {"cursus.settings"}
 for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
     ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue"}
+#: Old names. These two modules import by name, and only when a program uses an old name. So their
+#: imports do not count, and every part may import them.
+FORWARDING = {"cursus.compatibility", "cursus.compatibility.starting"}
+ALLOWED["cursus.compatibility"] = ALLOWED["cursus.server"]
 #: Only its commands talk to a running broker, as those of ``cursus`` do.
 TALKING = {"cursus.wire", "cursus.client", "cursus.cli"}
 
@@ -108,8 +112,8 @@ def imports_by_name(function: ast.expr) -> bool:
 def imports(sources: Mapping[str, str]) -> dict[str, set[str]]:
     """The other modules of the project that each module imports."""
     return {
-        module: (set(names_in(source, sources)) & set(sources)) - {module}
-        for module, source in sources.items()
+        module: (set(names_in(source, sources)) & set(sources)) - {module} - FORWARDING
+        for module, source in {**sources, **dict.fromkeys(FORWARDING, "")}.items()
     }
 
 

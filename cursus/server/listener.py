@@ -26,11 +26,19 @@ _BACKLOG: Final = 1024
 _LAST_PORT: Final = 65535
 
 
-def bind(port: int) -> socket.socket:
-    """Create a socket that listens on all interfaces, IPv6 and IPv4. Raises ``OSError``."""
+def bind(port: int, host: str = "") -> socket.socket:
+    """Create a socket that listens on ``host``, or else on all interfaces, IPv6 and IPv4.
+
+    Raises ``OSError``.
+    """
     if not 0 <= port <= _LAST_PORT:
         raise OSError(errno.EINVAL, f"the last port is {_LAST_PORT}")
-    if socket.has_dualstack_ipv6():
+    if host:
+        # Of the addresses of a name such as localhost, more clients can reach that of IPv4.
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        family, *_, address = min(found, key=lambda item: item[0] != socket.AF_INET)
+        listener = socket.create_server(address, family=family, backlog=_BACKLOG)
+    elif socket.has_dualstack_ipv6():
         listener = socket.create_server(
             ("", port), family=socket.AF_INET6, backlog=_BACKLOG, dualstack_ipv6=True
         )

@@ -109,7 +109,7 @@ class Process:
         if locked.is_set():
             log.info("judging %s", self.config.log_dir)
             app = health.application(self.readiness.checks)
-            self._health = await _serve(app, self.config.health_check_port, "health server")
+            self._health = await self._serve(app, self.config.health_check_port, "health server")
         try:
             runtime = self._runtime = await self._or_stopped(opening)
         except _NOT_OPENED as error:
@@ -156,7 +156,22 @@ class Process:
     async def _serve_metrics(self, runtime: Runtime) -> None:
         if self.config.enable_exporter:
             app = metrics.application(self.readiness, runtime, self._clients)
-            self._metrics = await _serve(app, self.config.exporter_port, "metrics exporter")
+            self._metrics = await self._serve(app, self.config.exporter_port, "metrics exporter")
+
+    async def _serve(self, app: Any, port: int, what: str) -> HttpServer:
+        """Start an HTTP server. Raises :class:`FatalError`."""
+        try:
+            server = HttpServer(app, listener.bind(port, self.config.host))
+        except OSError as error:
+            raise self._unbound(what, port, error) from error
+        await server.start()
+        return server
+
+    def _unbound(self, what: str, port: int, error: OSError) -> FatalError:
+        return FatalError(f"start {what}: {self._place(port)}: {error.strerror or error}")
+
+    def _place(self, port: int) -> str:
+        return f"port {port} of {self.config.host}" if self.config.host else f"port {port}"
 
     def _clients(self) -> Clients | None:
         return self._serving.clients if self._serving is not None else None
@@ -167,7 +182,7 @@ class Process:
         try:
             serving = self._serving = await Serving.open(self.config, storage, loop)
         except OSError as error:
-            raise FatalError(_unbound("client listener", self.config.broker_port, error)) from error
+            raise self._unbound("client listener", self.config.broker_port, error) from error
         except StaticGroupError as error:
             raise FatalError(f"register static consumer groups: {error}") from error
         await self._serve_metrics(runtime)
@@ -175,7 +190,7 @@ class Process:
         self.readiness.accepting = lambda: serving.failure
         self.readiness.services = serving.services
         self.readiness.phase = Phase.SERVING
-        log.info("clients are served on port %d", self.config.broker_port)
+        log.info("clients are served on %s", self._place(self.config.broker_port))
 
     # -- end -------------------------------------------------------------------------------
 
@@ -237,20 +252,6 @@ def _tell(loop: asyncio.AbstractEventLoop, event: asyncio.Event) -> None:
 
 async def _first(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-
-
-async def _serve(app: Any, port: int, what: str) -> HttpServer:
-    """Start an HTTP server on all interfaces. Raises :class:`FatalError`."""
-    try:
-        server = HttpServer(app, listener.bind(port))
-    except OSError as error:
-        raise FatalError(_unbound(what, port, error)) from error
-    await server.start()
-    return server
-
-
-def _unbound(what: str, port: int, error: OSError) -> str:
-    return f"start {what}: port {port}: {error.strerror or error}"
 
 
 def run(loaded: Loaded, certificate: Certificate) -> int:

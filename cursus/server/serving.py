@@ -53,7 +53,7 @@ class Serving:
         try:
             services = Services(config, storage, loop, coders, SystemRandom())
             await register_static_groups(services)
-            return cls(services, listener.bind(config.broker_port), coders)
+            return cls(services, listener.bind(config.broker_port, config.host), coders)
         except BaseException:
             coders.close()
             raise

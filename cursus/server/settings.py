@@ -354,6 +354,14 @@ class Config:
         json_key="sasl.users",
         form="list of principal, token and permissions; in the environment principal:token:a|b",
     )
+    # The variable is not HOST, because some shells set that to the name of the machine.
+    host: str = _of(
+        "",
+        "Address on which all three ports listen: 127.0.0.1 for this machine only. Empty for every "
+        "interface.",
+        "--host",
+        "BROKER_HOST",
+    )
 
 
 _FORMS: Final = {bool: "true or false", int: "number", float: "number", str: "text"}

@@ -2,9 +2,8 @@
 
     cd tests && python -m crash.left_files > crash/left_files.txt
 
-The list was recorded on the engine of threads and locks, before the one on an event
-loop took its place. An engine may order its work as it likes; the bytes that it leaves
-after an orderly shutdown are those of the specification, so they stay the same.
+The engine may order its work as it likes. The specification fixes the bytes that it leaves after
+an orderly shutdown, so the list must stay the same.
 """
 
 from __future__ import annotations

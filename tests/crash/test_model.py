@@ -1,4 +1,4 @@
-"""The model of a crash, on traces small enough to say by hand what may be left."""
+"""The model of a crash, on traces small enough to list every state that may be left."""
 
 from __future__ import annotations
 

@@ -352,7 +352,7 @@ def test_the_walk_is_the_plain_walk(
     lanes: int,
     few: int,
 ) -> None:
-    """Prefixes followed by hand, whatever is guessed."""
+    """The result is that of a loop over the length prefixes, whatever is guessed."""
     parts = [struct.pack(">I", size) + b"CDM2".ljust(size, b"\1") for size in sizes]
     if wrong is not None and parts:
         at = wrong[0] % len(parts)

@@ -198,7 +198,7 @@ def test_the_replay_does_not_see_how_records_were_cut_into_batches(
 def test_sequences_that_jump_and_repeat_are_counted_one_by_one(
     sequences: list[int], cut: int
 ) -> None:
-    """Counted by hand, with one sequence after the other."""
+    """The counts are those of a loop over the sequences."""
     records = [Record(b"orders", 0, at, b"p", seq) for at, seq in enumerate(sequences)]
     index = ProducerIndex("orders", 0)
     for part in (records[:cut], records[cut:]):

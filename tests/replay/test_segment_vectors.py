@@ -85,7 +85,7 @@ BEYOND_THE_REFERENCE: dict[str, set[str]] = {
     "index_wrong_position": {"index_entry_mismatch"},
     "index_partial_entry": {"index_size_unaligned"},
     "index_larger_than_config": {"index_size_unaligned"},
-    # Made by hand from the record codec, without an index beside the log.
+    # Written directly with the record codec, without an index beside the log.
     "legacy_unversioned_log": {"index_missing"},
     "first_offset_active": {"index_missing"},
     "gap_closed_no_sidecar": {"index_missing"},

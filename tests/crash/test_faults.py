@@ -92,7 +92,7 @@ def test_no_crash_without_an_error_tells_these_engines_from_a_whole_one(name: st
 
 
 def test_the_page_lists_every_one_of_them_and_its_law() -> None:
-    page = (Path(__file__).resolve().parents[2] / "docs" / "durability.md").read_text("utf-8")
+    page = (Path(__file__).resolve().parents[2] / "docs" / "testing.md").read_text("utf-8")
     mutants = FAULT_MUTANTS.values()
     rows = [f"| {mutant.broken} | {', '.join(sorted(mutant.law))} |" for mutant in mutants]
     assert "| Engine bug | Laws that detect it |\n|---|---|\n" + "\n".join(rows) in page

@@ -42,6 +42,6 @@ def test_there_are_more_than_twelve_of_them_and_each_breaks_something_else() -> 
 
 
 def test_the_page_lists_every_broken_engine_and_its_law() -> None:
-    page = (Path(__file__).resolve().parents[2] / "docs" / "durability.md").read_text("utf-8")
+    page = (Path(__file__).resolve().parents[2] / "docs" / "testing.md").read_text("utf-8")
     rows = [f"| {mutant.broken} | {', '.join(sorted(mutant.law))} |" for mutant in MUTANTS.values()]
     assert "| Engine bug | Laws that detect it |\n|---|---|\n" + "\n".join(rows) in page

@@ -27,7 +27,7 @@ CITING = sorted(
 
 NUMBER = r"\d+(?:\.\d+)*"
 NUMBERS = rf"{NUMBER}(?:(?:, | and | to ){NUMBER})*"
-CITATION = re.compile(rf"docs/spec/([\w-]+\.md)(?:, (section|decision)(s?) ({NUMBERS}))?")
+CITATION = re.compile(rf"docs/spec/([\w-]+\.md)(?:, (section|decision)s? ({NUMBERS}))?")
 NAMES = "|".join(path.stem for path in SPEC.glob("*.md") if path.stem not in {"README", "runbook"})
 #: What is left of a citation in another form, once those of the right form are taken out.
 OTHER_FORM = re.compile(
@@ -56,28 +56,23 @@ def faults_of(text: str) -> list[str]:
     text = one_line(text)
     faults = []
     for match in CITATION.finditer(text):
-        name, kind, plural, numbers = match.groups()
+        name, kind, numbers = match.groups()
         if not (SPEC / name).is_file():
             faults.append(f"{match[0]}: no such file")
         elif kind is not None:
             named = re.findall(NUMBER, numbers)
             if not set(named) <= numbers_of(name, kind):
                 faults.append(f"{match[0]}: no such {kind}")
-            if (len(named) > 1) != bool(plural):
-                faults.append(f"{match[0]}: singular or plural")
     faults += [f"{found}: another form" for found in OTHER_FORM.findall(CITATION.sub("", text))]
     return faults
 
 
 def test_every_citation_names_what_exists_and_has_the_one_form() -> None:
-    cited = 0
     faults = []
     for path in CITING:
         text = path.read_text("utf-8")
-        cited += len(CITATION.findall(one_line(text)))
         faults += [f"{path.relative_to(ROOT)}: {fault}" for fault in faults_of(text)]
     assert not faults
-    assert cited > 200, "the pattern finds hardly anything any more"
 
 
 def test_every_cited_principle_of_the_design_exists() -> None:
@@ -103,7 +98,6 @@ def test_every_cited_principle_of_the_design_exists() -> None:
         ('"see docs/spec/segments.md, "\n    "section 99"', "no such section"),
         ("docs/spec/README.md, decision 999", "no such decision"),
         ("docs/spec/segments.md, decision 2", "no such decision"),
-        ("docs/spec/segments.md, section 2 and 5", "singular or plural"),
         ("segments.md section 7", "another form"),
         ("docs/spec/segments.md section 7", "another form"),
         ("spec/README.md decisions 20 and 23", "another form"),

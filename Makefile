@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 JOBS ?= 2
 
-.PHONY: setup demo browse test lint docs fuzz crash simulate soak survive bench clean
+.PHONY: setup demo browse test quick test-deps lint docs fuzz crash simulate soak survive bench clean
 
 setup: $(VENV)/.ready
 
@@ -24,18 +24,23 @@ demo: setup
 browse: setup
 	@$(BIN)/python tools/browse.py $(CASE) $(if $(PORT),--port $(PORT))
 
-# strace proves that nothing is written below a log directory, Chromium walks
-# through the pages, and a pre-release of Datasette shows them too. Where one is
-# missing and cannot be installed within three minutes, its tests are skipped.
+# A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
 test: setup
-	@if [ "$$(id -u)" = 0 ] && ! { command -v strace && command -v chromium; } >/dev/null; then \
-		{ timeout 60 apt-get -qq update && timeout 180 env DEBIAN_FRONTEND=noninteractive \
-		apt-get -qq install -y --no-install-recommends strace chromium; } >/dev/null 2>&1 || true; \
-	fi
-	@test -d $(VENV)/next || timeout 180 $(BIN)/python -m pip install --quiet --target $(VENV)/next \
-		--disable-pip-version-check datasette==1.0a41 >/dev/null 2>&1 || rm -rf $(VENV)/next
+	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --target $(VENV)/next \
+		--disable-pip-version-check datasette==1.0a41 || rm -rf $(VENV)/next
 	@$(MAKE) --no-print-directory lint
-	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal
+	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools)
+
+# The tests that are not marked as slow; about a minute.
+quick: setup
+	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal -m 'not slow'
+
+# System packages for Debian, as root. strace proves that nothing is written below a log directory,
+# and Chromium walks through the pages. Without them, `make test` skips these tests and says so.
+test-deps:
+	@{ command -v strace && command -v chromium; } >/dev/null || { apt-get -qq update && \
+		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
+		strace chromium; }
 
 lint: setup
 	@$(BIN)/ruff check .

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 # A shell starts background jobs with SIGINT ignored, and the programs under test inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -17,6 +18,19 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # Hundreds of programs start here. Compiling their modules takes longer than most of them run, so
 # they may keep the result, as Python usually does.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
+#: A test that needs one of these programs names it in the reason for skipping.
+TOOLS = ("strace", "chromium", "datasette", "playwright")
+
+# The same examples in every run, however busy the machine is.
+settings.register_profile(
+    "seeded",
+    derandomize=True,
+    database=None,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.load_profile("seeded")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -55,6 +69,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="many restarts, members and cuts in tests/client/test_survival.py (make survive)",
     )
+    parser.addoption(
+        "--require-tools",
+        action="store_true",
+        help="fail a test that would be skipped because a tool is missing (.ci/run)",
+    )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    if report.skipped and item.config.getoption("--require-tools"):
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else ""
+        if any(tool in reason.lower() for tool in TOOLS):
+            report.outcome, report.longrepr = "failed", f"This test must run. {reason}"
+    return report
 
 
 @pytest.fixture

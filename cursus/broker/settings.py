@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Self
 
 from cursus.replay.startup_config import StartupConfig
+from cursus.settings.table import DEFAULTS, corrected
 from cursus.storage.log_settings import LogSettings
 from cursus.storage.manifest_store import TopicLimits
 
@@ -15,9 +16,9 @@ from cursus.storage.manifest_store import TopicLimits
 class UpkeepSettings:
     """Intervals and time limits in milliseconds. The configuration uses the same names."""
 
-    log_retention_check_interval_ms: int = 300_000
-    log_compaction_check_interval_ms: int = 300_000
-    producer_state_ttl_ms: int = 1_800_000
+    log_retention_check_interval_ms: int = DEFAULTS.log_retention_check_interval_ms
+    log_compaction_check_interval_ms: int = DEFAULTS.log_compaction_check_interval_ms
+    producer_state_ttl_ms: int = DEFAULTS.producer_state_ttl_ms
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Self:
@@ -26,7 +27,7 @@ class UpkeepSettings:
         The default replaces any value of 0 or less.
         """
         known = {item.name for item in fields(cls)} & set(settings)
-        return cls(**{name: settings[name] for name in known if settings[name] > 0})
+        return cls(**{name: corrected(name, settings[name]) for name in known})
 
 
 @dataclass(frozen=True, slots=True)

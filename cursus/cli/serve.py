@@ -9,8 +9,9 @@ from typing import Any
 
 import click
 
-from cursus.server import config, logs, process, tls
-from cursus.server.settings import SETTINGS
+from cursus.server import logs, process, tls
+from cursus.settings.load import load
+from cursus.settings.table import SETTINGS, ConfigError
 
 
 def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -41,14 +42,14 @@ def serve(file: str | None, **options: str | None) -> None:
     The configuration file overrides options, and environment variables override the file. Example:
 
     \b
-        cursus serve --log-dir /var/lib/cursus
+        cursus serve --host 127.0.0.1 --log-dir /var/lib/cursus
     """
     logs.set_up("info")
     given = {key: text for key, text in options.items() if text is not None}
     try:
-        loaded = config.load(given, os.environ, file)
+        loaded = load(given, os.environ, file)
         certificate = tls.Certificate(loaded.config)
-    except config.ConfigError as error:
+    except ConfigError as error:
         process.log.critical("Failed to load config: %s", error)
         sys.exit(1)
     logs.set_up(loaded.config.log_level)

@@ -6,10 +6,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-DEFAULT_EXPIRATION_MS: Final = 604_800_000
-#: The default of ``log_index_size_bytes`` (docs/spec/segments.md, section 21).
-DEFAULT_INDEX_BYTES: Final = 10 << 20
-_SMALLEST_INDEX: Final = 1 << 20
+from cursus.settings.table import DEFAULTS, SETTINGS, Config, corrected
+
+DEFAULT_EXPIRATION_MS: Final = DEFAULTS.transactional_id_expiration_ms
+DEFAULT_INDEX_BYTES: Final = DEFAULTS.log_index_size_bytes
+#: The key in the configuration for each field of :class:`StartupConfig`.
+_KEYS: Final = {
+    "transactional_id_expiration_ms": "transactional_id_expiration_ms",
+    "max_topics": "max_topics",
+    "max_partitions_per_topic": "max_partitions_per_topic",
+    "max_partitions": "max_partitions",
+    "index_bytes": "log_index_size_bytes",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,19 +37,21 @@ class StartupConfig:
     def from_settings(cls, settings: Mapping[str, object]) -> StartupConfig:
         """Read these settings from the configuration of a broker. Other settings are ignored."""
         found: dict[str, int] = {}
-        for name in (
-            "transactional_id_expiration_ms",
-            "max_topics",
-            "max_partitions_per_topic",
-            "max_partitions",
-        ):
-            value = settings.get(name, settings.get(name.replace("_", ".")))
-            if isinstance(value, int) and not isinstance(value, bool) and value > 0:
+        for name, key in _KEYS.items():
+            value = settings.get(key, settings.get(SETTINGS[key].json_key))
+            if type(value) is int and corrected(key, value) == value:
                 found[name] = value
-        size = settings.get("log_index_size_bytes")
-        if isinstance(size, int) and size >= _SMALLEST_INDEX:
-            found["index_bytes"] = size
         return cls(**found)
+
+    @classmethod
+    def from_config(cls, config: Config) -> StartupConfig:
+        """Take the effective values of a broker, including its default limits."""
+        return cls(**{name: getattr(config, key) for name, key in _KEYS.items()})
+
+    def exceeded_default(self, partitions: Mapping[str, int]) -> str:
+        """Like :meth:`exceeded_limit`, but with a broker's default for each limit that is unset."""
+        unset = {n: getattr(DEFAULTS, key) for n, key in _KEYS.items() if getattr(self, n) is None}
+        return StartupConfig(**unset).exceeded_limit(partitions)
 
     def exceeded_limit(self, partitions: Mapping[str, int]) -> str:
         """Describe the first exceeded limit. The result is empty if no limit is exceeded.

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from cursus.server.admission import Admission
 from cursus.server.services import Services
-from cursus.server.settings import Config
+from cursus.settings.table import Config
 from cursus.wire.errors import WireError
 
 log = logging.getLogger(__name__)

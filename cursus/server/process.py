@@ -33,11 +33,11 @@ from cursus.formats.terminal import counted
 from cursus.replay.verdict_text import page
 from cursus.server import health, interpreter, listener, metrics
 from cursus.server.clients import Clients
-from cursus.server.config import Loaded, shown
 from cursus.server.http import HttpServer
 from cursus.server.readiness import Phase, Readiness
-from cursus.server.serving import Serving, StaticGroupError, storage_settings
+from cursus.server.serving import Serving, storage_settings
 from cursus.server.tls import Certificate
+from cursus.settings.load import Loaded, shown
 from cursus.storage.errors import StoreError
 
 log = logging.getLogger("cursus")
@@ -91,6 +91,11 @@ class Process:
                 log.info("%s comes from %s", key, source)
         for warning in self._loaded.warnings:
             log.warning("%s", warning)
+        if self.config.listens_everywhere and not self.config.enable_sasl:
+            log.warning(
+                "the broker listens on every interface without logins, so anyone who can reach it "
+                "can read and delete data; use --host 127.0.0.1, or set enable_sasl"
+            )
 
     # -- start -----------------------------------------------------------------------------
 
@@ -183,8 +188,6 @@ class Process:
             serving = self._serving = await Serving.open(self.config, storage, loop)
         except OSError as error:
             raise self._unbound("client listener", self.config.broker_port, error) from error
-        except StaticGroupError as error:
-            raise FatalError(f"register static consumer groups: {error}") from error
         await self._serve_metrics(runtime)
         serving.accept(lambda: self._certificate.context)
         self.readiness.accepting = lambda: serving.failure

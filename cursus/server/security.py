@@ -18,7 +18,7 @@ from typing import Final, Literal
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.server.answers import refuse
 from cursus.server.session import Session
-from cursus.server.settings import Config, User
+from cursus.settings.table import Config, User
 from cursus.wire.frame import Command
 
 log = logging.getLogger(__name__)

@@ -16,8 +16,8 @@ from cursus.server.admission import ResponseBudget
 from cursus.server.answers import refuse
 from cursus.server.security import Access, Security, may_use
 from cursus.server.session import Session
-from cursus.server.settings import Config
 from cursus.server.tally import Tally
+from cursus.settings.table import Config
 from cursus.storage.door import Door, through
 from cursus.storage.errors import StoreError
 from cursus.storage.partition_log import PartitionLog
@@ -52,9 +52,8 @@ class Services:
         self._door = door
         self.security = Security(config)
         self.responses = ResponseBudget(config.max_inflight_response_bytes)
-        host = config.advertised_client_host or "localhost"
         #: Host and port that clients use to connect to this broker.
-        self.address = (host, config.advertised_broker_port or config.broker_port)
+        self.address = config.advertised_address
         self.tally = Tally()
         machine = storage.machine
         session_ns = config.consumer_session_timeout_ms * 1_000_000

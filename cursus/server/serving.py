@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import ssl
 from collections.abc import Callable
@@ -13,13 +14,16 @@ from typing import Final, Self
 from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.findings import FormatError
+from cursus.formats.display import safe_text
 from cursus.server import listener
 from cursus.server.clients import Clients
 from cursus.server.connection import Connection
 from cursus.server.services import Services
-from cursus.server.settings import SETTINGS, Config
+from cursus.settings.table import SETTINGS, Config, StaticGroup
 from cursus.storage.door import ThreadDoor
 from cursus.storage.errors import StoreError
+
+log = logging.getLogger(__name__)
 
 #: Number of threads that decode large batches and encode large answers. This work would otherwise
 #: block the event loop. More threads would only compete for the processor.
@@ -45,10 +49,7 @@ class Serving:
 
     @classmethod
     async def open(cls, config: Config, storage: Storage, loop: asyncio.AbstractEventLoop) -> Self:
-        """Register the configured groups and bind the port.
-
-        Raises :class:`StaticGroupError` and ``OSError``.
-        """
+        """Register the configured groups and bind the port. Raises ``OSError``."""
         coders = ThreadDoor(loop, _CODERS)
         try:
             services = Services(config, storage, loop, coders, SystemRandom())
@@ -97,18 +98,28 @@ def storage_settings(config: Config) -> Settings:
 
 
 async def register_static_groups(services: Services) -> None:
-    """Register the configured groups. Raises :class:`StaticGroupError`."""
+    """Register the configured groups. Skip a group that does not match its topic, with a warning.
+
+    Only a running broker can create the missing topic, so such a group must not prevent startup.
+    Source: docs/spec/README.md, decision 90.
+    """
     for group in services.config.static_consumer_groups:
         for topic in group.topics:
-            definition = services.storage.topics.definitions.get(topic)
-            wanted = group.partitions.get(topic)
-            if definition is None:
-                raise StaticGroupError(f"there is no topic {topic}")
-            if wanted is not None and wanted != definition.partitions:
-                count = definition.partitions
-                text = f"topic {topic} has {count} partitions, the configuration says {wanted}"
-                raise StaticGroupError(text)
             try:
-                await services.storage.lifecycle.register_group(group.name, topic)
-            except (StoreError, FormatError) as error:
-                raise StaticGroupError(f"{group.name}: {error.message}") from error
+                await _register(services.storage, group, topic)
+            except StaticGroupError as error:
+                text = f"the static group {group.name} is skipped for topic {topic}: {error}"
+                log.warning("%s", safe_text(text))
+
+
+async def _register(storage: Storage, group: StaticGroup, topic: str) -> None:
+    definition = storage.topics.definitions.get(topic)
+    if definition is None:
+        raise StaticGroupError(f"there is no topic {topic}")
+    count = definition.partitions
+    if (wanted := group.partitions.get(topic, count)) != count:
+        raise StaticGroupError(f"its partition count is {count}, the configuration says {wanted}")
+    try:
+        await storage.lifecycle.register_group(group.name, topic)
+    except (StoreError, FormatError) as error:
+        raise StaticGroupError(error.message) from error

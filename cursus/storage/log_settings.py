@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
+
+from cursus.settings.table import DEFAULTS, SETTINGS, checked_policy, corrected
+from cursus.settings.table import dirty_ratio as dirty_ratio
 
 DELETE: Final = "delete"
 COMPACT: Final = "compact"
-_SMALLEST_SEGMENT: Final = 1024
-_SMALLEST_INDEX: Final = 1 << 20
-Number = TypeVar("Number", int, float)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,14 +28,14 @@ class LogSettings:
     original broker have no effect, because a write begins as soon as the previous one has ended.
     """
 
-    log_segment_bytes: int = 1 << 30
-    log_segment_roll_ms: int = 604_800_000
-    log_index_size_bytes: int = 10 << 20
-    log_index_interval_bytes: int = 4096
-    log_cleanup_policy: str = DELETE
-    log_retention_hours: float = 168
-    log_retention_bytes: int = -1
-    log_min_cleanable_dirty_ratio: float = 0.5
+    log_segment_bytes: int = DEFAULTS.log_segment_bytes
+    log_segment_roll_ms: int = DEFAULTS.log_segment_roll_ms
+    log_index_size_bytes: int = DEFAULTS.log_index_size_bytes
+    log_index_interval_bytes: int = DEFAULTS.log_index_interval_bytes
+    log_cleanup_policy: str = DEFAULTS.log_cleanup_policy
+    log_retention_hours: float = DEFAULTS.log_retention_hours
+    log_retention_bytes: int = DEFAULTS.log_retention_bytes
+    log_min_cleanable_dirty_ratio: float = DEFAULTS.log_min_cleanable_dirty_ratio
     channel_buffer_size: int = 1024
     min_free_bytes: int = 0
     min_free_percent: float = 0
@@ -47,27 +47,20 @@ class LogSettings:
         return frozenset(cleanup_policy(self.log_cleanup_policy).split(","))
 
     def corrected(self) -> Self:
-        """Replace invalid values in the same way as a broker, and return the resulting settings."""
-        return replace(
-            self,
-            log_segment_bytes=self.log_segment_bytes
-            if self.log_segment_bytes >= _SMALLEST_SEGMENT
-            else 1 << 20,
-            log_segment_roll_ms=max(self.log_segment_roll_ms, 0),
-            log_index_size_bytes=self.log_index_size_bytes
-            if self.log_index_size_bytes >= _SMALLEST_INDEX
-            else 10 << 20,
-            log_index_interval_bytes=_positive(self.log_index_interval_bytes, 4096),
-            log_cleanup_policy=cleanup_policy(self.log_cleanup_policy),
-            log_retention_hours=_positive(self.log_retention_hours, 168),
-            log_retention_bytes=self.log_retention_bytes or -1,
-            log_min_cleanable_dirty_ratio=dirty_ratio(self.log_min_cleanable_dirty_ratio),
-            channel_buffer_size=_positive(self.channel_buffer_size, 100_000),
-        )
+        """Replace invalid values as the table of settings says, and return the result."""
+        shared = {item.name for item in fields(self)} & set(SETTINGS)
+        values = {name: corrected(name, getattr(self, name)) for name in shared}
+        if self.channel_buffer_size <= 0:
+            values["channel_buffer_size"] = 100_000
+        return replace(self, **values)
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Self:
-        """Take the settings of partition logs from a broker's configuration, and correct them."""
+        """Take the settings of partition logs from a broker's configuration, and correct them.
+
+        Raises ``ValueError`` for an unknown cleanup policy, because the default deletes records.
+        """
+        checked_policy(settings.get("log_cleanup_policy") or DELETE)
         known = {item.name for item in fields(cls)}
         return cls(**{name: settings[name] for name in known & set(settings)}).corrected()
 
@@ -101,16 +94,4 @@ def cleanup_policy(text: str) -> str:
 
     Any other value means ``delete``.
     """
-    found = {part.strip().lower() for part in text.split(",")}
-    if not found <= {DELETE, COMPACT}:
-        return DELETE
-    return ",".join(name for name in (DELETE, COMPACT) if name in found)
-
-
-def dirty_ratio(value: float) -> float:
-    """Return the ratio, or 0.5 if it is not between 0 and 1."""
-    return value if 0 < value < 1 else 0.5
-
-
-def _positive(value: Number, otherwise: Number) -> Number:
-    return value if value > 0 else otherwise
+    return corrected("log_cleanup_policy", text)

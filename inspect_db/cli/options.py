@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 from click.core import ParameterSource
 
+from inspect_db.cli.output import say
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
+    from cursus.settings.load import Loaded
 
 
 def _as_of(_: click.Context, __: click.Parameter, value: str | None) -> int:
@@ -30,26 +30,55 @@ def _as_of(_: click.Context, __: click.Parameter, value: str | None) -> int:
         raise click.BadParameter(f"'{value}' is not a time like {example}") from None
 
 
-def _config(_: click.Context, __: click.Parameter, value: str | None) -> StartupConfig:
+def _config(context: click.Context, _: click.Parameter, value: str | None) -> StartupConfig:
     """The settings of a broker's configuration file that affect startup."""
     from cursus.replay.startup_config import StartupConfig
 
-    return StartupConfig() if value is None else StartupConfig.from_settings(settings_of(value))
+    if value is None:
+        return StartupConfig()
+    # Only the exit code of verdict promises that a broker starts. The other commands often read a
+    # copy on a machine that does not have the broker's key.
+    loaded = broker_config(value, needs_certificate=context.command.name == "verdict")
+    return StartupConfig.from_config(loaded.config)
+
+
+def broker_config(path: str, *, needs_certificate: bool = False) -> Loaded:
+    """Load a configuration file as a broker does, and print the broker's warnings.
+
+    Environment variables are ignored, because they are not the broker's. Raises :class:`Failure`
+    for a file that a broker rejects. Unusable TLS files are only a warning without
+    ``needs_certificate``, or if this user may not read them.
+    """
+    from cursus.settings.load import load
+    from cursus.settings.table import ConfigError
+
+    if not path:
+        raise Failure("--config needs the name of a file")
+    refusal = "a broker does not start with this configuration"
+    try:
+        loaded = load(file=path)
+    except ConfigError as error:
+        raise Failure(f"{refusal}: {error}") from None
+    if loaded.config.use_tls:
+        from cursus.settings import certificate
+
+        try:
+            certificate.context(loaded.config)
+        except ConfigError as error:
+            if needs_certificate and not isinstance(error.__cause__, PermissionError):
+                advice = "On another machine than the broker's, use a copy without use_tls."
+                raise Failure(f"{refusal}: {error}. {advice}") from None
+            say(f"warning: {error}")
+    for warning in loaded.warnings:
+        say(f"warning: {warning}")
+    return loaded
 
 
 def settings_of(path: str) -> Mapping[str, Any]:
-    """Read a broker's configuration file. Raises :class:`Failure`."""
-    import yaml
-
-    try:
-        text = Path(path).read_text("utf-8")
-        loaded = json.loads(text) if path.endswith(".json") else yaml.safe_load(text)
-    except (OSError, ValueError, yaml.YAMLError, RecursionError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not a readable configuration"
-        raise Failure(f"{path}: {reason}") from None
-    if loaded is not None and not isinstance(loaded, Mapping):
-        raise Failure(f"{path}: not a mapping of settings")
-    return loaded or {}
+    """Return the effective value of each setting that a file sets. See :func:`broker_config`."""
+    loaded = broker_config(path)
+    given = (key for key, source in loaded.sources.items() if source != "default")
+    return {key: getattr(loaded.config, key) for key in given}
 
 
 #: A path that a shell can complete. The code that opens the path reports errors.
@@ -67,7 +96,7 @@ config_option = click.option(
     metavar="FILE",
     type=PATH,
     callback=_config,
-    help="Use the timeouts and limits in this broker configuration file.",
+    help="Assume a broker with this configuration file, and fail if a broker rejects the file.",
 )
 output_option = click.option(
     "-o", "--output", required=True, metavar="DATABASE", type=PATH, help="Path of the database."

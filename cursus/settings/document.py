@@ -1,0 +1,211 @@
+"""Read a YAML or JSON file that a person typed, without guessing the types of its values.
+
+YAML would turn the topic ``on`` into true, ``010`` into 8 and ``1.10`` into 1.1. Here every value
+keeps its text, and the setting decides what the text means. These files contain tokens, so a
+syntax error gives a line and a column, and never quotes the file.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import yaml
+
+from cursus.formats.typed_text import decode_typed
+from cursus.settings.table import ConfigError
+
+MAX_BYTES: Final = 4 << 20
+#: A few lines of aliases can stand for billions of values.
+MAX_VALUES: Final = 200_000
+_MAX_DEPTH: Final = 32
+_TAG: Final = "tag:yaml.org,2002:"
+_TEXT_TAGS: Final = {
+    _TAG + name for name in ("str", "int", "float", "bool", "null", "timestamp", "value")
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A value in a document.
+
+    ``null`` marks an empty value, ``null`` and ``~``. ``shared`` marks a value that a YAML alias
+    refers to.
+    """
+
+    value: str | list[Node] | dict[str, Node]
+    quoted: bool = False
+    null: bool = False
+    shared: bool = False
+
+    def typed(self) -> str:
+        """Return the text as it was typed, even if it is ``null``."""
+        if not isinstance(self.value, str):
+            raise ConfigError("a single value is expected, not a list or a section")
+        return self.value
+
+    def text(self) -> str:
+        """Return the text, which is empty for null."""
+        return "" if self.null else self.typed()
+
+    def items(self) -> list[Node]:
+        """Return the items of a list, or no items for null."""
+        if self.null:
+            return []
+        if not isinstance(self.value, list):
+            raise ConfigError("a list is expected, such as [a, b]")
+        return self.value
+
+    def members(self, what: str) -> dict[str, Node]:
+        """Return the members of a mapping, or none for null. ``what`` names them in an error."""
+        if self.null:
+            return {}
+        if not isinstance(self.value, dict):
+            raise ConfigError(f"{what} are expected, each written as 'name: value'")
+        return self.value
+
+
+NULL: Final = Node("", null=True)
+
+
+def read(path: str) -> Node:
+    """Read a file: JSON if its name ends in ``.json``, otherwise YAML.
+
+    Raises ``OSError`` and :class:`ConfigError`.
+    """
+    with open(path, "rb") as file:
+        data = file.read(MAX_BYTES + 1)
+    if len(data) > MAX_BYTES:
+        raise ConfigError(f"the file is larger than {MAX_BYTES >> 20} MiB")
+    try:
+        text = decode_typed(data).replace("\r\n", "\n").replace("\r", "\n")
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    try:
+        return _json(text) if path.lower().endswith(".json") else _yaml(text)
+    except RecursionError:
+        raise ConfigError("the values are nested too deeply") from None
+
+
+def _unique(pairs: Iterable[tuple[str, Node]]) -> dict[str, Node]:
+    found: dict[str, Node] = {}
+    for key, value in pairs:
+        if key in found:
+            raise ConfigError(f"the key {key!r} is repeated")
+        found[key] = value
+    return found
+
+
+def _syntax_error(text: str, index: int, language: str, advice: str) -> ConfigError:
+    start = text.rfind("\n", 0, index) + 1
+    number, line = text.count("\n", 0, index) + 1, text[start:].partition("\n")[0]
+    if "\u00a0" in line:
+        advice = "replace the no-break space with a normal space"
+    elif set(line) & set("“”‘’"):
+        advice = "replace the curly quotes with straight quotes"
+    elif text.startswith("\t", index):
+        advice = "use spaces instead of tabs"
+    return ConfigError(f"line {number}, column {index - start + 1}: not valid {language}; {advice}")
+
+
+# -- JSON ------------------------------------------------------------------------------------
+
+
+def _json(text: str) -> Node:
+    def mapping(pairs: list[tuple[str, Any]]) -> Node:
+        return Node(_unique((key, _json_node(value)) for key, value in pairs))
+
+    try:
+        found = json.loads(
+            text, object_pairs_hook=mapping, parse_int=Node, parse_float=Node, parse_constant=Node
+        )
+    except json.JSONDecodeError as error:
+        advice = error.msg[0].lower() + error.msg[1:].removesuffix(" at")
+        rest = text[error.pos :]
+        if rest.startswith(("//", "/*", "#")):
+            advice = "JSON has no comments"
+        elif rest.startswith(("}", "]")) and text[: error.pos].rstrip().endswith(","):
+            advice = "remove the comma after the last item"
+        raise _syntax_error(text, error.pos, "JSON", advice) from None
+    return _json_node(found)
+
+
+def _json_node(value: Node | list[Any] | str | bool | None) -> Node:
+    if isinstance(value, list):
+        return Node([_json_node(item) for item in value])
+    if isinstance(value, bool):
+        return Node(str(value).lower())
+    return Node(value, quoted=True) if isinstance(value, str) else value or NULL
+
+
+# -- YAML ------------------------------------------------------------------------------------
+
+
+def _yaml(text: str) -> Node:
+    try:
+        roots = [n for n in yaml.compose_all(text, yaml.SafeLoader) if n.tag != _TAG + "null"]
+    except yaml.reader.ReaderError as error:
+        raise _syntax_error(text, error.position, "YAML", "remove the control character") from None
+    except yaml.MarkedYAMLError as error:
+        # The scanner notices a missing colon or quote only on a later line.
+        begun = error.context_mark if isinstance(error, yaml.scanner.ScannerError) else None
+        mark = begun or error.problem_mark
+        advice = (
+            "check the indentation and the space after each colon, and put single quotes around a "
+            "value with special characters"
+        )
+        raise _syntax_error(text, mark.index if mark else 0, "YAML", advice) from None
+    except (ValueError, OverflowError):
+        raise ConfigError("not valid YAML; put single quotes around a value with \\U") from None
+    if len(roots) > 1:
+        raise ConfigError(f"{_place(roots[1])}: a second document begins; remove the line ---")
+    return _yaml_node(roots[0], _shared(roots[0])) if roots else NULL
+
+
+def _place(node: yaml.Node) -> str:
+    return f"line {node.start_mark.line + 1}, column {node.start_mark.column + 1}"
+
+
+def _shared(root: yaml.Node) -> set[yaml.Node]:
+    """Return the nodes that aliases refer to, and check the size of the expanded document."""
+    seen: set[yaml.Node] = set()
+    shared: set[yaml.Node] = set()
+    waiting, count = [(root, 0)], 0
+    while waiting:
+        node, depth = waiting.pop()
+        (shared if node in seen else seen).add(node)
+        count += 1
+        if count + len(waiting) > MAX_VALUES:
+            raise ConfigError(f"the file has more than {MAX_VALUES:,} values")
+        if depth > _MAX_DEPTH:
+            raise ConfigError("the values are nested too deeply")
+        if isinstance(node, yaml.MappingNode):
+            waiting += [(value, depth + 1) for _, value in node.value]
+        elif isinstance(node, yaml.SequenceNode):
+            waiting += [(item, depth + 1) for item in node.value]
+    return shared
+
+
+def _yaml_node(node: yaml.Node, shared: set[yaml.Node]) -> Node:
+    if isinstance(node, yaml.ScalarNode):
+        if node.tag not in _TEXT_TAGS:
+            raise ConfigError(f"{_place(node)}: YAML tags are not supported; quote the value")
+        return Node(node.value, bool(node.style), node.tag == _TAG + "null", node in shared)
+    if isinstance(node, yaml.SequenceNode):
+        return Node([_yaml_node(item, shared) for item in node.value], shared=node in shared)
+    merged: dict[str, Node] = {}
+    own = []
+    for key, value in node.value:
+        if not isinstance(key, yaml.ScalarNode):
+            raise ConfigError(f"{_place(key)}: a name is expected; is this an unfilled template?")
+        found = _yaml_node(value, shared)
+        if key.tag == _TAG + "merge":
+            for source in found.value if isinstance(found.value, list) else [found]:
+                merged = source.members(f"{_place(key)}: values to merge") | merged
+        elif key.value.startswith("\u00a0"):
+            raise ConfigError(f"{_place(key)}: indent with normal spaces, not no-break spaces")
+        else:
+            own.append((key.value, found))
+    return Node(merged | _unique(own), shared=node in shared)

@@ -1,0 +1,209 @@
+"""Load the configuration of a broker from all its sources.
+
+The sources are, from lowest to highest priority: defaults, command-line options, the configuration
+file, environment variables. The file overrides the command-line options, because existing
+deployments rely on this order. Unusable values are then corrected, unless they guard data or
+access, and related settings are checked together.
+
+Source: docs/spec/broker.md, sections 6.1 to 6.6; docs/spec/README.md, decision 88.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+from typing import Any, Final
+
+from cursus.settings import document, keys
+from cursus.settings.table import (
+    GUARDED,
+    SETTINGS,
+    VARIABLES_WITHOUT_EFFECT,
+    Config,
+    ConfigError,
+    corrected,
+)
+from cursus.settings.values import about, boolean, from_node, from_text
+
+REDACTED: Final = "[REDACTED]"
+_PATHS: Final = ("log_dir", "tls_cert_path", "tls_key_path")
+_LAST_PORT: Final = 65535
+#: Variables that look like settings. They get only a warning, because they may belong to another
+#: program.
+_LOOKALIKE: Final = re.compile(
+    r"(LOG_)?(RETENTION|CLEANUP)_.*|(ENABLE|USE)_(TLS|SSL|SASL)|(TLS|SASL)_ENABLED?|ADVERTISED_.*"
+)
+#: The key of a setting, its value, and the source of the value.
+_Given = tuple[str, Any, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """A loaded configuration, with the source of each value and warnings for the log."""
+
+    config: Config
+    sources: Mapping[str, str]
+    warnings: tuple[str, ...] = ()
+
+
+def load(
+    options: Mapping[str, str] = MappingProxyType({}),
+    environment: Mapping[str, str] = MappingProxyType({}),
+    file: str | None = None,
+) -> Loaded:
+    """Load the effective configuration. ``options`` maps setting keys to text.
+
+    ``file`` is the path of the configuration file; the default is ``CONFIG_PATH``. Raises
+    :class:`ConfigError`.
+    """
+    values: dict[str, Any] = {}
+    sources = dict.fromkeys(SETTINGS, "default")
+    warnings: list[str] = []
+    path = file or environment.get("CONFIG_PATH")
+    for key, value, source in (
+        *_from_options(options),
+        *(_from_file(path, warnings) if path else ()),
+        *_from_environment(environment, warnings),
+    ):
+        if key in GUARDED and sources[key].startswith("option") and values[key] != value:
+            warnings.append(f"{key}: the {source} overrides the {sources[key]}")
+        values[key], sources[key] = value, source
+    for key, value in values.items():
+        with about(sources[key]):
+            values[key] = _usable(key, value, warnings)
+    config = _together(Config(**values))
+    _check(config)
+    if config.sasl_users and sources["enable_sasl"] == "default":
+        warnings.append("sasl_users is set, but without enable_sasl no client has to log in")
+    if config.tls_cert_path and sources["use_tls"] == "default":
+        warnings.append("tls_cert_path is set, but without use_tls no connection is encrypted")
+    return Loaded(config, MappingProxyType(sources), tuple(warnings))
+
+
+def _usable(key: str, value: Any, warnings: list[str]) -> Any:
+    found = corrected(key, value)
+    if found != value:
+        # A size limit of 0 means no limit, so that correction changes only the spelling.
+        if key in GUARDED and key != "log_retention_bytes":
+            raise ConfigError(f"{key} cannot be {value!r}; {GUARDED[key]}")
+        warnings.append(f"{key} cannot be {value!r}: {found!r} is used")
+    if key in _PATHS and found.startswith("~"):
+        if not os.path.lexists(found):
+            return os.path.expanduser(found)
+        # A release that did not expand ~ has stored its data there.
+        warnings.append(f"{key}: {os.path.abspath(found)} exists, so ~ is not expanded")
+    return found
+
+
+def _together(config: Config) -> Config:
+    """Correct settings that depend on other settings."""
+    session, check = config.consumer_session_timeout_ms, config.consumer_heartbeat_check_ms
+    if check >= session:
+        config = replace(config, consumer_heartbeat_check_ms=max(session // 2, 1))
+    streams = min(config.max_stream_connections, max(config.max_client_connections - 16, 1))
+    return replace(config, max_stream_connections=streams)
+
+
+def _check(config: Config) -> None:
+    if config.use_tls and not (config.tls_cert_path and config.tls_key_path):
+        raise ConfigError("use_tls needs tls_cert_path and tls_key_path")
+    if config.enable_sasl and not config.sasl_users:
+        raise ConfigError("enable_sasl needs at least one user in sasl_users")
+    for name, count in Counter(user.principal for user in config.sasl_users).items():
+        if count > 1:
+            raise ConfigError(f"sasl_users has the principal {name!r} twice")
+    bound = ["broker_port", "health_check_port", *["exporter_port"] * config.enable_exporter]
+    taken: dict[int, str] = {}
+    for key in (*bound, "advertised_broker_port"):
+        port = getattr(config, key)
+        if port > _LAST_PORT:
+            raise ConfigError(f"{key} is {port}, but the last port is {_LAST_PORT}")
+        if key in bound and taken.setdefault(port, key) != key:
+            raise ConfigError(f"{taken[port]} and {key} are both {port}")
+
+
+# -- the sources ---------------------------------------------------------------------------
+
+
+def _from_options(options: Mapping[str, str]) -> Iterator[_Given]:
+    for key, text in options.items():
+        source = f"option {SETTINGS[key].flag or key}"
+        with about(source):
+            yield key, from_text(SETTINGS[key], text), source
+
+
+def _from_file(path: str, warnings: list[str]) -> Iterator[_Given]:
+    try:
+        with about(path):
+            members = document.read(os.path.expanduser(path)).members("settings by name")
+    except FileNotFoundError:
+        raise ConfigError(f"configured file {path} does not exist") from None
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+    names: dict[str, str] = {}
+    ignored: list[str] = []
+    with about(path):
+        for name, key, node in keys.entries(members, ignored):
+            if key in names:
+                raise ConfigError(f"{key} is set twice, as {names[key]} and as {name}")
+            names[key] = name
+            with about(name):
+                if key == keys.CLUSTER:
+                    _refuse_cluster(node.text())
+                elif (value := from_node(SETTINGS[key], node)) is not None:
+                    yield key, value, f"file {path}"
+    warnings += [f"{path}: {text}" for text in ignored]
+
+
+def _from_environment(environment: Mapping[str, str], warnings: list[str]) -> Iterator[_Given]:
+    settings = {setting.variable: setting for setting in SETTINGS.values() if setting.variable}
+    for name, text in sorted(environment.items()):
+        if not text:
+            continue
+        if name in settings:
+            setting = settings[name]
+            try:
+                yield setting.key, from_text(setting, text), f"variable {name}"
+            except ConfigError as error:
+                if setting.key in GUARDED or setting.key in _PATHS:
+                    raise ConfigError(f"{name}: {error}") from None
+                # Kubernetes sets BROKER_PORT=tcp://... for a service named broker.
+                warnings.append(f"{name} is ignored: {error}")
+        elif name in {"ENABLE_DISTRIBUTION", "ENABLED_DISTRIBUTION"}:
+            with about(name):
+                _refuse_cluster(text)
+        elif name in VARIABLES_WITHOUT_EFFECT or _LOOKALIKE.fullmatch(name):
+            warnings.append(f"{name} has no effect in this broker")
+
+
+def _refuse_cluster(text: str) -> None:
+    if text and boolean(text):
+        raise ConfigError(
+            "distribution_not_supported: this broker has no cluster mode; remove the setting"
+        )
+
+
+# -- log output ----------------------------------------------------------------------------
+
+
+def shown(config: Config) -> dict[str, Any]:
+    """Return the configuration by JSON key, without secrets."""
+    found: dict[str, Any] = {}
+    for key, setting in SETTINGS.items():
+        value = getattr(config, key)
+        if key == "sasl_users":
+            value = [
+                {"principal": u.principal, "token": REDACTED, "permissions": sorted(u.permissions)}
+                for u in value
+            ]
+        elif key == "static_consumer_groups":
+            value = [
+                {"name": g.name, "topics": g.topics, "topic_partitions": dict(g.partitions)}
+                for g in value
+            ]
+        found[setting.json_key] = value
+    return found

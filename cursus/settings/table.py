@@ -1,0 +1,483 @@
+"""Every setting of the broker, with its names, its default and its meaning.
+
+This table defines the options of ``cursus serve``, the keys of configuration files and the
+environment variables. It also defines how invalid values are corrected. The reference page is
+generated from this table.
+
+Source: docs/spec/broker.md, section 6; docs/spec/README.md, decisions 14, 48, 76, 77 and 87 to 89.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields
+from types import MappingProxyType
+from typing import Any, Final, TypeVar
+
+from cursus.formats.topic_manifest import normalize_cleanup_policy
+
+T = TypeVar("T")
+#: A function that replaces an unusable value. Its arguments are the configured value and the
+#: default.
+Correction = Callable[[Any, Any], Any]
+
+_KEY: Final = "setting"
+LOG_LEVELS: Final = ("debug", "info", "warn", "error")
+COMPRESSIONS: Final = ("none", "gzip", "snappy", "lz4")
+
+
+class ConfigError(ValueError):
+    """The broker cannot start with this configuration."""
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One setting. ``key`` is its name in YAML files and the name of its attribute.
+
+    ``json_key`` is its name in JSON files, ``flag`` is its command-line option, and ``variable`` is
+    its environment variable. ``flag`` or ``variable`` is empty if there is none. ``form`` describes
+    the format of the value.
+    """
+
+    key: str
+    json_key: str
+    flag: str
+    variable: str
+    default: Any
+    form: str
+    meaning: str
+    correct: Correction | None
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    """A user who can log in. The token is secret."""
+
+    principal: str
+    token: str
+    permissions: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class StaticGroup:
+    """A group that the broker registers at startup.
+
+    ``partitions`` contains the required number of partitions for each topic.
+    """
+
+    name: str
+    topics: tuple[str, ...]
+    partitions: Mapping[str, int]
+
+
+def _positive(value: Any, default: Any) -> Any:
+    return value if value > 0 else default
+
+
+def _not_negative(value: Any, _default: Any) -> Any:
+    return max(value, 0)
+
+
+def _one_of(allowed: tuple[str, ...]) -> Correction:
+    return lambda value, default: value if value in allowed else default
+
+
+def dirty_ratio(value: float) -> float:
+    """Return the ratio, or the default if it is not between 0 and 1."""
+    return value if 0 < value < 1 else DEFAULTS.log_min_cleanable_dirty_ratio
+
+
+def checked_policy(text: str) -> str:
+    """Return the canonical form of a cleanup policy. Raises :class:`ConfigError`."""
+    try:
+        return normalize_cleanup_policy(text)
+    except ValueError:
+        advice = GUARDED["log_cleanup_policy"]
+        raise ConfigError(f"{text[:40]!r} is not a cleanup policy; {advice}") from None
+
+
+def _policy(value: Any, default: Any) -> Any:
+    try:
+        return normalize_cleanup_policy(value)
+    except ValueError:
+        return default
+
+
+def _of(
+    default: T,
+    meaning: str,
+    flag: str = "",
+    variable: str = "",
+    *,
+    correct: Correction | None = None,
+    json_key: str = "",
+    form: str = "",
+) -> T:
+    """Create a field of :class:`Config`."""
+    facts = (json_key, flag, variable, form, meaning, correct)
+    return field(default=default, metadata={_KEY: facts})
+
+
+def _count(default: int, meaning: str, flag: str = "", variable: str = "") -> int:
+    """Create a field for a number above 0.
+
+    If the configured number is 0 or less, the default is used.
+    """
+    return _of(default, meaning, flag, variable, correct=_positive)
+
+
+@dataclass(frozen=True, slots=True)
+class Config:
+    """The effective configuration of a broker.
+
+    Values whose names end in ``_ms`` are in milliseconds.
+    """
+
+    # -- listeners
+    broker_port: int = _count(9000, "Port for clients.", "--port", "BROKER_PORT")
+    health_check_port: int = _count(
+        9080, "Port for /live and /ready.", "--health-port", "HEALTH_CHECK_PORT"
+    )
+    enable_exporter: bool = _of(True, "Serve /metrics.", "--exporter", "ENABLE_EXPORTER")
+    exporter_port: int = _count(9100, "Port for /metrics.", "--exporter-port", "EXPORTER_PORT")
+    advertised_client_host: str = _of(
+        "",
+        "Host name that METADATA and FIND_COORDINATOR return. Empty for advertised_host.",
+        variable="ADVERTISED_CLIENT_HOST",
+    )
+    advertised_broker_port: int = _of(
+        0,
+        "Port that METADATA and FIND_COORDINATOR return. 0 for the port of the broker.",
+        variable="ADVERTISED_BROKER_PORT",
+        correct=_not_negative,
+    )
+    log_level: str = _of(
+        "info",
+        "Minimum log level: debug, info, warn or error.",
+        "--log-level",
+        correct=_one_of(LOG_LEVELS),
+        json_key="log_level",
+    )
+    shutdown_timeout_ms: int = _count(60_000, "Time limit in milliseconds for a shutdown.")
+
+    # -- storage
+    log_dir: str = _of(
+        "broker-logs",
+        "Directory for all broker data.",
+        "--log-dir",
+        "LOG_DIR",
+        correct=lambda value, default: value if value.strip() else default,
+    )
+    log_segment_bytes: int = _of(
+        1 << 30,
+        "Size in bytes at which a segment is closed.",
+        "--segment-size",
+        "LOG_SEGMENT_BYTES",
+        correct=lambda value, _: value if value >= 1024 else 1 << 20,
+    )
+    log_segment_roll_ms: int = _of(
+        604_800_000,
+        "Age in milliseconds at which a segment is closed. 0 for never.",
+        "--segment-roll-time-ms",
+        correct=_not_negative,
+    )
+    log_index_size_bytes: int = _of(
+        10 << 20,
+        "Size in bytes of the offset index of a segment.",
+        "--index-size",
+        "LOG_INDEX_SIZE_BYTES",
+        correct=lambda value, default: value if value >= 1 << 20 else default,
+    )
+    log_index_interval_bytes: int = _count(
+        4096,
+        "Bytes between two entries of an offset index.",
+        "--index-interval-bytes",
+        "LOG_INDEX_INTERVAL_BYTES",
+    )
+    log_cleanup_policy: str = _of(
+        "delete",
+        "What the broker does with old segments: delete, compact, or both, separated by a comma.",
+        "--cleanup-policy",
+        "LOG_CLEANUP_POLICY",
+        correct=_policy,
+    )
+    log_retention_hours: int = _of(
+        168,
+        "Age in hours at which closed segments are deleted. -1 for no limit.",
+        "--retention-hours",
+        "LOG_RETENTION_HOURS",
+        correct=lambda value, default: value or default,
+    )
+    log_retention_bytes: int = _of(
+        -1,
+        "Partition size in bytes above which the oldest segments are deleted. -1 for no limit.",
+        "--retention-bytes",
+        "LOG_RETENTION_BYTES",
+        correct=lambda value, default: value or default,
+    )
+    log_retention_check_interval_ms: int = _count(
+        300_000,
+        "Milliseconds between two checks for segments to delete.",
+        "--retention-check-interval",
+        "LOG_RETENTION_CHECK_INTERVAL_MS",
+    )
+    log_compaction_check_interval_ms: int = _count(
+        300_000,
+        "Milliseconds between two checks for segments to compact.",
+        "--compaction-check-interval",
+        "LOG_COMPACTION_CHECK_INTERVAL_MS",
+    )
+    log_min_cleanable_dirty_ratio: float = _of(
+        0.5,
+        "Minimum share of superseded bytes at which a log is compacted, between 0 and 1.",
+        "--min-cleanable-dirty-ratio",
+        "LOG_MIN_CLEANABLE_DIRTY_RATIO",
+        correct=lambda value, _: dirty_ratio(value),
+    )
+    storage_min_free_bytes: int = _of(
+        67_108_864,
+        "Minimum free disk space in bytes. With less, the broker refuses writes. 0 for no minimum.",
+        correct=_not_negative,
+    )
+    storage_min_free_percent: float = _of(
+        1.0,
+        "Minimum free disk space in percent. With less, the broker refuses writes. 0 for no "
+        "minimum.",
+        correct=_not_negative,
+    )
+
+    # -- topics and producers
+    min_insync_replicas: int = _count(
+        1,
+        "In-sync replicas required for acks=all, unless the topic sets its own value. "
+        "If this number is above 1, the broker refuses acks=all, because it has no replicas.",
+        "--min-insync-replicas",
+        "MIN_INSYNC_REPLICAS",
+    )
+    default_replication_factor: int = _count(
+        3,
+        "Replication factor in the definition of a new topic. It has no effect on this broker.",
+        "--default-replication-factor",
+        "DEFAULT_REPLICATION_FACTOR",
+    )
+    max_topics: int = _count(10_000, "Maximum number of topics.", "--max-topics", "MAX_TOPICS")
+    max_partitions_per_topic: int = _count(
+        1024,
+        "Maximum number of partitions of one topic.",
+        "--max-partitions-per-topic",
+        "MAX_PARTITIONS_PER_TOPIC",
+    )
+    max_partitions: int = _count(
+        100_000, "Maximum number of partitions of all topics.", "--max-partitions", "MAX_PARTITIONS"
+    )
+    enable_idempotence: bool = _of(
+        False, "Treat every PUBLISH as idempotent.", "--enable-idempotence", "ENABLE_IDEMPOTENCE"
+    )
+    producer_state_ttl_ms: int = _count(
+        1_800_000,
+        "Milliseconds after which the broker forgets an inactive producer.",
+        "--producer-state-ttl-ms",
+        "PRODUCER_STATE_TTL_MS",
+    )
+    publish_reply_timeout_ms: int = _of(
+        5000,
+        "Milliseconds after which the broker closes the connection instead of answering a "
+        "PUBLISH. 0 for never.",
+        correct=_not_negative,
+    )
+
+    # -- transactions
+    transactional_id_expiration_ms: int = _count(
+        604_800_000,
+        "Milliseconds after which the broker forgets a finished transactional ID.",
+        "--transactional-id-expiration-ms",
+        "TRANSACTIONAL_ID_EXPIRATION_MS",
+    )
+
+    # -- consumer groups
+    consumer_session_timeout_ms: int = _count(
+        10_000,
+        "Milliseconds without a heartbeat after which a member is removed from its group.",
+        "--consumer-session-timeout",
+        "CONSUMER_SESSION_TIMEOUT",
+    )
+    consumer_heartbeat_check_ms: int = _count(
+        5000,
+        "Milliseconds between two checks for members without heartbeats.",
+        "--consumer-heartbeat-check",
+        "CONSUMER_HEARTBEAT_CHECK",
+    )
+    static_consumer_groups: tuple[StaticGroup, ...] = _of(
+        (),
+        "Groups that the broker registers at startup.",
+        json_key="static_consumer_groups",
+        form="list of name, topics and topic_partitions",
+    )
+
+    # -- connections
+    max_client_connections: int = _count(
+        1000,
+        "Maximum number of client connections. Additional clients must wait.",
+        "--max-client-connections",
+        "MAX_CLIENT_CONNECTIONS",
+    )
+    client_idle_timeout_ms: int = _count(
+        600_000,
+        "Milliseconds without a request after which a connection is closed.",
+        "--client-idle-timeout-ms",
+        "CLIENT_IDLE_TIMEOUT_MS",
+    )
+    client_request_timeout_ms: int = _count(
+        30_000,
+        "Time limit in milliseconds for one request, and for sending its answer.",
+        "--client-request-timeout-ms",
+        "CLIENT_REQUEST_TIMEOUT_MS",
+    )
+    max_inflight_requests: int = _count(
+        32,
+        "Maximum number of requests in progress.",
+        "--max-inflight-requests",
+        "MAX_INFLIGHT_REQUESTS",
+    )
+    max_inflight_request_bytes: int = _count(
+        134_217_728,
+        "Maximum memory for requests, in bytes.",
+        "--max-inflight-request-bytes",
+        "MAX_INFLIGHT_REQUEST_BYTES",
+    )
+    max_inflight_response_bytes: int = _count(
+        268_435_456, "Maximum memory for responses, in bytes."
+    )
+    max_stream_connections: int = _count(
+        1000,
+        "Maximum number of streams. The broker keeps 16 connections for other requests.",
+        "--max-stream-connections",
+    )
+
+    # -- security
+    use_tls: bool = _of(False, "Use TLS for clients.", "--tls", "USE_TLS", json_key="tls.enable")
+    tls_cert_path: str = _of(
+        "", "Certificate chain, as PEM.", "--tls-cert", "TLS_CERT_PATH", json_key="tls.cert_path"
+    )
+    tls_key_path: str = _of(
+        "", "Private key, as PEM.", "--tls-key", "TLS_KEY_PATH", json_key="tls.key_path"
+    )
+    enable_sasl: bool = _of(
+        False,
+        "Require clients to log in.",
+        "--enable-sasl",
+        "ENABLE_SASL",
+        json_key="sasl.enable",
+    )
+    sasl_users: tuple[User, ...] = _of(
+        (),
+        "Users with their tokens and permissions.",
+        "",
+        "SASL_USERS",
+        json_key="sasl.users",
+        form="list of principal, token and permissions; in the environment principal:token:a|b",
+    )
+
+    # -- addresses
+    # The variable is not HOST, because some shells set that to the name of the machine.
+    host: str = _of(
+        "",
+        "Address on which all three ports listen: 127.0.0.1 for this machine only. Empty for every "
+        "interface.",
+        "--host",
+        "BROKER_HOST",
+    )
+    advertised_host: str = _of(
+        "",
+        "Host name to return if advertised_client_host is empty. Empty for the listening address, "
+        "or localhost.",
+        variable="ADVERTISED_HOST",
+    )
+
+    @property
+    def listens_everywhere(self) -> bool:
+        """True if the ports are open on every interface."""
+        return self.host in {"", "0.0.0.0", "::"}
+
+    @property
+    def advertised_address(self) -> tuple[str, int]:
+        """The host and the port that clients are told to connect to."""
+        own = "localhost" if self.listens_everywhere or self.host == "127.0.0.1" else self.host
+        host = self.advertised_client_host or self.advertised_host or own
+        return host, self.advertised_broker_port or self.broker_port
+
+
+_FORMS: Final = {bool: "true or false", int: "number", float: "number", str: "text"}
+
+
+def _settings() -> Mapping[str, Setting]:
+    found = {}
+    for item in fields(Config):
+        json_key, flag, variable, form, meaning, correct = item.metadata[_KEY]
+        found[item.name] = Setting(
+            item.name,
+            json_key or item.name.replace("_", "."),
+            flag,
+            variable,
+            item.default,
+            form or _FORMS[type(item.default)],
+            meaning,
+            correct,
+        )
+    return MappingProxyType(found)
+
+
+SETTINGS: Final = _settings()
+DEFAULTS: Final = Config()
+
+#: Settings that guard data or access, some with advice for an unusable value. The broker obeys
+#: such a setting or does not start; it never uses the default instead.
+GUARDED: Final = MappingProxyType(
+    {
+        "log_retention_hours": "write hours (720), days (30d), or -1 for no time limit",
+        "log_retention_check_interval_ms": "to keep old records, set log_retention_hours to -1",
+        "log_cleanup_policy": "write delete, compact or delete,compact",
+        **dict.fromkeys(
+            ("log_retention_bytes", "use_tls", "enable_sasl", "sasl_users", "host"), ""
+        ),
+    }
+)
+
+
+def corrected(key: str, value: T) -> T:
+    """Return the value of a setting, or its replacement if the value is unusable."""
+    setting = SETTINGS[key]
+    return value if setting.correct is None else setting.correct(value, setting.default)
+
+
+#: Settings of the reference broker that this broker accepts but ignores.
+_WITHOUT_EFFECT: Final = """
+    allow_insecure_cluster_transport bootstrap_cluster bootstrap_sole_voter
+    broadcast_channel_buffer_size channel_buffer_size compression_type
+    consumer_channel_buffer_size discovery_port disk_flush_batch_size disk_flush_interval_ms
+    disk_write_timeout_ms enabled_distribution internal_auth_generation internal_auth_token
+    internal_auth_token_next internal_broker_port internal_tls_ca_path internal_tls_cert_path
+    internal_tls_key_path internal_use_tls linger_ms log_cleanup_interval
+    observation_grpc_auth_token observation_grpc_port observation_grpc_principal
+    partition_channel_buffer_size static_cluster_members stream_timeout
+    transaction_coordinator_shards transaction_recovery_batch_size transaction_timeout_ms
+"""
+WITHOUT_EFFECT: Final = frozenset(_WITHOUT_EFFECT.split())
+#: Environment variables that this broker accepts but ignores.
+VARIABLES_WITHOUT_EFFECT: Final = (
+    "COMPRESSION_TYPE",
+    "DISK_FLUSH_BATCH",
+    "DISK_FLUSH_INTERVAL_MS",
+    "LINGER_MS",
+    "TRANSACTION_COORDINATOR_SHARDS",
+    "TRANSACTION_RECOVERY_BATCH_SIZE",
+    "TRANSACTION_TIMEOUT_MS",
+)
+#: Other names of settings that existing configuration files may contain.
+ALIASES: Final = MappingProxyType(
+    {
+        "max_request_bytes": "max_inflight_request_bytes",
+        "tls.enabled": "use_tls",
+        "sasl.enabled": "enable_sasl",
+    }
+)

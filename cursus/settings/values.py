@@ -1,0 +1,215 @@
+"""Turn typed text into the value of a setting. Every function raises :class:`ConfigError`.
+
+Source: docs/spec/broker.md, sections 6.2, 6.5 and 6.6; docs/spec/README.md, decision 88.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from decimal import Decimal
+from types import MappingProxyType
+from typing import Any, Final
+
+from cursus.settings.document import NULL, Node
+from cursus.settings.table import (
+    GUARDED,
+    LOG_LEVELS,
+    ConfigError,
+    Setting,
+    StaticGroup,
+    User,
+    checked_policy,
+)
+
+PERMISSIONS: Final = ("admin", "topic.read", "topic.write", "group", "transaction", "*")
+
+_BOOLEANS: Final = {
+    **dict.fromkeys(("1", "t", "true", "yes", "on"), True),
+    **dict.fromkeys(("0", "f", "false", "no", "off"), False),
+}
+_HOURS: Final = {"h": 1, "d": 24, "w": 168}
+
+
+@contextmanager
+def about(subject: str) -> Iterator[None]:
+    """Begin the message of an error with the file, key or variable that it is about."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{subject}: {error}") from None
+
+
+def from_text(setting: Setting, text: str) -> Any:
+    """Parse the value of an option, a variable or a key."""
+    text = text.strip()
+    if setting.key == "sasl_users":
+        return tuple(_user_of_text(part) for part in text.split(",") if part.strip())
+    if setting.key == "log_level":
+        return _level(text)
+    if setting.key == "log_cleanup_policy":
+        return checked_policy(text)
+    if setting.key == "log_retention_hours":
+        return _hours(text)
+    if setting.key == "host":
+        return _host(text)
+    if isinstance(setting.default, bool):
+        return boolean(text)
+    if isinstance(setting.default, int):
+        return _whole_number(text)
+    if isinstance(setting.default, float):
+        return float(_number(text))
+    return name(text)
+
+
+def from_node(setting: Setting, node: Node) -> Any:
+    """Parse a value in a file. Return ``None`` if the file leaves the setting unset."""
+    if setting.key == "sasl_users":
+        return tuple(_user(number, item) for number, item in enumerate(node.items(), 1))
+    if setting.key == "static_consumer_groups":
+        return tuple(_group(item) for item in node.items())
+    if node.null:
+        # Often a template whose variable was not set.
+        if setting.key in GUARDED or setting.key in {"log_dir", "log_level"}:
+            raise ConfigError("the value is missing; give one, or remove the key")
+        return None
+    if setting.key == "log_cleanup_policy" and isinstance(node.value, list):
+        return checked_policy(",".join(item.text() for item in node.value))
+    text = node.text()
+    value = from_text(setting, text)
+    if node.quoted and type(value) in {int, float} and text[-1].isdigit():
+        raise ConfigError(f"{text!r} is not a number, because it is quoted; remove the quotes")
+    return value
+
+
+def boolean(text: str) -> bool:
+    """Parse true or false in any of their spellings."""
+    found = _BOOLEANS.get(text.strip().lower())
+    if found is None:
+        raise ConfigError(f"{text[:40]!r} is neither true nor false")
+    return found
+
+
+def name(text: str) -> str:
+    """Check a name or a path. An error does not repeat the text."""
+    if re.search("[\0\ud800-\udc7f\udd00-\udfff]", text):
+        raise ConfigError("the value contains a character that no name can have")
+    if re.fullmatch("[“„‘].*[”“’]", text):
+        raise ConfigError("replace the curly quotes with straight quotes")
+    return text
+
+
+def _number(text: str) -> Decimal:
+    # Helm writes large numbers as 1.073741824e+09. A float would round the largest of them.
+    try:
+        found = Decimal(int(text, 0) if re.fullmatch(r"[-+]?0[xob]\w{1,80}", text) else text)
+    except (ValueError, ArithmeticError):
+        found = Decimal("nan")
+    if not found.is_finite():
+        raise ConfigError(f"{text[:40]!r} is not a number; write it without separators or a unit")
+    if not -(1 << 63) <= found < 1 << 63:
+        raise ConfigError(f"{text[:40]!r} is too large")
+    return found
+
+
+def _whole_number(text: str) -> int:
+    found = _number(text)
+    # In many countries, 1.000 is a thousand.
+    if found != int(found) or re.fullmatch(r"\d{1,3}\.000", text):
+        raise ConfigError(f"{text[:40]!r} is not a whole number; write it without a point")
+    return int(found)
+
+
+def _hours(text: str) -> int:
+    if unit := re.fullmatch(r"(\d{1,9}) ?(h|hours?|d|days?|w|weeks?)", text.lower()):
+        return int(unit[1]) * _HOURS[unit[2][0]]
+    try:
+        return _whole_number(text)
+    except ConfigError:
+        advice = GUARDED["log_retention_hours"]
+        raise ConfigError(f"{text[:40]!r} is not a whole number of hours; {advice}") from None
+
+
+def _host(text: str) -> str:
+    with suppress(ValueError):
+        return str(ipaddress.ip_address(text.removeprefix("[").removesuffix("]")))
+    if not re.fullmatch(r"([\w-]{1,63}(\.|$))*", text, re.ASCII):
+        raise ConfigError(f"{text[:80]!r} is not an IP address or a host name without a port")
+    return text
+
+
+def _level(text: str) -> str:
+    text = text.lower()
+    if text.lstrip("-").isdigit():
+        if text not in {"0", "1", "2", "3"}:
+            raise ConfigError(f"log level {text} is not between 0 and 3")
+        return LOG_LEVELS[int(text)]
+    return {"warning": "warn"}.get(text, text)
+
+
+# -- users and groups ------------------------------------------------------------------------
+
+
+def _user_of_text(text: str) -> User:
+    parts = text.strip().split(":")
+    permissions = parts[-1].split("|")
+    # If the fields are out of place, any of them may be a token, so the error shows none.
+    if len(parts) != 3 or not {item.strip().lower() for item in permissions} <= set(PERMISSIONS):
+        raise ConfigError(
+            "an entry is not principal:token:permission|permission; a token cannot contain ':' or "
+            f"',' here, and the permissions are {', '.join(PERMISSIONS)}"
+        )
+    return _checked_user(parts[0], parts[1], permissions)
+
+
+def _user(number: int, node: Node) -> User:
+    with about(f"entry {number}"):
+        members = dict(node.members("principal, token and permissions"))
+        with about("principal"):
+            principal = name(members.pop("principal", NULL).text())
+        with about("token"):
+            token = name(members.pop("token", NULL).text())
+        with about("permissions"):
+            permissions = [item.text() for item in members.pop("permissions", NULL).items()]
+        if any(other.null for other in members.values()):
+            # In {token: ab,cd}, YAML ends the token at the comma.
+            raise ConfigError("a key has no value; quote a token that contains a comma")
+        return _checked_user(principal, token, permissions)
+
+
+def _checked_user(principal: str, token: str, permissions: Sequence[str]) -> User:
+    """Check a user. Error messages never contain the token."""
+    if not principal.strip():
+        raise ConfigError("a user has no principal")
+    if not token.strip():
+        raise ConfigError("a user has no token; quote a token that begins with # or &")
+    names = [item.strip().lower() for item in permissions]
+    if not names:
+        raise ConfigError(f"the user {principal!r} has no permissions")
+    for item in names:
+        if item not in PERMISSIONS:
+            raise ConfigError(f"the user {principal!r} has the unknown permission {item!r}")
+        if names.count(item) > 1:
+            raise ConfigError(f"the user {principal!r} has the permission {item!r} twice")
+    return User(principal.strip(), token.strip(), frozenset(names))
+
+
+def _group(node: Node) -> StaticGroup:
+    members = node.members("name, topics and topic_partitions")
+    with about("name"):
+        group = name(members.get("name", NULL).typed())
+    with about("topics"):
+        topics = tuple(name(item.typed()) for item in members.get("topics", NULL).items())
+    counts = {}
+    with about("topic_partitions"):
+        for topic, item in members.get("topic_partitions", NULL).members("counts").items():
+            with about(repr(topic)):
+                if (count := _whole_number(item.text() or "0")) > 0:
+                    counts[topic] = count
+    return StaticGroup(
+        group if group.strip() else "default-group",
+        topics or ("default-topic",),
+        MappingProxyType(counts),
+    )

@@ -47,9 +47,11 @@ class Settings:
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Settings:
         """Take the storage settings from a broker's configuration."""
+        log = LogSettings.from_settings(settings)
         return cls(
-            LogSettings.from_settings(settings),
+            log,
             StartupConfig.from_settings(settings),
+            {"cleanup_policy": log.log_cleanup_policy} if "log_cleanup_policy" in settings else {},
             upkeep=UpkeepSettings.from_settings(settings),
         )
 

@@ -15,6 +15,7 @@ from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.findings import FormatError
 from cursus.formats.display import safe_text
+from cursus.formats.terminal import counted
 from cursus.server import listener
 from cursus.server.clients import Clients
 from cursus.server.connection import Connection
@@ -53,6 +54,7 @@ class Serving:
         coders = ThreadDoor(loop, _CODERS)
         try:
             services = Services(config, storage, loop, coders, SystemRandom())
+            _warn_of_deleting_topics(config, storage)
             await register_static_groups(services)
             return cls(services, listener.bind(config.broker_port, config.host), coders)
         except BaseException:
@@ -93,8 +95,23 @@ def storage_settings(config: Config) -> Settings:
     values["min_free_bytes"] = config.storage_min_free_bytes
     values["min_free_percent"] = config.storage_min_free_percent
     found = Settings.from_settings(values)
-    defaults = {"replication_factor": config.default_replication_factor}
+    defaults = {"replication_factor": config.default_replication_factor, **found.topic_defaults}
     return Settings(found.log, found.startup, defaults, found.upkeep)
+
+
+def _warn_of_deleting_topics(config: Config, storage: Storage) -> None:
+    """Warn if the configuration says not to delete, but existing topics have their own policy."""
+    names = sorted(
+        name
+        for name, topic in storage.topics.definitions.items()
+        if "delete" in topic.policy.cleanup_policy and not topic.event_sourcing
+    )
+    if names and "delete" not in config.log_cleanup_policy:
+        log.warning(
+            "log_cleanup_policy applies only to new topics; retention still applies to %s: %s",
+            counted(len(names), "topic"),
+            safe_text(", ".join(names), 200),
+        )
 
 
 async def register_static_groups(services: Services) -> None:

@@ -196,7 +196,7 @@ class Config:
     )
     log_cleanup_policy: str = _of(
         "delete",
-        "What the broker does with old segments: delete, compact, or both, separated by a comma.",
+        "Cleanup policy of a new topic: delete, compact, or both, separated by a comma.",
         "--cleanup-policy",
         "LOG_CLEANUP_POLICY",
         correct=_policy,

@@ -199,6 +199,9 @@ class ManifestStore:
             if current is None:
                 given = {"partitions": INTERNAL_PARTITIONS, "cleanup_policy": "compact", **given}
         elif current is None:
+            if given.get("event_sourcing"):
+                # Such a topic is never compacted, whatever the default of the broker is.
+                given = {"cleanup_policy": "delete", **given}
             given = {**self._defaults, **given}
         return tm.patch(current, name, given)
 

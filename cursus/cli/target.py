@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from cursus.cli.output import say
+from cursus.formats.typed_text import decode_typed
 
 if TYPE_CHECKING:
     from cursus.client import Client
@@ -148,33 +149,59 @@ def resolve(
 
     token = value("token") or ""
     if not token and value("token_file"):
-        token = _secret(Path(str(value("token_file"))).expanduser())
-    ca = str(value("ca") or "")
-    tls = str(value("tls") or "").lower() in {"true", "1", "yes"} or bool(ca)
+        token = _secret(Path(os.path.expanduser(value("token_file"))))
+    ca = os.path.expanduser(value("ca") or "")
+    tls = _tls(value("tls")) or bool(ca)
     broker = str(value("broker") or "localhost:9000")
     return Target(broker, str(value("principal") or ""), str(token), tls, ca, timeout)
 
 
-def _profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any]:
-    import yaml
+def _tls(given: str | bool | None) -> bool:
+    """Refuse a misspelt value, because "no" would send the token unencrypted."""
+    if not isinstance(given, str):
+        return bool(given)
+    from cursus.settings.values import boolean
 
-    default = "~/.config/cursus/profiles.yaml"
-    path = Path(environment.get("CURSUS_CONFIG") or default).expanduser()
     try:
-        found = yaml.safe_load(path.read_text("utf-8"))
-    except (OSError, yaml.YAMLError) as error:
-        raise click.ClickException(f"cannot read the profiles in {path}: {error}") from error
-    section = found.get(name) if isinstance(found, dict) else None
-    if not isinstance(section, dict) or not set(section) <= set(_NAMES):
-        raise click.ClickException(f"{path} has no good profile {name}; allowed: {_NAMES}")
-    return section
+        return boolean(given)
+    except ValueError as error:
+        raise click.ClickException(f"CURSUS_TLS: {error}") from None
+
+
+def _profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any]:
+    from cursus.settings import document, values
+    from cursus.settings.table import ConfigError
+
+    path = os.path.expanduser(environment.get("CURSUS_CONFIG") or "~/.config/cursus/profiles.yaml")
+    found: dict[str, str | bool] = {}
+    try:
+        profiles = document.read(path).members("profiles by name")
+        if name not in profiles:
+            raise ConfigError(f"there is no profile {name!r}; the file has {list(profiles)}")
+        with values.about(f"profile {name!r}"):
+            if profiles[name].null:
+                raise ConfigError("it is empty; indent its settings")
+            for key, node in profiles[name].members("settings").items():
+                if key not in _NAMES:
+                    # A key without a value may be a part of a token, as in {token: ab,cd}.
+                    what = "a key without a value" if node.null else repr(key)
+                    raise ConfigError(f"{what} is not one of {', '.join(_NAMES)}")
+                with values.about(key):
+                    if text := node.text():
+                        found[key] = values.boolean(text) if key == "tls" else values.name(text)
+    except (OSError, ConfigError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise click.ClickException(f"cannot read the profiles in {path}: {reason}") from None
+    return found
 
 
 def _secret(path: Path) -> str:
     try:
         if stat.S_IMODE(path.stat().st_mode) & 0o077:
             raise click.ClickException(f"{path} is readable by others; run: chmod 600 {path}")
-        return path.read_text("utf-8").strip()
+        return decode_typed(path.read_bytes()).strip()
+    except ValueError as error:
+        raise click.ClickException(f"cannot read the token in {path}: {error}") from None
     except OSError as error:
         raise click.ClickException(f"cannot read the token: {error}") from error
 

@@ -80,7 +80,7 @@ def read(path: str) -> Node:
     if len(data) > MAX_BYTES:
         raise ConfigError(f"the file is larger than {MAX_BYTES >> 20} MiB")
     try:
-        text = decode_typed(data).replace("\r\n", "\n").replace("\r", "\n")
+        text = decode_typed(data)
     except ValueError as error:
         raise ConfigError(str(error)) from None
     try:

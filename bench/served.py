@@ -11,8 +11,8 @@ from bench.yardstick import Echo
 from cursus.broker.machine import this_machine
 from cursus.broker.runtime import Runtime
 from cursus.server import interpreter
-from cursus.server.config import load
 from cursus.server.serving import Serving, storage_settings
+from cursus.settings.load import load
 from cursus.storage.durable import Durable, Operation
 
 
@@ -24,7 +24,7 @@ async def serve(port: int, added: float, log_dir: str, owner: Connection) -> Non
             time.sleep(added)
 
     loop = asyncio.get_running_loop()
-    options = {"broker_port": port, "storage_min_free_percent": 0}
+    options = {"host": "127.0.0.1", "broker_port": port, "storage_min_free_percent": 0}
     options |= {"consumer_session_timeout_ms": 600_000}  # the clients send no heartbeats
     config = load({key: str(value) for key, value in options.items()}).config
     machine = this_machine(Durable(observer)) if added else this_machine()

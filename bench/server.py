@@ -289,7 +289,7 @@ def _until_ready(log_dir: Path) -> float:
     names = ("--port", "--health-port", "--exporter-port")
     ports = dict(zip(names, map(str, _free_ports(len(names))), strict=True))
     words = [sys.executable, "-m", "cursus.cli.main", "serve", "--log-dir", str(log_dir)]
-    words += [word for pair in ports.items() for word in pair]
+    words += ["--host", "127.0.0.1", *(word for pair in ports.items() for word in pair)]
     begin = time.perf_counter()
     with subprocess.Popen(words, stderr=subprocess.DEVNULL) as broker:
         try:

@@ -4,6 +4,9 @@
 # The broker stores all data here. Do not share the directory with another program.
 log_dir: /var/lib/cursus
 
+# Without this setting, all three ports are open on every interface.
+# host: 127.0.0.1
+
 broker_port: 9000        # clients
 health_check_port: 9080  # /live and /ready
 exporter_port: 9100      # /metrics
@@ -12,6 +15,7 @@ exporter_port: 9100      # /metrics
 # advertised_client_host: broker.example.com
 
 # The broker deletes closed segments after this number of hours. A topic can have its own value.
+# Write 30d for days, or -1 to keep all segments.
 log_retention_hours: 168
 
 # Minimum free disk space in bytes. If less space is free, the broker refuses writes.

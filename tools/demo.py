@@ -120,8 +120,8 @@ class Shell:
 
     def serve(self) -> subprocess.Popen[bytes]:
         """Start a broker in the background, and wait until it accepts clients."""
-        print(bold("$ cursus serve --log-dir logs 2> broker.log &"), flush=True)
-        words = ["cursus", "serve", "--log-dir", "logs"]
+        print(bold("$ cursus serve --host 127.0.0.1 --log-dir logs 2> broker.log &"), flush=True)
+        words = ["cursus", "serve", "--host", "127.0.0.1", "--log-dir", "logs"]
         broker = subprocess.Popen(
             words, cwd=self._where, env=self._environment, stderr=subprocess.DEVNULL
         )

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import yaml
 
-from cursus.server.config import ConfigError, load, shown
-from cursus.server.settings import SETTINGS, Setting
+from cursus.settings.load import load, shown
+from cursus.settings.table import SETTINGS, ConfigError, Setting
 
 #: Two good texts for each kind of value, other than any default.
 _TEXTS = {bool: ("true", "false"), int: ("7001", "7002"), float: ("0.25", "0.75")}
@@ -87,7 +87,6 @@ def test_a_json_file_has_names_of_its_own(setting: Setting, tmp_path: Path) -> N
         ("log_segment_bytes", "1000", 1 << 20),
         ("log_segment_roll_ms", "-5", 0),
         ("log_retention_bytes", "0", -1),
-        ("log_cleanup_policy", "burn", "delete"),
         ("log_min_cleanable_dirty_ratio", "1.5", 0.5),
         ("log_level", "loud", "info"),
         ("min_insync_replicas", "-1", 1),

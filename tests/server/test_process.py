@@ -27,7 +27,7 @@ async def nothing(_: Process) -> None:
 
 
 def test_a_busy_port_ends_the_process(tmp_path: Path) -> None:
-    with socket.create_server(("", 0)) as taken:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         for name in ("broker_port", "health_check_port", "exporter_port"):
             with pytest.raises(FatalError, match=str(port)):
@@ -35,7 +35,7 @@ def test_a_busy_port_ends_the_process(tmp_path: Path) -> None:
 
 
 def test_a_wrong_port_or_directory_ends_the_process(tmp_path: Path) -> None:
-    with pytest.raises(FatalError, match="the last port is 65535"):
+    with pytest.raises(ConfigError, match="the last port is 65535"):
         run_process(tmp_path / "logs", nothing, health_check_port=99_999)
     (tmp_path / "file").touch()
     with pytest.raises(FatalError, match="is not a directory"):
@@ -85,9 +85,7 @@ def test_static_groups_are_there_from_the_start(tmp_path: Path) -> None:
         assert group is not None
         assert (group.topic, group.partition_count) == ("orders", 4)
 
-    with pytest.raises(FatalError, match="there is no topic orders"):
-        run_process(tmp_path / "logs", nothing, file=str(file))
-    run_process(tmp_path / "logs", create)
+    run_process(tmp_path / "logs", create, file=str(file))
     run_process(tmp_path / "logs", look, file=str(file))
 
 

@@ -1,0 +1,206 @@
+"""A real broker obeys its configuration, and ``verdict --config`` foresees whether it starts.
+
+``CURSUS_CONFIGURATIONS=1000`` in the environment runs more generated cases.
+"""
+
+import asyncio
+import json
+import os
+import random
+import socket
+from contextlib import closing
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.settings import Settings
+from cursus.formats.record import Record
+from cursus.server.process import FatalError
+from cursus.settings.table import ConfigError
+from cursus.storage.locks import lock_log_directory
+from cursus.storage.log_settings import LogSettings
+from inspect_db.cli import verdict
+from inspect_db.failure import Failure
+from server.process_help import get, is_open, run_process
+
+
+def directory(path, topics):
+    with BlockingRuntime.start(str(path), Settings(LogSettings(log_segment_bytes=1024))) as runtime:
+        for name, count in topics.items():
+            runtime.storage.create_topic(name, {"partitions": count})
+            for _ in range(3):
+                runtime.storage.publish(name, 0, [Record(key=b"k", payload=b"x" * 600)])
+    return path
+
+
+def foreseen(log_dir, *words):
+    words = ["--json", *map(str, words), str(log_dir)]
+    done = CliRunner().invoke(verdict.command, words, catch_exceptions=False)
+    return json.loads(done.stdout)
+
+
+def started(log_dir, file=None, work=None, **settings):
+    """Start a broker, check its ports, and return the verdict that it acted on."""
+
+    async def look(process):
+        ready = process.readiness.plan.verdict != "refuses"
+        answer = await get(process.config.health_check_port, "/ready")
+        assert (answer.status == 200, is_open(process.config.broker_port)) == (ready, ready)
+        if work:
+            await work(process.readiness.services.storage)
+
+    settings = {"host": "127.0.0.1", "enable_exporter": False, **settings}
+    return run_process(log_dir, look, file and str(file), **settings).readiness.plan.verdict
+
+
+#: For each key, values that a broker accepts and one that it rejects.
+VALUES = {
+    "max_topics": ([0, 2, 3, 4.0, None], "1"),
+    "max_partitions": ([-1, 6, 8, 20], 1.5),
+    "max_partitions_per_topic": ([4, 5, 6], "three"),
+    "log_index_size_bytes": ([5, 2 << 20], True),
+    "log_retention_hours": ([-1, "30d", 1], 0),
+    "log_cleanup_policy": (["compact", "Delete, compact"], "compacted"),
+    "enabled_distribution": ([False, "no"], True),
+    "enable_sasl": (["off"], "yes"),
+    "exporter_port": ([None], "x"),
+    "tls": ([{"cert_path": None}], {"enable": "on", "cert_path": "none", "key_path": "none"}),
+    "static_consumer_groups": (
+        [[{"name": "g", "topics": [t, "t1"], "topic_partitions": {t: 2}}] for t in ("t0", "gone")],
+        [{"topic_partitions": {"t0": "three"}}],
+    ),
+}
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("CURSUS_CONFIGURATIONS", "24"))))
+def test_the_verdict_and_a_real_start_agree(tmp_path, seed, record_property):
+    dice = random.Random(seed)
+    topics = {f"t{n}": dice.randint(1, 6) for n in range(dice.randint(1, 3))}
+    log_dir = directory(tmp_path / "logs", topics)
+    logs = sorted(log_dir.glob("t0/partition_0_*.log"))
+    match dice.randrange(8):
+        case 0:
+            logs[-1].write_bytes(logs[-1].read_bytes() + b"\0\0")
+        case 1:
+            os.truncate(dice.choice(logs), 100)
+        case 2:
+            dice.choice([*logs, log_dir / "__topic_metadata.json"]).unlink()
+    values = {key: dice.choice(VALUES[key][0]) for key in dice.sample(list(VALUES), 4)}
+    if bad := dice.random() < 0.25:
+        key = dice.choice(list(VALUES))
+        values[key] = VALUES[key][1]
+    values = {key.replace("_", dice.choice("_.")): value for key, value in values.items()}
+    name, dump = dice.choice([("c.json", json.dumps), ("c.yaml", yaml.safe_dump)])
+    file = tmp_path / name
+    text = dump(dice.choice([values, {"broker": values}]))
+    file.write_text(text, dice.choice(["utf-8", "utf-8-sig", "utf-16"]))
+    if bad:
+        with pytest.raises(Failure) as inspector:
+            foreseen(log_dir, "--config", file)
+        with pytest.raises(ConfigError) as broker:
+            started(log_dir, file)
+        assert str(broker.value) in str(inspector.value)
+    else:
+        said = foreseen(log_dir, "--config", file)["verdict"]
+        record_property("verdict", said)
+        assert started(log_dir, file) == said
+
+
+@pytest.mark.parametrize("text", ["a: 1\na: 2", 'max_topics: "1"', "enabled_distribution: true"])
+def test_the_inspector_reports_a_file_that_the_broker_rejects(tmp_path, text):
+    (tmp_path / "c.yaml").write_text(text)
+    with pytest.raises(Failure, match="a broker does not start with this configuration"):
+        foreseen(tmp_path, "--config", tmp_path / "c.yaml")
+
+
+def test_the_inspector_uses_effective_values_but_not_its_environment(tmp_path, monkeypatch):
+    monkeypatch.setenv("MAX_TOPICS", "1")
+    file = tmp_path / "c.json"
+    file.write_text('{"log.index.size.bytes": 2097152}')
+    config = verdict.command.make_context("verdict", ["--config", str(file), "."]).params["config"]
+    assert (config.index_bytes, config.max_topics) == (2 << 20, 10_000)
+
+
+def test_a_default_limit_counts(tmp_path):
+    log_dir = directory(tmp_path / "logs", {"wide": 1})
+    manifest = json.loads((log_dir / "__topic_metadata.json").read_text())
+    manifest["topics"][-1]["partitions"] = 1025
+    (log_dir / "__topic_metadata.json").write_text(json.dumps(manifest))
+    for number in range(1, 1025):
+        (log_dir / "wide" / f"partition_{number}_segment_{0:020}.log").touch()
+    file = tmp_path / "c.yaml"
+    file.touch()
+    said = foreseen(log_dir, "--config", file)
+    assert said["verdict"] == started(log_dir, file) == "refuses"
+    assert "topic_capacity_exceeded" in {item["code"] for item in said["findings"]}
+    said = foreseen(log_dir)
+    assert said["verdict"] == "starts_clean"
+
+
+def test_no_time_limit_keeps_old_segments(tmp_path):
+    log_dir = directory(tmp_path / "logs", {"kept": 1, "short": 1})
+    for path in log_dir.glob("*/*.log"):
+        os.utime(path, (1, 1))
+
+    async def work(storage):
+        await storage.lifecycle.create_topic("short", {"retention_hours": 1})
+        async with asyncio.timeout(60):
+            while len(list(log_dir.glob("short/*.log"))) > 1:
+                await asyncio.sleep(0.01)
+
+    started(log_dir, None, work, log_retention_hours=-1, log_retention_check_interval_ms=10)
+    assert len(list(log_dir.glob("kept/*.log"))) == 3
+
+
+def test_new_topics_get_the_configured_cleanup_policy(tmp_path, caplog):
+    async def work(storage):
+        await storage.lifecycle.create_topic("new", {})
+        await storage.lifecycle.create_topic("events", {"event_sourcing": True})
+        topics = [storage.topics.definition(name) for name in ("old", "new", "events")]
+        assert [topic.policy.cleanup_policy for topic in topics] == ["delete", "compact", "delete"]
+
+    started(directory(tmp_path / "logs", {"old": 1}), None, work, log_cleanup_policy="compact")
+    assert "retention still applies to 1 topic: old" in caplog.text
+
+
+def test_a_static_group_that_does_not_match_is_skipped(tmp_path, caplog):
+    log_dir = directory(tmp_path / "logs", {"grown": 1, "same": 1})
+    file = tmp_path / "c.yaml"
+    file.write_text(
+        "static_consumer_groups:\n- {name: a, topics: [missing]}\n- {name: b, topics: [grown]}\n"
+        "- {name: c, topics: [same], topic_partitions: {same: 2}}\n- {name: d, topics: [same]}\n"
+    )
+
+    async def work(storage):
+        assert [name for name in "abcd" if storage.groups.get(name)] == ["b", "d"]
+        await storage.lifecycle.create_topic("grown", {"partitions": 2})
+
+    started(log_dir, file, work)
+    caplog.clear()
+    assert started(log_dir, file, work) == "starts_clean"
+    assert [n for n in "abcd" if f"group {n} is skipped" in caplog.text] == ["a", "b", "c"]
+
+
+def test_the_host_applies_to_all_three_ports(tmp_path, monkeypatch, caplog):
+    bound, create = [], socket.create_server
+
+    def recording(*arguments, **options):
+        bound.append(create(*arguments, **options))
+        return bound[-1]
+
+    async def work(_):
+        assert [s.getsockname()[0] for s in bound if s.fileno() >= 0] == ["127.0.0.1"] * 3
+
+    monkeypatch.setattr(socket, "create_server", recording)
+    started(tmp_path, None, work, host="localhost", enable_exporter=True)
+    assert "every interface" not in caplog.text
+
+
+@pytest.mark.parametrize("logins", [True, False])
+def test_a_broker_that_is_open_to_everyone_warns(tmp_path, caplog, logins):
+    # The lock ends this broker before it opens a port.
+    with closing(lock_log_directory(str(tmp_path))), pytest.raises(FatalError):
+        started(tmp_path, host="", enable_sasl=logins, sasl_users="a:b:admin")
+    assert ("every interface without logins" in caplog.text) is not logins

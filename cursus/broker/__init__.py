@@ -1,1 +1,3 @@
 """The runtime of a broker, and the operations on its open storage."""
+
+import cursus.compatibility  # noqa: F401  # finds the modules that this package once had

@@ -35,6 +35,7 @@ from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep
 from cursus.catalogue import FINDINGS, REFUSALS
+from cursus.compatibility.starting import also_blocking
 from cursus.findings import STEP_NAMES, Finding, FormatError, Step
 from cursus.replay import startup
 from cursus.replay.plan import Plan
@@ -182,6 +183,7 @@ class Runtime:
         self._threads: ThreadDoor | None = None
 
     @classmethod
+    @also_blocking
     async def start(
         cls,
         log_dir: str,

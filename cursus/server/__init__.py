@@ -3,3 +3,5 @@
 One event loop owns all state, including the storage (``cursus.broker``). The caller passes in the
 sockets, the clock and the disk, so the same broker can run in a simulation.
 """
+
+import cursus.compatibility  # noqa: F401  # finds the modules that this package once had

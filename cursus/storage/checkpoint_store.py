@@ -18,10 +18,12 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from cursus import layout
+from cursus import compatibility, layout
 from cursus.formats import checkpoints
 from cursus.formats.checkpoints import ProducerEntry
 from cursus.storage.durable import FileSystem
+
+compatibility.forward(__name__)
 
 
 def write_hwm(files: FileSystem, log_dir: str, topic: str, partition: int, offset: int) -> None:

@@ -1,0 +1,113 @@
+"""Keep the import paths and names of earlier releases working (docs/compatibility.md).
+
+Python asks the finder below only for a module that has no file, and the finder imports nothing
+until a program uses an old name. The other modules of this package offer the blocking storage
+interface of 8a1d6e4 on today's engine. The project itself uses none of the old names.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+
+T = TypeVar("T")
+_REPLAY_FOLDERS: Final = {
+    "changes": "commit storage_state",
+    "checks": "aggregates checkpoints consumer_groups consumer_state idempotence journal_scan "
+    "producers segments transaction_records transactions",
+    "survey": "manifest partition_files topics",
+}
+#: For each old module, the module that has its content now.
+MOVED: Final = {
+    **{
+        f"cursus.replay.{name}": f"cursus.replay.{folder}.{name}"
+        for folder, names in _REPLAY_FOLDERS.items()
+        for name in names.split()
+    },
+    "cursus.replay.group_findings": "cursus.replay.checks.consumer_groups",
+    "cursus.replay.start": "cursus.replay.changes.planner",
+    "cursus.replay.survey": "cursus.replay.survey.survey",
+    "cursus.replay.topic_making": "cursus.replay.changes.planner",
+    "cursus.broker.background": "cursus.broker.upkeep",
+    "cursus.broker.open_storage": "cursus.compatibility.storage",
+}
+#: Names that were renamed, or that moved without their module.
+RENAMED: Final = {
+    "cursus.replay.partition_files:PartitionFiles": (
+        "cursus.replay.survey.partition_files:PartitionListing"
+    ),
+    "cursus.replay.segments:PartitionLog": "cursus.replay.checks.segments:CheckedLog",
+    "cursus.replay.start:Start": "cursus.replay.changes.planner:Planner",
+    "cursus.broker.background:Background": "cursus.broker.upkeep:Upkeep",
+    "cursus.broker.background:BackgroundSettings": "cursus.broker.settings:UpkeepSettings",
+    "cursus.storage.checkpoint_store:PartitionCheckpoints": (
+        "cursus.compatibility.checkpoints:PartitionCheckpoints"
+    ),
+}
+
+
+def forward(module: str) -> None:
+    """Let ``module`` find the names that it had in earlier releases."""
+
+    def look_up(name: str) -> Any:
+        if renamed := RENAMED.get(f"{module}:{name}"):
+            place, _, name = renamed.partition(":")
+            return getattr(import_module(place), name)
+        if module in MOVED:
+            names = vars(import_module(MOVED[module]))
+            if name == "__all__":
+                old = [key.partition(":")[2] for key in RENAMED if key.startswith(f"{module}:")]
+                return [key for key in (*names, *old) if not key.startswith("_")]
+            if name in names and not name.startswith("__"):
+                return names[name]
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    vars(sys.modules[module])["__getattr__"] = look_up
+
+
+def old_fields(**fields: str | None) -> Callable[[type[T]], type[T]]:
+    """Let a class accept old keyword arguments. Each has a new name, or ``None`` for no effect."""
+
+    def decorate(cls: Any) -> Any:
+        initialise = cls.__init__
+
+        @wraps(initialise)
+        def accept(self: object, *arguments: Any, **given: Any) -> None:
+            renamed = {new: value for old, value in given.items() if (new := fields.get(old, old))}
+            initialise(self, *arguments, **renamed)
+
+        cls.__init__ = accept
+        for old, new in fields.items():
+            if new:
+                setattr(cls, old, property(attrgetter(new)))
+        return cls
+
+    return decorate
+
+
+class _MovedModules:
+    """The finder and loader of the modules in :data:`MOVED`."""
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if name not in MOVED:
+            return None
+        from importlib.machinery import ModuleSpec
+
+        return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc is slow to import
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create an empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        forward(module.__name__)
+
+
+sys.meta_path.append(_MovedModules())

@@ -1,0 +1,70 @@
+"""``Runtime.start`` for programs that do not await it, as in release 8a1d6e4.
+
+The call cannot know whether its result will be awaited: ``asyncio.run(Runtime.start(…))`` has no
+running loop either. So the result is a coroutine until a program uses it as a runtime.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from functools import wraps
+from importlib import import_module
+from typing import Any, Final, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+_OF_RUNTIME: Final = (
+    "storage",
+    "diagnostics",
+    "plan",
+    "ready",
+    "background",
+    "log_dir",
+    "settings",
+)
+
+
+def also_blocking(start: F) -> F:
+    """Let the result of ``start`` serve in a ``with`` statement, too."""
+
+    @wraps(start)
+    def either(cls: type, /, *arguments: Any, **options: Any) -> Any:
+        def blocking() -> Any:
+            threaded = import_module("cursus.compatibility.storage").ThreadedRuntime
+            return threaded(*arguments, **options)
+
+        if "background" in options:  # only the blocking interface has this option
+            return blocking()
+        return _Starting(start(cls, *arguments, **options), blocking)
+
+    return cast(F, either)
+
+
+class _Starting(Coroutine[Any, Any, Any]):
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], blocking: Callable[[], Any]) -> None:
+        self._coroutine = coroutine
+        self._blocking = blocking
+        self._runtime: Any = None
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._coroutine.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        (self._runtime or self._coroutine).close()
+
+    def __enter__(self) -> Any:
+        if self._runtime is None:
+            self._coroutine.close()
+            self._runtime = self._blocking()
+        return self._runtime
+
+    def __exit__(self, *_exception: object) -> None:
+        self.close()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__enter__() if name in _OF_RUNTIME else self._coroutine, name)

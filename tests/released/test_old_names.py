@@ -1,0 +1,120 @@
+"""Programs that use the Python names of an earlier release still do what they did."""
+
+import asyncio
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from pkgutil import resolve_name
+
+import pytest
+
+from cursus.broker.runtime import Runtime
+from cursus.compatibility import MOVED, RENAMED
+from cursus.formats.checkpoints import ProducerEntry
+from cursus.formats.record import Record
+from cursus.storage.durable import Durable
+from cursus.storage.errors import StoreError
+from cursus.storage.locks import StorageLockedError
+
+
+def eventually(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def test_old_paths_give_the_same_objects_as_new_paths():
+    for old, new in MOVED.items():
+        imported = {}
+        exec(f"from {old} import *", imported)
+        public = {key: value for key, value in vars(import_module(new)).items() if key[0] != "_"}
+        assert public.items() <= imported.items()
+        assert not hasattr(import_module(old), "no_such_name")
+    for old, new in RENAMED.items():
+        assert resolve_name(old) is resolve_name(new)
+
+
+@pytest.mark.parametrize("package", sorted({name.rpartition(".")[0] for name in MOVED}))
+def test_an_old_path_can_be_the_first_import(package):
+    name = next(name for name in MOVED if name.startswith(package))
+    program = f"import sys, {name}; assert {MOVED[name]!r} not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_threads_share_a_runtime_that_is_not_awaited(tmp_path):
+    from cursus.broker.open_storage import OpenStorage
+
+    with Runtime.start(str(tmp_path)) as runtime, ThreadPoolExecutor(4) as threads:
+        storage = runtime.storage
+        assert isinstance(storage, OpenStorage)
+        storage.create_topic("t", {"partitions": 1})
+        payloads = [b"%d" % number for number in range(40)]
+        offsets = threads.map(lambda one: storage.publish("t", 0, [Record(payload=one)]), payloads)
+        sent = {offset[0]: one for offset, one in zip(offsets, payloads, strict=True)}
+        assert {one.offset: one.payload for one in storage.partition("t", 0).records()} == sent
+        with pytest.raises(StorageLockedError), Runtime.start(str(tmp_path)):
+            pass
+    with pytest.raises(StoreError) as refused:
+        storage.publish("t", 0, [Record()])
+    assert refused.value.code == "storage_closed"
+    eventually(lambda: "cursus-storage" not in [one.name for one in threading.enumerate()])
+
+
+def test_queued_records_and_checkpoints_are_written_between_calls(tmp_path):
+    runtime = Runtime.start(str(tmp_path))
+    try:
+        runtime.storage.create_topic("t", {"partitions": 1})
+        runtime.storage.enqueue("t", 0, [Record(payload=b"x")] * 3)
+        hwm = tmp_path / "t" / "partition_0.hwm"
+        eventually(lambda: hwm.exists() and int(hwm.read_text()) == 3)
+        assert runtime.background.failures == {}
+    finally:
+        runtime.close()
+    assert not runtime.ready
+
+
+def test_without_background_work_the_caller_does_it(tmp_path):
+    with Runtime.start(str(tmp_path), background=False) as runtime:
+        storage = runtime.storage
+        storage.create_topic("t", {"partitions": 1})
+        log = storage.partition("t", 0)
+        log.wait(log.write([Record(payload=b"x")]).stop)
+        storage.enqueue("t", 0, [Record(payload=b"y")])
+        log.service()
+        storage.checkpoint_due()
+        assert (runtime.background, int((tmp_path / "t/partition_0.hwm").read_text())) == (None, 2)
+        storage.register_group("g", "t", 1)
+        storage.commit_prepared("g", "t", {0: 2}, storage.group_epoch("g"))
+        assert storage.inner.groups.committed("g", "t", 0) == 2
+
+
+def test_the_start_is_still_a_coroutine(tmp_path):
+    with asyncio.Runner() as runner:
+        runtime = runner.run(Runtime.start(str(tmp_path)))
+        assert isinstance(runtime, Runtime)
+        runner.run(runtime.close())
+
+
+def test_partition_checkpoints_wait_for_their_interval_and_report_failures(tmp_path):
+    from cursus.storage.checkpoint_store import PartitionCheckpoints
+
+    now = 0
+    producers = {"till": ProducerEntry(1, 7)}
+    place = (Durable(), str(tmp_path), "t", 0)
+    kept = PartitionCheckpoints(
+        *place, stored_hwm=None, hwm=5, producers=lambda: producers, clock=lambda: now
+    )
+    kept.note_producers()
+    assert not kept.flush()
+    assert "could not be written" in kept.warning
+    (tmp_path / "t").mkdir()
+    kept.note_hwm(4)
+    assert not kept.flush_if_due()
+    now = 250_000_000
+    assert (kept.flush_if_due(), kept.dirty, kept.warning) == (True, False, None)
+    assert int((tmp_path / "t/partition_0.hwm").read_text()) == 5
+    assert "till" in (tmp_path / "t/partition_0.producers").read_text()

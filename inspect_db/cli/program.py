@@ -57,9 +57,15 @@ def _load(name: str) -> click.Command:
     return found
 
 
+class _Commands(Commands):
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Also find ``index``, which is kept for scripts and is not listed."""
+        return _load(cmd_name) if cmd_name == "index" else super().get_command(ctx, cmd_name)
+
+
 @click.version_option(__version__, prog_name="inspect-db")
 @click.group(
-    cls=Commands,
+    cls=_Commands,
     lines=COMMANDS,
     load=_load,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},

@@ -1,0 +1,98 @@
+"""The files that each release wrote (tools/record_stored_data.py) open with all their content.
+
+The tests of all fixtures hold each ``fixtures/written-by-*`` to its ``case.json``.
+"""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from server.running import RunningBroker
+
+import inspect_db
+from cursus.broker.blocking import BlockingRuntime
+from cursus.cli.target import resolve
+from cursus.formats.record import Record
+from inspect_db import fixtures
+
+HERE = Path(__file__).parent
+PARCELS = [
+    [(0, b"a", b"one"), (1, b"", b"two"), (2, "é".encode(), b"\x00\xff\n")],
+    [(0, b"", b"other")],
+]
+
+
+def releases_with(name):
+    return pytest.mark.parametrize("release", sorted(p.parent.name for p in HERE.glob(f"*/{name}")))
+
+
+def written_by(release):
+    return fixtures.load(HERE.parents[1] / "fixtures" / f"written-by-{release}")
+
+
+def parcels(storage):
+    logs = [storage.partition("parcels", number) for number in (0, 1)]
+    return [[(one.offset, one.key, one.payload) for one in log.records()] for log in logs]
+
+
+@releases_with("interface.txt")
+def test_the_engine_continues_a_log_directory(release, tmp_path):
+    with BlockingRuntime.start(str(fixtures.materialise(written_by(release), tmp_path))) as runtime:
+        storage = runtime.storage
+        assert runtime.plan.verdict == "starts_clean"
+        assert parcels(storage) == PARCELS
+        assert list(storage.groups) == ["readers"]
+        assert [storage.inner.groups.committed("readers", "parcels", n) for n in (0, 1)] == [2, 1]
+        assert storage.aggregates("carts", 0).snapshot(b"c") == (1, b"state")
+        assert storage.publish("parcels", 0, [Record(payload=b"next")]) == range(3, 4)
+
+
+@releases_with("interface.txt")
+def test_the_inspector_loads_a_log_directory(release, tmp_path):
+    fixture = written_by(release)
+    inspect_db.build(
+        fixtures.materialise(fixture, tmp_path), tmp_path / "a.db", as_of=fixture.as_of
+    )
+    expected = {
+        "count(*) from records where topic = 'parcels'": [(4,)],
+        "group_name, state from consumer_groups": [("gone", "deleted"), ("readers", "live")],
+        "partition, committed_offset, unread from committed_offsets": [(0, 2, 1), (1, 1, 0)],
+        "transactional_id, producer, state from transactions": [("pay", "till", "aborted")],
+    }
+    with inspect_db.open(tmp_path / "a.db") as database:
+        assert {sql: sorted(database.sql(f"select {sql}").rows) for sql in expected} == expected
+
+
+@releases_with("salvage")
+def test_expectations_and_salvage_fill_a_new_broker(release, tmp_path):
+    kept = HERE / release
+    lines = b"".join(path.read_bytes() for path in sorted(kept.glob("salvage/*.jsonl")))
+    with RunningBroker(tmp_path / "logs") as broker:
+        for words in (
+            ["topic", "create", "--from", kept / "expectations.json"],
+            ["group", "register", "--from", kept / "expectations.json"],
+            ["produce", "--jsonl"],
+        ):
+            command = [Path(sys.executable).with_name("cursus"), *words]
+            subprocess.run([*command, f"--broker=127.0.0.1:{broker.port}"], input=lines, check=True)
+    with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
+        assert parcels(runtime.storage) == PARCELS
+        assert runtime.storage.groups["readers"].topic == "parcels"
+        assert runtime.storage.topics["carts"].event_sourcing
+
+
+@releases_with("profiles.yaml")
+@pytest.mark.parametrize(
+    ("profile", "expected"),
+    [
+        ("staging", ("127.0.0.1:9443", "reader", "from a file", True, "authority.pem")),
+        ("local", ("127.0.0.1:9001", "admin", "example", False, "")),
+    ],
+)
+def test_profiles_keep_their_meaning(release, profile, expected, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("from a file\n")
+    found = resolve({}, profile, 1, {"CURSUS_CONFIG": str(HERE / release / "profiles.yaml")})
+    assert (found.broker, found.principal, found.token, found.tls, found.ca) == expected

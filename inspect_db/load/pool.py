@@ -46,7 +46,9 @@ def processes(options: BuildOptions, items: Sequence[Item]) -> int:
     """The number of processes that scan, including this one."""
     if options.jobs is not None:
         return max(1, min(options.jobs, len(items)))
-    cores = len(os.sched_getaffinity(0))
+    cores = (
+        len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    )
     enough = sum(item.bytes for item in items) >= SHARED_FROM
     return min(2, cores, len(items)) if enough and cores > 1 and len(items) > 1 else 1
 

@@ -99,7 +99,7 @@ def copy_database(target: str, unfinished: str) -> threading.Thread:
                 if not done:
                     break
                 left -= done
-        except OSError:
+        except (OSError, AttributeError):  # only Linux has ``copy_file_range``
             source.seek(0)
             copy.seek(0)
             copy.truncate()
@@ -114,7 +114,7 @@ def _write_out(path: str) -> None:
     with suppress(OSError):
         fd = os.open(path, os.O_RDONLY)
         try:
-            os.fdatasync(fd)
+            os.fsync(fd)
         finally:
             os.close(fd)
 

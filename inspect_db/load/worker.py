@@ -3,7 +3,7 @@
 The parent starts it with ``python -c`` and does not fork, because the parent may have threads and
 has an open database. The worker reads pickled orders from stdin and writes its answers to stdout.
 It writes rows to *shards*, which are small databases with the same tables. The parent copies the
-shards to its database and deletes them. If the parent exits, the kernel kills the worker.
+shards to its database and deletes them. If the parent exits, so does the worker.
 """
 
 from __future__ import annotations
@@ -162,7 +162,9 @@ def _failure(error: BaseException) -> Failed:
 
 
 def _end_with_parent() -> None:
-    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    # Only Linux has ``prctl``. Elsewhere, the worker exits when it finds one of its pipes closed.
+    if prctl := getattr(ctypes.CDLL(None), "prctl", None):
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 def _orders(stream: IO[bytes]) -> Iterator[Any]:

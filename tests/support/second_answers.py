@@ -422,7 +422,9 @@ def topic_drift(directory: Directory) -> Rows:
         count = definition["partitions"]
         missing = set(range(count)) - on_disk[topic]
         undeclared = {partition for partition in on_disk[topic] if partition >= count}
-        if missing or undeclared:
+        marker = directory.log_dir / topic / ".cursus_lifecycle_epoch"
+        epoch = marker.read_bytes().strip() if marker.is_file() else b"1"
+        if missing or undeclared or epoch != b"%d" % definition["lifecycle_epoch"]:
             rows.append([topic, count, len(on_disk[topic]), len(missing), len(undeclared)])
     for topic in _orphans(directory):
         rows.append([topic, None, len(on_disk[topic]), 0, len(on_disk[topic])])

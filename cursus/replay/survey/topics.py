@@ -118,6 +118,7 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
         judge = _Declared(evidence, declared[name], topics, name not in unlisted, budget)
         found.extend(judge.findings())
     for name in sorted(set(topics) - set(declared)):
+        _note_marker(evidence, topics[name])
         told = _judge_names(evidence, topics[name])
         if topics[name].state == "undeclared":
             told = [downgrade(item, "undeclared") for item in told]
@@ -246,6 +247,8 @@ class _Declared:
             yield from _judge_marker(self.evidence, definition, topic)
             if topic.state == "resumable" or (topic.state == "reset_pending" and entry is None):
                 return
+        elif self.listed:
+            yield from _judge_unexpected_marker(self.evidence, topic)
         if entry is None:
             yield finding(
                 "declared_topic_storage_missing",
@@ -362,6 +365,39 @@ def _judge_log(entry: Entry, topic: str, limit: int | None) -> Iterable[Finding]
 
 
 # -- the lifecycle marker ------------------------------------------------------------
+
+
+def _note_marker(evidence: Evidence, topic: TopicStorage) -> None:
+    """Read a lifecycle marker that startup does not need. An invalid one is no problem."""
+    path = layout.topic_file(topic.name, layout.LIFECYCLE_EPOCH)
+    topic.marker_epoch, _ = _read_epoch(evidence, path)
+
+
+def _judge_unexpected_marker(evidence: Evidence, topic: TopicStorage) -> Iterable[Finding]:
+    """Report a truncation of a topic that, according to the manifest, was never truncated.
+
+    The marker of such a topic never prevents startup (docs/spec/manifest.md, section 5.4). But it
+    proves that a later manifest is lost, so the directory is not clean.
+    """
+    _note_marker(evidence, topic)
+    if topic.marker_epoch is not None and topic.marker_epoch > 1:
+        ahead = finding(
+            "lifecycle_marker_ahead",
+            layout.topic_file(topic.name, layout.LIFECYCLE_EPOCH),
+            message=f"the lifecycle marker says epoch {topic.marker_epoch}, but the manifest says "
+            "1, so the manifest is from before a truncation of the topic",
+            severity="warning",
+            effect="data_missing",
+            topic=topic.name,
+            epoch=1,
+            found=topic.marker_epoch,
+        )
+        yield replace(
+            ahead,
+            action="A broker starts, but with the topic settings of the older manifest. Look for "
+            "the newer manifest. If it is lost, check the retention and access settings of all "
+            "topics before you start the broker.",
+        )
 
 
 def _judge_marker(

@@ -32,6 +32,7 @@ from typing import Any, Final
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding
 from cursus.formats import timestamps
+from cursus.formats.typed_text import decode_typed
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.interfaces import Entry
 from cursus.replay.plan import Plan
@@ -68,11 +69,41 @@ class Fixture:
 def load(folder: Path) -> Fixture:
     """Read ``case.json`` of one folder. Raises :class:`FixtureError`."""
     try:
-        case = json.loads((folder / CASE).read_text("utf-8"))
-        as_of = timestamps.parse(case["as_of"])
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise FixtureError(f"{folder / CASE}: {error}") from None
-    return Fixture(folder.name, folder, case, as_of)
+        case = json.loads(decode_typed((folder / CASE).read_bytes()))
+        return Fixture(folder.name, folder, case, _as_of(case))
+    except json.JSONDecodeError as error:
+        reason = f"line {error.lineno}, column {error.colno}: {_json_mistake(error)}"
+    except RecursionError:
+        reason = "the JSON is nested too deeply"
+    except OSError as error:
+        reason = str(error.strerror)
+    except ValueError as error:
+        reason = str(error)
+    raise FixtureError(f"{folder / CASE}: {reason}")
+
+
+def _as_of(case: object) -> int:
+    if not isinstance(case, dict):
+        raise ValueError("the file must contain one JSON object")
+    if not isinstance(case.get("as_of"), str):
+        raise ValueError(f'"as_of" must be a time like {timestamps.TYPED_EXAMPLE}')
+    return timestamps.parse_typed(case["as_of"])
+
+
+def _json_mistake(error: json.JSONDecodeError) -> str:
+    """Name the usual mistakes, for which the parser only says what it expected."""
+    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :]
+    if not before and not rest:
+        return "the file is empty"
+    if rest.startswith(("//", "/*", "#")):
+        return "JSON does not allow comments"
+    if before.endswith(",") and rest.startswith(("}", "]")):
+        return "JSON does not allow a trailing comma"
+    if rest.startswith(tuple("'\u2018\u201c\u201d\u201e")):
+        return 'JSON needs straight double quotes (")'
+    if not rest[:1].isascii():
+        return f"JSON allows the character U+{ord(rest[0]):04X} only inside a string"
+    return error.msg
 
 
 def find(root: Path) -> list[Fixture]:
@@ -98,7 +129,12 @@ def materialise(fixture: Fixture, target: Path) -> Path:
         os.utime(path, ns=(0, 0))
     material = fixture.case.get("material", {})
     for step in material.get("prepare", ()):
-        _prepare(log_dir, step)
+        try:
+            _prepare(log_dir, step)
+        except (KeyError, TypeError, ValueError, OSError) as error:
+            reason = f"the member {error} is missing" if isinstance(error, KeyError) else error
+            where = f"{fixture.folder / CASE}: prepare step {json.dumps(step)}"
+            raise FixtureError(f"{where}: {reason}") from None
     return log_dir
 
 

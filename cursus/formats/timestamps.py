@@ -19,6 +19,7 @@ from typing import Final
 SECOND: Final = 1_000_000_000
 ZERO: Final = 0
 ZERO_TEXT: Final = "0001-01-01T00:00:00Z"
+TYPED_EXAMPLE: Final = "2026-09-15 or 2026-09-15T12:00:00Z"
 #: Returns the time in nanoseconds since 0001-01-01T00:00:00Z, for the timestamps in files.
 MomentClock = Callable[[], int]
 #: Returns the time in nanoseconds since 1970, like the modification time of a file.
@@ -54,6 +55,19 @@ def parse(text: str) -> int:
         offset = (zone_hour * 60 + zone_minute) * 60 * (-1 if match[8] == "-" else 1)
     seconds = (_ordinal(year, month, day) - 1) * _DAY + hour * 3600 + minute * 60 + second
     return (seconds - offset) * SECOND + fraction
+
+
+def parse_typed(text: str) -> int:
+    """Parse a time that a person typed: RFC 3339, or a date for the start of that day in UTC.
+
+    A space can replace the ``T``. Raises ``ValueError`` with a message that shows both forms. A
+    time of day without a zone is refused, because it could mean local time or UTC.
+    """
+    spelled = text.strip().upper().replace(" ", "T", 1)
+    try:
+        return parse(spelled if "T" in spelled else f"{spelled}T00:00:00Z")
+    except ValueError:
+        raise ValueError(f"{text[:40]!r} is not a time like {TYPED_EXAMPLE}") from None
 
 
 def _ordinal(year: int, month: int, day: int) -> int:

@@ -9,6 +9,9 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections.abc import Iterator
+from itertools import chain
+from typing import BinaryIO
 
 # UTF-32 comes first, because its little-endian mark begins with the mark of UTF-16.
 _MARKS = (
@@ -42,16 +45,33 @@ def decode_typed(data: bytes) -> str:
     Raises ValueError for any other content. The message names the line, the cause and the fix,
     and reads well after "FILE: ". It quotes nothing from the file, which may hold secrets.
     """
-    encoding = encoding_of(data)
+    return _decode(data, encoding_of(data), 0)
+
+
+def typed_lines(stream: BinaryIO) -> Iterator[str]:
+    """Yield the lines of a stream without their ends, decoded as by :func:`decode_typed`.
+
+    A line of UTF-8 is yielded as soon as it arrives, so a program can talk through a pipe.
+    """
+    head = stream.readline()
+    encoding = encoding_of(head)
+    count = 0
+    for data in chain([head], stream) if encoding == "UTF-8" else [head + stream.read()]:
+        lines = _decode(data, encoding, count).removesuffix("\n").split("\n") if data else []
+        count += len(lines)
+        yield from lines
+
+
+def _decode(data: bytes, encoding: str, lines_before: int) -> str:
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
-        place = _place_after(data[: error.start].decode(encoding))
+        place = _place_after(data[: error.start].decode(encoding), lines_before)
         raise ValueError(
             f"{place} is not valid {encoding} text; save the file with the encoding UTF-8"
         ) from None
     if "\0" in text:
-        place = _place_after(text[: text.index("\0")])
+        place = _place_after(text[: text.index("\0")], lines_before)
         raise ValueError(
             f"{place} is a zero byte, so the file is binary or mixes encodings; "
             "save it as plain text with the encoding UTF-8"
@@ -63,6 +83,6 @@ def _plain(text: str) -> str:
     return _LINE_END.sub("\n", text.lstrip("\ufeff"))
 
 
-def _place_after(text: str) -> str:
+def _place_after(text: str, lines_before: int) -> str:
     lines = _plain(text).split("\n")
-    return f"line {len(lines)}, column {len(lines[-1]) + 1}"
+    return f"line {lines_before + len(lines)}, column {len(lines[-1]) + 1}"

@@ -69,6 +69,10 @@ def command(
     database. On a terminal, the last columns of a wide table are omitted. Use
     `--wide` or a pipe to get all columns.
 
+    With `--sql`, a parameter such as 42 or 007 is compared with numbers as a number,
+    and with names and keys as text. A time for a named query is written as for
+    `--as-of`: 2026-09-15 or 2026-09-15T12:00:00Z.
+
     \b
     Examples:
       inspect-db query DATABASE unread -p group=billing
@@ -78,14 +82,15 @@ def command(
     if (name is None) == (sql is None):
         raise click.UsageError("give either the name of a query or --sql")
     values = parameters(given)
-    from inspect_db.queries_catalogue import execute, get, run
+    from inspect_db.queries_catalogue import get, run
     from inspect_db.questions import questioned
+    from inspect_db.sql_parameters import execute_typed
 
     with questioned(database, evidence, parameters(attached)) as connection:
         if name is not None:
             columns, rows = run(connection, get(name), values)
         else:
-            columns, rows = execute(connection, sql or "", dict(values))
+            columns, rows = execute_typed(connection, sql or "", values)
         count = write_rows(columns, rows, form)
     if form == "table":
         sys.stdout.flush()  # print the count after the table, even in a pipe

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import re
 import sys
+import unicodedata
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from cursus.formats.display import safe_text
+from cursus.formats.typed_text import typed_lines
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
 from inspect_db.cli.output import Format, say, show, show_list, write_rows
+from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
     import apsw
@@ -34,6 +38,10 @@ _SQL_WORDS: Final = (
     *("select", "from", "where", "group", "by", "order", "limit", "and", "or", "not"),
     *("null", "join", "left", "on", "as"),
 )
+_NO_STATEMENT: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
+_AFTER_SEMICOLON: Final = re.compile(r"(?<=;)")
+#: Spaces, dashes and quotes from word processors and web pages. SQLite takes them for letters.
+_TYPOGRAPHIC: Final = re.compile("[\u00a0\u2000-\u200b\u2013\u2014\u2018-\u201e\u202f\u3000]")
 
 
 @click.command("shell")
@@ -57,7 +65,7 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     with questioned(database, evidence, parameters(attached)) as connection:
         shell = Shell(connection)
         if not sys.stdin.isatty():
-            shell.run(line.rstrip("\n") for line in sys.stdin)
+            shell.run(_piped())
             return int(shell.failed)
         show(line.format(safe_text(database)) for line in _GREETING)
         shell.run(_typed(shell))
@@ -78,18 +86,25 @@ class Shell:
 
     def run(self, lines: Iterator[str]) -> None:
         """Run all statements and commands in ``lines``. Stop at the line ``exit``."""
-        import apsw
-
         for line in lines:
             words = line.split()
             if not self.statement and words and words[0].rstrip(";") in {"exit", "quit"}:
                 return
-            if not self.statement and line.startswith("."):
+            if not self.statement and line.lstrip().startswith("."):
                 if words[0] in {".exit", ".quit"}:
                     return
-                self._answer(line)
+                self._answer(line.strip())
                 continue
-            self.statement += f"{line}\n"
+            self._add(line)
+        if self.statement:
+            self._answer(self.statement)
+
+    def _add(self, line: str) -> None:
+        """Add a line of SQL, and run each statement that ends in it."""
+        import apsw
+
+        for part in _AFTER_SEMICOLON.split(f"{line}\n"):
+            self.statement += part
             try:
                 complete = apsw.complete(self.statement)
             except UnicodeEncodeError:
@@ -97,8 +112,9 @@ class Shell:
             if complete:
                 self._answer(self.statement)
                 self.statement = ""
-        if self.statement.strip():
-            self._answer(self.statement)
+        # Blank lines and comments begin no statement, so a command can follow them.
+        if _NO_STATEMENT.fullmatch(self.statement):
+            self.statement = ""
 
     def _answer(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
@@ -110,7 +126,7 @@ class Shell:
             else:
                 write_rows(*execute(self._connection, text), self._form, whole=".wide")
         except (QueryError, click.UsageError) as error:
-            say(f"error: {error}")
+            say(f"error: {error}{_pasted(text)}")
             self.failed = True
         except KeyboardInterrupt:
             if not sys.stdin.isatty():
@@ -157,6 +173,26 @@ def completion_words() -> list[str]:
         words.add(item.name)
         words.update(item.columns)
     return sorted(words | set(queries_catalogue.named_queries()))
+
+
+def _pasted(text: str) -> str:
+    """A hint for a failed statement that has a character which only looks like SQL."""
+    found = _TYPOGRAPHIC.search(re.sub(r"'[^']*'|--[^\n]*", "", text))
+    if found is None:
+        return ""
+    what = f"U+{ord(found[0]):04X} ({unicodedata.name(found[0]).lower()})"
+    return f"; replace {what} with the plain ASCII character"
+
+
+def _piped() -> Iterator[str]:
+    """Yield the lines of a pipe or a file. Raises :class:`Failure` if they are not text."""
+    if not hasattr(sys.stdin, "buffer"):  # a calling program has replaced stdin with text
+        yield from (line.rstrip("\n") for line in sys.stdin)
+        return
+    try:
+        yield from typed_lines(sys.stdin.buffer)
+    except ValueError as error:
+        raise Failure(f"standard input: {error}") from None
 
 
 def _typed(shell: Shell) -> Iterator[str]:

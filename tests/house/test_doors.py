@@ -35,7 +35,6 @@ INSPECTOR = sorted((ROOT / "inspect_db").glob("**/*.py"))
 OTHER_FILES = {
     "inspect_db/cli/bootstrap_check.py": "the file of expectations",
     "inspect_db/cli/bootstrap_plan.py": "an earlier file of expectations",
-    "inspect_db/cli/options.py": "the configuration of a broker",
     "inspect_db/cli/program.py": "/dev/null, in place of a closed stdout",
     "inspect_db/fixtures.py": "fixtures",
     "inspect_db/load/build.py": "the database that is being built",

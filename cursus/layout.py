@@ -13,6 +13,7 @@ import os
 import re
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Final
 
@@ -319,6 +320,38 @@ def marker_size(name: str, log_name: str) -> int | None:
     prefix = f"{log_name}.compacted-"
     digits = name.removeprefix(prefix) if name.startswith(prefix) else ""
     return int(digits) if _DIGITS.fullmatch(digits) else None
+
+
+#: Shell patterns for the files that desktops and version control leave in any folder.
+LITTER_FILES: Final = (".DS_Store", "._*", "Thumbs.db", "desktop.ini", ".gitkeep", ".keep")
+_LITTER_DIRECTORY: Final = re.compile(
+    r"lost\+found|\.snapshots?|\.zfs|\.Trash-[0-9]+|\.Trashes|\.fseventsd|\.Spotlight-V100"
+    r"|__MACOSX|System Volume Information|\$RECYCLE\.BIN"
+)
+
+
+def is_litter(name: str, *, directory: bool) -> bool:
+    """Check whether file systems or desktops create this name on their own, like ``lost+found``.
+
+    Some of these names are also valid topic names.
+    """
+    if directory:
+        return _LITTER_DIRECTORY.fullmatch(name) is not None
+    return any(fnmatchcase(name, pattern) for pattern in LITTER_FILES)
+
+
+_OF_PARTITION = f"{_TOPIC_NAME.pattern}/partition_{_N}"
+_LATER_FILE: Final = re.compile(
+    rf"{_OF_PARTITION}(/partition_{_N})?_snapshots_v2\.dat"
+    rf"|{_OF_PARTITION}\.(lineage|cleanup-generation|bootstrap\.(pending|completed)(\.tmp)?)"
+    r"|\.consumer-replay-index\.json(\.tmp)?"
+    r"|\.consumer-cleanup/([0-9a-f]{64}\.json|\.cleanup-[^/]*)"
+)
+
+
+def is_later_name(path: str, *, directory: bool) -> bool:
+    """Check whether only later releases create ``path``, which is relative to ``log_dir``."""
+    return path == ".consumer-cleanup" if directory else _LATER_FILE.fullmatch(path) is not None
 
 
 def absolute(path: str) -> str:

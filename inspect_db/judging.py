@@ -12,10 +12,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from cursus.evidence import looking
+from cursus.evidence import folder, looking
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
+from cursus.replay import later_release
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
@@ -72,7 +73,10 @@ def judge(path: str, config: StartupConfig | None = None, as_of: int = 0) -> Jud
     """
     if is_database(path):
         with reading(path) as rows:
-            return stored_judgement(rows)
+            stored = stored_judgement(rows)
+            if stored.holds_nothing:
+                _require_stored_log_directory(rows, stored.log_dir)
+            return stored
     with examined(path, config, as_of) as (_, plan):
         return Judgement.of(plan)
 
@@ -94,6 +98,7 @@ def examined(
 ) -> Iterator[tuple[LogDirectory, Plan]]:
     """Open a log directory and compute its startup plan. Raises :class:`Failure`."""
     try:
+        folder.require_log_directory(log_dir)
         with looking.judged(log_dir, config, as_of) as found:
             yield found
     except LogDirectoryError as error:
@@ -109,6 +114,8 @@ def stored_judgement(rows: Rows) -> Judgement:
         "select log_dir, in_use, as_of, verdict, built_at from build"
     ).fetchone()
     findings = tuple(_stored_findings(rows))
+    if later_release.signs(findings):  # earlier releases stored the advice to empty the directory
+        findings = tuple(map(later_release.advised, findings))
     steps = rows.execute("select step, name, outcome from recovery_steps order by step")
     actions = rows.execute(
         "select step, kind, path, position, message, detail from recovery_actions "
@@ -135,6 +142,17 @@ def stored_judgement(rows: Rows) -> Judgement:
         holds_nothing=not holds_something,
         built_at=built_at,
     )
+
+
+def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
+    """Refuse the verdict on a wrong folder. Earlier releases built a database of any folder."""
+    tree: dict[str, dict[str, bool]] = {}
+    for path, type_ in rows.execute("select path, type from files"):
+        above, name = os.path.split(os.path.join(log_dir, from_name(path)))
+        tree.setdefault(above, {})[name] = type_ == "directory"
+    mistake = folder.recognise_tree(log_dir, lambda path: tree.get(path, {})).mistake
+    if mistake is not None:
+        raise Failure(f"this database was built from the wrong folder. {mistake}")
 
 
 def _outcomes(detail: str) -> tuple[FileOutcome, ...]:

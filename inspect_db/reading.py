@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from cursus.evidence.files import EvidenceFile
+from cursus.evidence.folder import require_log_directory
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats import record as codec
@@ -56,6 +57,7 @@ def open_directory(log_dir: str, *, walk: bool = True) -> LogDirectory:
     If ``walk`` is false, the files in the directory are not listed.
     """
     try:
+        require_log_directory(log_dir)
         return LogDirectory.at(log_dir, walk=walk)
     except LogDirectoryError as error:
         raise Failure.of(error) from None

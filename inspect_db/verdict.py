@@ -15,12 +15,9 @@ The JSON format is stable::
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from cursus import layout
-from cursus.evidence.files import names_in
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
@@ -128,9 +125,6 @@ def verdict_json(judged: Judgement) -> dict[str, Any]:
 
 # -- the page --------------------------------------------------------------------------
 
-#: Maximum number of other directories to suggest if the log directory is empty.
-_NEARBY: Final = 3
-
 
 def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
     """The verdict as lines of text.
@@ -142,17 +136,4 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
         yield f"From a database that was built at {judged.built_at} from {log_dir}."
         yield "The directory may be different now."
         yield ""
-    hint = nearby(judged.log_dir) if judged.holds_nothing and judged.built_at is None else ""
-    yield from verdict_text.page(judged, everything=everything, hint=hint)
-
-
-def nearby(log_dir: str) -> str:
-    """Suggest directories one level above or below ``log_dir`` that have a topic manifest."""
-    above = os.path.dirname(log_dir)
-    below = [os.path.join(log_dir, name) for name in names_in(log_dir)]
-    found = [path for path in (above, *below) if os.path.isfile(f"{path}/{layout.MANIFEST}")]
-    if not found:
-        return ""
-    names = " or ".join(safe_text(path) for path in found[:_NEARBY])
-    more = f" (or {len(found) - _NEARBY} more)" if len(found) > _NEARBY else ""
-    return f"Did you mean {names}{more}? A topic manifest is there."
+    yield from verdict_text.page(judged, everything=everything)

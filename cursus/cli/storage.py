@@ -16,11 +16,12 @@ import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 from cursus import __version__
 from cursus.evidence.backup import BackupReport, backup_document, validate_backup
 from cursus.evidence.collector import collect_rarely
+from cursus.evidence.folder import require_log_directory
 from cursus.evidence.inventory import Inventory, InventoryError, take_inventory
 from cursus.evidence.inventory_documents import (
     consumer_document,
@@ -33,6 +34,7 @@ from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats.canonical_json import Writable, pretty
 from cursus.formats.display import safe_text
+from cursus.replay import later_release, startup
 from cursus.replay.interfaces import UnreadableError
 from cursus.storage.orphan_archive import ArchiveError, ArchiveResult, archive_orphan
 
@@ -43,6 +45,7 @@ usage:
   cursus-storage orphan inspect --log-dir DIR
   cursus-storage orphan archive --log-dir DIR --archive-dir DIR --topic NAME [--dry-run]
 """
+T = TypeVar("T")
 DONE, FAILED, WRONG_USAGE, INTERRUPTED = 0, 1, 2, 130
 
 #: The help text of each flag, by name.
@@ -131,8 +134,34 @@ def _inspect(document: Callable[[Inventory], Mapping[str, Writable]], given: Arg
     def concerns(found: Inventory) -> list[Concern]:
         return [Concern(item.path, item.message) for item in found.problems]
 
-    _print(document(reported(given.values["log-dir"], take_inventory, concerns)))
+    _print(document(_reported(given.values["log-dir"], take_inventory, concerns)))
     return DONE
+
+
+def _reported(
+    log_dir: str, report: Callable[[LogDirectory], T], concerns: Callable[[T], list[Concern]]
+) -> T:
+    require_log_directory(log_dir)
+    try:
+        found = reported(log_dir, report, concerns)
+    except (InventoryError, FormatError):
+        _warn_of_later_release(log_dir)
+        raise
+    # A concern without a path stands for the whole report, and names only its first problem.
+    if any(not item.path or "format: clean bootstrap" in item.code for item in concerns(found)):
+        _warn_of_later_release(log_dir)
+    return found
+
+
+def _warn_of_later_release(log_dir: str) -> None:
+    """The reports keep the original's words, which demand a clean bootstrap of other formats."""
+    with LogDirectory.at(log_dir) as evidence:
+        later = later_release.signs(startup.plan(evidence).findings)
+    if later:
+        _say(
+            f"warning: a later release of Cursus wrote this directory ({later[0]}). This is not "
+            "damage and needs no clean bootstrap. Use the tools of that release.\n"
+        )
 
 
 def _manifest_inspect(given: Arguments) -> int:
@@ -151,7 +180,7 @@ def _backup_validate(given: Arguments) -> int:
     def concerns(found: BackupReport) -> list[Concern]:
         return [Concern("", found.problem[1])] if found.problem is not None else []
 
-    report = reported(given.values["log-dir"], validate_backup, concerns)
+    report = _reported(given.values["log-dir"], validate_backup, concerns)
     _print(backup_document(report))
     if report.problem is None:
         return DONE

@@ -5,7 +5,7 @@
     unversioned   no magic, fields 2 to 8 of ``CDM2``, then optional groups of fields
     CDM3          the fields of CDM2, then event_id and payload_digest, or a u32 CRC32C
     CDM4          the fields of CDM3, then a u32 CRC32C of all previous bytes
-    CDM5          recognised, but not decoded
+    CDM5 to CDM9  recognised, but not decoded
 
 The inspector shows these records, but they never change the state of a broker.
 
@@ -15,15 +15,15 @@ Source: docs/spec/segments.md, sections 19 and 20.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, cast
 
 import google_crc32c
 
 from cursus.findings import FormatError
-from cursus.formats.record import Record, decode, unsupported
+from cursus.formats.record import MAGIC, Record, decode, unsupported
 from cursus.formats.record_fields import FIELDS, FieldReader
 
-Generation = Literal["CDM2", "CDM3", "CDM4", "CDM5", "unversioned"]
+Generation = Literal["CDM2", "CDM3", "CDM4", "CDM5", "CDM6", "CDM7", "CDM8", "CDM9", "unversioned"]
 
 #: The additional fields of ``CDM3`` and ``CDM4``.
 _IDS: Final = ("event_id", "payload_digest")
@@ -108,8 +108,13 @@ def _wrong_checksum(position: int) -> FormatError:
     return FormatError("record_checksum_mismatch", text, position=position)
 
 
-def _name_cdm5(data: bytes) -> ForeignRecord:
-    return ForeignRecord("CDM5", None)
+def _name_later(data: bytes) -> ForeignRecord:
+    try:
+        decode(MAGIC + data[4:])
+    except FormatError:
+        return ForeignRecord(cast(Generation, data[:4].decode()), None)
+    # This is a CDM2 record with a damaged magic. One flipped bit turns "2" into "6".
+    raise unsupported(data)
 
 
 #: The decoder for each magic (docs/spec/README.md, decision 1).
@@ -117,7 +122,7 @@ _GENERATIONS = {
     b"CDM2": _as_current,
     b"CDM3": _decode_cdm3,
     b"CDM4": _decode_cdm4,
-    b"CDM5": _name_cdm5,
+    **{b"CDM%d" % number: _name_later for number in range(5, 10)},
 }
 
 

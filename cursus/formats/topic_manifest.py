@@ -409,6 +409,24 @@ def topic_names(data: bytes) -> tuple[int | None, tuple[str, ...]]:
     return version, tuple(sorted(names, key=layout.name_order))
 
 
+#: Later releases also write these members under version 3.
+_LATER_MEMBER: Final = re.compile(
+    rb'"(retention_time|instance_id|truncate_revision|truncate_epoch|aggregate_replay)"\s*:'
+)
+
+
+def later_format(data: bytes) -> str | None:
+    """Say what shows that a later release wrote this manifest, or return ``None``.
+
+    Source: docs/spec/later-generations.md, section 2.
+    """
+    version, _ = topic_names(data)
+    if version is not None and version != VERSION:
+        return f"manifest version {version}" if version > VERSION else None
+    member = _LATER_MEMBER.search(data)
+    return f"{member[1].decode()} in the manifest" if member else None
+
+
 # -- writing -------------------------------------------------------------------
 
 

@@ -32,11 +32,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import cast
 
 from cursus import layout
 from cursus.findings import STEP_NAMES, Finding, Lost, Step, finding
 from cursus.formats.consumer_keys import INTERNAL_PARTITIONS
+from cursus.replay import later_release
 from cursus.replay.batches import Batch
 from cursus.replay.changes.commit import Written
 from cursus.replay.changes.planner import Planner
@@ -396,6 +398,9 @@ class _Judge:
         partitions: Mapping[PartitionKey, Partition],
         planner: Planner,
     ) -> Plan:
+        if later_release.signs(chain(*self.found.values())):
+            for items in (*self.found.values(), self.without_step):
+                items[:] = map(later_release.advised, items)
         steps = outcomes(self.found)
         verdict = verdict_of(steps)
         openings: list[Opening] = []

@@ -18,6 +18,7 @@ from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted, spanned
+from cursus.replay import later_release
 from cursus.replay.openings import Action
 from cursus.replay.verdicts import StepOutcome, Verdict
 
@@ -111,20 +112,21 @@ def lost_text(lost: Lost | None) -> str:
 # -- the page -------------------------------------------------------------------------
 
 
-def page(judged: Judged, *, everything: bool = False, hint: str = "") -> Iterator[str]:
-    """Return the lines of the page.
-
-    ``hint`` names other directories that may be the right log directory. It can be empty.
-    """
+def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
+    """Return the lines of the page."""
+    later = later_release.signs(judged.findings)
+    if later:
+        yield safe_text(later_release.notice(later))
+        yield ""
     word, sentence = HEADLINES[judged.verdict]
+    if later:
+        sentence = sentence.replace("a broker", "a broker of this release")
     if judged.verdict == "starts_clean" and judged.holds_nothing:
         word, sentence = EMPTY
     yield f"{word}: {sentence}"
     yield ""
     yield f"  {safe_text(judged.log_dir)}"
     yield f"  judged as of {timestamps.canonical(judged.as_of)}; {_use(judged.in_use)}"
-    if hint:
-        yield f"  {hint}"
     cause = judged.first_cause
     if cause is not None:
         yield ""
@@ -158,7 +160,7 @@ def _cause(item: Finding) -> Iterator[str]:
     yield f"  {place(item, length=False)}"
     yield f"  {_sentence(safe_text(item.message, MESSAGE))}"
     lost = lost_text(item.lost)
-    if lost:
+    if lost and not later_release.sign(item):
         word = {"refuses": "At risk", "unknown": "At risk"}.get(item.effect, "Lost")
         yield f"  {word}: {lost}"
     yield f"  What to do: {item.action}"
@@ -204,7 +206,7 @@ def _summary(items: Sequence[Finding], everything: bool, cause: Finding | None) 
             if item.message != FINDINGS[item.code].meaning:
                 text += f": {safe_text(item.message, MESSAGE)}"
             lost = lost_text(item.lost)
-            if lost and (everything or item.severity != "info"):
+            if lost and not later_release.sign(item) and (everything or item.severity != "info"):
                 text += f"; {lost}"
             yield f"    {text}"
         if len(group) > len(shown):

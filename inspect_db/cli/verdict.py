@@ -30,7 +30,7 @@ def command(
     The exit code is 0 if the broker starts and has nothing to repair, 3 if it repairs files and
     then starts, 4 if it starts but data is missing, and 5 if it refuses to start. The exit code is
     6 if the result is undetermined: either you have no permission to read a file, or a file kept
-    changing.
+    changing. It is 1 if LOG_DIR is neither a log directory nor empty.
 
     \b
     Example:

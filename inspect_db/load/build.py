@@ -17,6 +17,7 @@ from typing import Final, NoReturn
 
 import apsw
 
+from cursus.evidence.folder import require_log_directory
 from cursus.evidence.looking import Looks, until_certain
 from cursus.evidence.walk import LogDirectoryError
 from inspect_db.database import NO_TEMPORARY_SPACE, built_from, is_database_file
@@ -42,6 +43,7 @@ def build(
     folder, base = os.path.split(target)
     unfinished = os.path.join(folder, f".{base}.building-{os.getpid()}-{secrets.token_hex(4)}")
     try:
+        require_log_directory(log_dir)
         _remove_abandoned(target)
 
         def look(looks: Looks) -> BuildResult:

@@ -10,7 +10,7 @@ select
     count(*) as times,
     min(f.path) as first_path,
     c.meaning,
-    c.action
+    coalesce(min(f.action) filter (where json_extract(f.detail, '$.later_release')), c.action) as action
 from findings as f
 join finding_codes as c on c.code = f.code
 group by f.code, f.severity, f.effect

@@ -152,6 +152,8 @@ def problem_finding(scan: JournalScan) -> Finding:
     facts: dict[str, object] = {}
     if problem.found_length is not None:
         facts["found_length"] = problem.found_length
+    if problem.code == "journal_version_unsupported" and (problem.version or 0) > 1:
+        facts["later_format"] = f"journal version {problem.version}"
     message = problem.message
     if scan.salvage and not problem.repair and problem.code != "journal_corrupt_non_tail":
         message += f". {counted(len(scan.salvage), 'complete frame')} can be read after this point"

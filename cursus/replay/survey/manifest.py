@@ -90,6 +90,8 @@ def _decode(data: bytes) -> ManifestReplay:
     except FormatError as error:
         version, names = topic_manifest.topic_names(data)
         problem = _manifest_finding(error, len(data))
+        if later := topic_manifest.later_format(data):
+            problem = replace(problem, detail={**problem.detail, "later_format": later})
         return ManifestReplay(True, version, None, names, (problem,))
     found: list[Finding] = []
     for definition in manifest.definitions:

@@ -135,14 +135,11 @@ def test_a_directory_without_storage_names_the_one_nearby(
     (folder / "storage" / layout.MANIFEST).write_text("{}")
     (tmp_path / "empty").mkdir()
     for given, meant in ((topic, topic.parent), (folder, folder / "storage")):
-        assert run(["verdict", str(given)]) == 0
-        page = capsys.readouterr().out
-        assert page.startswith("STARTS CLEAN (EMPTY): ")
-        assert f"Did you mean {meant}?" in " ".join(page.split())
+        assert run(["verdict", str(given)]) == 1
+        assert capsys.readouterr().err.endswith(f"The log directory is {meant}\n")
     assert run(["verdict", str(tmp_path / "empty")]) == 0
     page = capsys.readouterr().out
     assert page.startswith("STARTS CLEAN (EMPTY): ")
-    assert "Did you mean" not in page
 
 
 def test_the_verdict_of_a_database_says_so_first(

@@ -64,12 +64,11 @@ def storage(tmp_path: Path) -> Path:
 def test_a_directory_that_holds_nothing_is_no_silent_clean_start(
     storage: Path, tmp_path: Path
 ) -> None:
-    """The folder above the log directory starts clean; the page asks whether it was meant."""
     question = "STARTS CLEAN (EMPTY): "
     (tmp_path / "empty").mkdir()
     database = tmp_path / "empty.db"
     assert inspect("build", tmp_path / "empty", "-o", database).returncode == 0
-    for place in [tmp_path / "empty", database, storage.parent]:
+    for place in [tmp_path / "empty", database]:
         result = inspect("verdict", place)
         assert result.returncode == 0
         assert question in result.stdout

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import click
 
+from cursus.formats.display import safe_text
 from inspect_db.cli.options import PATH, settings_of
-from inspect_db.cli.output import say, write_json, write_rows
+from inspect_db.cli.output import say, show, write_json, write_rows
 from inspect_db.failure import Failure
 
 
@@ -35,13 +36,32 @@ def _write_new(path: Path, data: bytes) -> None:
     type=PATH,
     help="Write the definitions of all topics and groups to this file.",
 )
+@click.option(
+    "--backup-dir",
+    metavar="DIR",
+    type=PATH,
+    help="Where the printed commands write the backup. Default: the working directory.",
+)
+@click.option(
+    "--delete-later-release",
+    is_flag=True,
+    help="Print the delete command even if a later release wrote LOG_DIR.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the whole plan as JSON.")
-def command(log_dir: str, config: str | None, expect: str | None, as_json: bool) -> int:
+def command(
+    log_dir: str,
+    config: str | None,
+    expect: str | None,
+    backup_dir: str | None,
+    delete_later_release: bool,
+    as_json: bool,
+) -> int:
     """Print the steps to delete all data in LOG_DIR and restart the broker.
 
     This command itself deletes nothing. It lists all files in LOG_DIR and the data that you can
-    save, and prints the exact commands for each step. If a check fails, it does not print the
-    command that empties LOG_DIR.
+    save, and prints the exact commands for each step. It prints the command that empties LOG_DIR
+    only if it recognises every entry as Cursus storage, or as litter such as lost+found, which is
+    left alone. That command deletes nothing unless the backup has succeeded.
 
     The exit code is 0 if all checks passed, and 1 if a check failed.
 
@@ -54,23 +74,31 @@ def command(log_dir: str, config: str | None, expect: str | None, as_json: bool)
     from cursus.formats import expectations
     from inspect_db import bootstrap
 
-    found = bootstrap.plan(log_dir, None if config is None else settings_of(config))
-    if expect is not None:
-        target = Path(expect).resolve()
-        if Path(found.resolved) in target.parents:
-            raise Failure(f"{expect} is inside the log directory, and nothing may be written there")
-        _write_new(target, expectations.encode(found.expectations))
+    settings = None if config is None else settings_of(config)
+    found = bootstrap.plan(
+        log_dir,
+        settings,
+        expect=expect,
+        backup_dir=backup_dir,
+        delete_later_release=delete_later_release,
+    )
+    if settings is not None and "log_dir" not in settings:
+        say(f"warning: {config} does not set log_dir; confirm that the broker uses this directory")
+    if expect is not None and found.unit:
+        _write_new(Path(expect).resolve(), expectations.encode(found.expectations))
         for doubt in found.doubts:
             say(f"check {expect}: {doubt}")
     if as_json:
         write_json({**msgspec.to_builtins(found), "safe": found.safe})
         return 0 if found.safe else 1
-    click.echo(f"Clean bootstrap of {found.resolved}\n")
+    click.echo(f"Clean bootstrap of {safe_text(found.resolved)}\n")
     rows = [[part.name, part.kind, part.files, part.bytes] for part in (*found.unit, *found.others)]
     write_rows(["name", "kind", "files", "bytes"], rows, "table", whole="--json")
+    for path in found.litter:
+        click.echo(f"litter, left alone: {safe_text(path)}")
     click.echo("")
     for number, (text, commands) in enumerate(found.steps, 1):
-        click.echo(f"{number}. {text}")
+        show([f"{number}. {text}"])
         for line in commands:
             click.echo(f"     {line}")
     for danger in found.dangers:

@@ -1,0 +1,213 @@
+"""Plan a clean bootstrap of one log directory, as the runbook describes it.
+
+This module deletes nothing.
+
+The plan lists the files that belong to the old storage, and all other files. It marks the directory
+as safe to empty only if all checks pass.
+
+Source: docs/spec/runbook.md, "Clean bootstrap".
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from cursus import layout
+from cursus.evidence import folder
+from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.formats.expectations import Expectations
+from cursus.layout import FileKind
+from cursus.replay import later_release, startup
+from cursus.replay.interfaces import Evidence, UnreadableError
+from inspect_db.bootstrap.definitions import expectations_of
+from inspect_db.bootstrap.ownership import Ownership, ownership
+from inspect_db.bootstrap.steps import Target, steps
+from inspect_db.failure import Failure
+
+_UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")
+#: Maximum number of entries that are named as reasons not to empty the directory.
+_NAMED: Final = 20
+
+
+class Part(msgspec.Struct, frozen=True):
+    """An entry at the top level of the log directory, with the number and size of its files."""
+
+    name: str
+    kind: str
+    files: int
+    bytes: int
+
+
+class BootstrapPlan(msgspec.Struct, frozen=True):
+    """The contents of the directory, the reasons not to empty it, and the eight steps.
+
+    ``unit`` lists the files that belong to the broker and are removed together. ``others`` lists
+    all other files. ``doubts`` says which settings of ``expectations`` the operator must check.
+    ``litter`` has the paths, such as ``lost+found``, that the commands leave alone.
+    """
+
+    log_dir: str
+    resolved: str
+    unit: tuple[Part, ...]
+    others: tuple[Part, ...]
+    dangers: tuple[str, ...]
+    steps: tuple[tuple[str, tuple[str, ...]], ...]
+    expectations: Expectations
+    doubts: tuple[str, ...]
+    litter: tuple[str, ...] = ()
+
+    @property
+    def safe(self) -> bool:
+        """Can an operator safely empty the directory after saving its data?"""
+        return not self.dangers
+
+
+def plan(
+    log_dir: str,
+    settings: Mapping[str, Any] | None = None,
+    *,
+    expect: str | None = None,
+    backup_dir: str | None = None,
+    delete_later_release: bool = False,
+) -> BootstrapPlan:
+    """Plan the bootstrap of ``log_dir``. ``settings`` are from the broker's configuration file.
+
+    ``expect`` is the file to which the caller writes the expectations. The commands write the
+    backup to ``backup_dir``, by default the working directory. Raises :class:`Failure` if the
+    directory cannot be examined.
+    """
+    if not log_dir:
+        raise Failure("the path of the directory is empty; is a variable not set?")
+    if _UNRESOLVED.search(log_dir) and not os.path.isdir(log_dir):
+        raise Failure(f"{log_dir} has a variable or a wildcard in it; name the directory itself")
+    resolved = os.path.realpath(log_dir)
+    _refuse_places(resolved)
+    expect = None if expect is None else _outside(resolved, expect)
+    backup_dir = _backup_dir(resolved, backup_dir)
+    try:
+        evidence = LogDirectory.at(resolved)
+    except LogDirectoryError as error:
+        raise Failure.of(error) from None
+    with evidence:
+        judged = startup.plan(evidence)
+        owners = ownership(evidence, {*judged.manifest.by_name, *judged.manifest.names_as_evidence})
+        parts = tuple(_parts(evidence, owners))
+        dangers = [*_dangers(evidence, owners), *_other_directory(resolved, settings or {})]
+        doubts: list[str] = []
+        expectations = expectations_of(evidence, doubts)
+    if later := later_release.signs(judged.findings) or owners.later:
+        doubts.append("a later release wrote the directory, so groups and settings may be missing")
+        if not delete_later_release:
+            dangers.append(
+                f"a later release of Cursus wrote this directory ({', '.join(later[:3])}). This is "
+                "not damage: start that release. This release may be unable to save the records. "
+                "If you no longer need the data, add --delete-later-release"
+            )
+    target = Target(
+        resolved,
+        backup_dir,
+        expect,
+        settings or {},
+        owners.litter,
+        has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in judged.partitions),
+        has_lock=layout.LOG_DIR_LOCK in owners.ours,
+        later_release=bool(later),
+    )
+    return BootstrapPlan(
+        log_dir,
+        resolved,
+        unit=tuple(part for part in parts if part.name in owners.ours),
+        others=tuple(part for part in parts if part.name not in owners.ours),
+        dangers=tuple(dangers),
+        steps=steps(target, safe=not dangers),
+        expectations=expectations,
+        doubts=tuple(doubts),
+        litter=tuple(owners.litter),
+    )
+
+
+def _outside(log_dir: str, path: str) -> str:
+    """Resolve a path that is going to be written."""
+    resolved = os.path.realpath(path)
+    if Path(resolved).is_relative_to(log_dir):
+        raise Failure(f"{path} is inside the log directory, and nothing may be written there")
+    return resolved
+
+
+def _backup_dir(log_dir: str, given: str | None) -> str:
+    if given is None:
+        # A backup inside the log directory would be deleted with it.
+        return os.path.dirname(log_dir) if Path.cwd().is_relative_to(log_dir) else os.getcwd()
+    if not os.path.isdir(given):
+        raise Failure(f"{given}: no such directory")
+    return _outside(log_dir, given)
+
+
+def _refuse_places(path: str) -> None:
+    """Refuse directories that cannot be a log directory, such as ``/``."""
+    homes = {os.path.realpath(user.pw_dir) for user in pwd.getpwall()}
+    homes.add(os.path.realpath(Path.home()))
+    if path == "/":
+        raise Failure("this is the root of the file system")
+    for home in homes - {"/", "/nonexistent"}:
+        if home == path or home.startswith(f"{path}/"):
+            raise Failure(f"{path} is, or contains, the home directory {home}")
+
+
+def _parts(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
+    files: Counter[str] = Counter()
+    sizes: Counter[str] = Counter()
+    for entry in evidence.entries:
+        if entry.type == "file":
+            top = entry.path.partition("/")[0]
+            files[top] += 1
+            sizes[top] += entry.size
+    for entry in evidence.children(""):
+        kind = entry.kind if entry.path in owners.ours else FileKind.UNKNOWN
+        yield Part(entry.path, str(kind), files[entry.path], sizes[entry.path])
+
+
+def _dangers(evidence: LogDirectory, owners: Ownership) -> Iterator[str]:
+    """The reasons in the directory itself not to empty it."""
+    if evidence.in_use:
+        yield "a broker is using the directory; stop it first"
+    elif evidence.in_use is None:
+        yield "it is unknown whether a broker is using the directory"
+    if mistake := folder.recognise(evidence.log_dir).mistake:
+        yield mistake
+    elif not owners.ours:
+        yield "there is nothing of a broker in it"
+    unproven = owners.foreign | dict(_unreadable(evidence, owners))
+    for path, reason in islice(unproven.items(), _NAMED):
+        yield f"{path} {reason}"
+    if len(unproven) > _NAMED:
+        yield f"and {len(unproven) - _NAMED:,} more of this kind"
+
+
+def _unreadable(evidence: LogDirectory, owners: Ownership) -> Iterator[tuple[str, str]]:
+    """An unreadable folder can hide foreign files, and an unreadable file cannot be archived."""
+    for item in evidence.walk_findings:
+        hidden = item.code in {"file_unreadable", "file_changed_while_reading"}
+        if hidden and item.path.partition("/")[0] not in owners.litter:
+            yield item.path, item.message
+    for entry in evidence.entries:
+        if entry.type == "file" and entry.path in owners.ours:
+            try:
+                evidence.open(entry.path).close()
+            except UnreadableError as error:
+                yield entry.path, error.finding.message
+
+
+def _other_directory(log_dir: str, settings: Mapping[str, Any]) -> Iterator[str]:
+    configured = settings.get("log_dir")
+    if configured is not None and os.path.realpath(str(configured)) != log_dir:
+        yield f"the configuration names another log_dir: {configured}"

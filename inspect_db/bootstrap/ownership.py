@@ -1,0 +1,89 @@
+"""Prove, entry by entry, that a directory contains nothing but Cursus storage.
+
+``layout.classify`` says what a broker would take a name for, and takes almost every folder for a
+topic. That is not enough to delete something, so every entry that is in doubt is foreign here.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from cursus import layout
+from cursus.layout import FileKind
+from cursus.replay.interfaces import Entry, Evidence
+
+_TOPICS: Final = frozenset({FileKind.TOPIC_DIRECTORY, FileKind.RAFT_DIRECTORY})
+#: Kinds that also match the names of other programs' files, such as ``partition_manager.log``.
+_VAGUE: Final = frozenset({FileKind.UNKNOWN, FileKind.RAFT_FILE, FileKind.NONCANONICAL_LOG})
+
+
+@dataclass(slots=True)
+class Ownership:
+    """The paths in a directory, by owner. Paths below litter and foreign folders are omitted.
+
+    ``later`` is the part of ``ours`` that only later releases write. ``foreign`` has the reason for
+    each path.
+    """
+
+    ours: set[str] = field(default_factory=set)
+    later: list[str] = field(default_factory=list)
+    litter: list[str] = field(default_factory=list)
+    foreign: dict[str, str] = field(default_factory=dict)
+
+
+def ownership(evidence: Evidence, declared: Collection[str]) -> Ownership:
+    """Sort all entries. ``declared`` are the names of the topics in the manifest."""
+    found = Ownership()
+    device = os.lstat(evidence.log_dir).st_dev
+
+    def visit(entry: Entry) -> None:
+        directory = entry.type == "directory"
+        later = layout.is_later_name(entry.path, directory=directory)
+        if entry.type == "symlink":
+            found.foreign[entry.path] = "is a symbolic link"
+        elif not directory and entry.type != "file":
+            found.foreign[entry.path] = "is not a regular file"
+        elif not (later or _is_ours(evidence, entry, declared)):
+            if _is_litter(entry):
+                found.litter.append(entry.path)
+            else:
+                found.foreign[entry.path] = "is not recognised as Cursus storage"
+        elif directory and entry.dev != device:
+            found.foreign[entry.path] = "is on another file system"
+        else:
+            found.ours.add(entry.path)
+            if later:
+                found.later.append(entry.path)
+            for child in evidence.children(entry.path):
+                visit(child)
+
+    for entry in evidence.children(""):
+        visit(entry)
+    return found
+
+
+def _is_ours(evidence: Evidence, entry: Entry, declared: Collection[str]) -> bool:
+    if entry.type == "file":
+        if entry.kind is FileKind.COMPACTION_MARKER and entry.base is None:
+            return layout.is_misspelt_marker(entry.path)
+        return entry.kind not in _VAGUE and entry.kind not in _TOPICS
+    if entry.kind not in _TOPICS:
+        return entry.kind is FileKind.AGGREGATE_DIRECTORY
+    return (
+        entry.path in declared
+        or entry.path == layout.INTERNAL_TOPIC
+        or any(
+            child.base is not None or child.kind is FileKind.LIFECYCLE_EPOCH
+            for child in evidence.children(entry.path)
+        )
+    )
+
+
+def _is_litter(entry: Entry) -> bool:
+    above, _, name = entry.path.rpartition("/")
+    if entry.type == "directory":  # such folders belong to the root of a volume
+        return not above and layout.is_litter(name, directory=True)
+    return layout.is_litter(name, directory=False)

@@ -1,0 +1,175 @@
+"""The eight steps of a clean bootstrap, as commands for a POSIX shell with GNU tools.
+
+People paste commands one by one, or all at once, and a shell continues after an error. So the
+deletion is one line that proves its own conditions, and the archive gets its final name only after
+every part of the backup has succeeded.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+from cursus import layout
+from cursus.formats.display import safe_text
+
+Steps = tuple[tuple[str, tuple[str, ...]], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """What the commands depend on. All paths are absolute, except those in ``litter``.
+
+    ``expect`` is the file of expectations, or ``None`` if the commands have to write one.
+    """
+
+    log_dir: str
+    backup_dir: str
+    expect: str | None
+    settings: Mapping[str, Any]
+    litter: Sequence[str]
+    has_records: bool
+    has_lock: bool
+    later_release: bool
+
+
+def steps(target: Target, *, safe: bool) -> Steps:
+    """Return the text and the commands of each step."""
+    here = quote(target.log_dir)
+    saved, partial, archive, written = _new_paths(target)
+    expect = quote(target.expect) if target.expect else written
+    check = f"inspect-db bootstrap-plan {here}" + " --delete-later-release" * target.later_release
+
+    save = [] if target.expect else [f"{check} --expect {expect} >/dev/null"]
+    if target.has_records:
+        # Exit code 3 is usual for damaged storage. The archive keeps what salvage cannot read.
+        save.append(f"{{ inspect-db salvage {here} -o {saved} || [ $? -eq 3 ]; }}")
+    save += [
+        f"mkdir -m 700 {partial}",
+        # find would replace {} in a path that follows -exec.
+        f"(cd {partial} && {_find_unit(target)} -exec cp -a -t . {{}} +)",
+        f"chmod -R a-w {partial}",
+        f"mv -T {partial} {archive}",
+    ]
+    excluded = "".join(f" -x {pattern}" for pattern in _top_litter(target))
+    remove = [
+        f"{check} >/dev/null",
+        f"diff -rq --no-dereference{excluded} {here} {archive}",
+        f"sync -f {archive}",
+        _delete(target),
+    ]
+    withheld = ("# this command is shown only if all checks pass",)
+    rest = "Only the litter remains." if target.litter else "The second command must print nothing."
+    return (
+        ("Stop the broker and every application that can write here.", ("systemctl stop cursus",)),
+        (
+            f"This is the exact directory: {safe_text(target.log_dir)}",
+            (f"inspect-db verdict {here}",),
+        ),
+        ("Confirm that it belongs to this broker only.", (f"ls -la {here}",)),
+        (
+            "Save the records, and archive the directory. Read the report of salvage: "
+            "what it cannot save remains only in the archive.",
+            (" && ".join(save),) if safe else withheld,
+        ),
+        (
+            "Remove everything together. All data in the directory will be gone. The command "
+            f"deletes only if the checks still pass and the archive is identical. {rest}",
+            (" && ".join(remove), f"ls -A {here}") if safe else withheld,
+        ),
+        *_new_broker(target.settings, expect),
+    )
+
+
+def _new_broker(settings: Mapping[str, Any], expect: str) -> Steps:
+    host = str(settings.get("host") or "")
+    host = "localhost" if host in {"", "0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
+    address = f"{host}:{settings.get('broker_port', 9000)}"
+    # The address is always given, because a profile or CURSUS_BROKER may name another broker.
+    broker = f"--broker {quote(address)}" + (" --tls" if settings.get("use_tls") else "")
+    pages = "".join(
+        f" {flag} {quote(f'http://{host}:{settings[key]}/{page}')}"
+        for flag, key, page in (
+            ("--health", "health_check_port", "ready"),
+            ("--metrics", "exporter_port", "metrics"),
+        )
+        if key in settings
+    )
+    text = "Start the current broker, and create topics and groups. Read the file first."
+    if settings.get("use_tls"):
+        text += " Here and in step 7, add --ca if the certificate is from a private authority."
+    if settings.get("enable_sasl"):
+        text += " Set CURSUS_PRINCIPAL and CURSUS_TOKEN to log in."
+    return (
+        (
+            text,
+            (
+                "systemctl start cursus",
+                f"cursus topic create {broker} --from {expect}",
+                f"cursus group register {broker} --from {expect}",
+            ),
+        ),
+        (
+            "Check the new broker.",
+            (f"inspect-db bootstrap-check {broker}{pages} --expect {expect}",),
+        ),
+        (
+            "Restart the broker when the check asks for it; it compares a test commit.",
+            ("systemctl restart cursus",),
+        ),
+    )
+
+
+def _new_paths(target: Target) -> list[str]:
+    """Quoted paths that do not exist yet, so that an earlier backup is never changed."""
+    name = re.sub(r"[^A-Za-z0-9_.-]+", "_", os.path.basename(target.log_dir))[:100].lstrip(".-")
+    stem = os.path.join(target.backup_dir, name or "cursus")
+    endings = ("saved", "partial", "archive", "expected.json")
+    choices = ([f"{stem}{f'-{n}' if n > 1 else ''}-{end}" for end in endings] for n in count(1))
+    free = next(
+        paths
+        for paths in choices
+        if not any(map(os.path.lexists, paths)) and target.expect not in paths
+    )
+    return [quote(path) for path in free]
+
+
+def _top_litter(target: Target) -> list[str]:
+    """Quoted patterns, each of which matches one name of litter at the top level."""
+    names = (path for path in target.litter if "/" not in path)
+    return [quote(re.sub(r"[\\*?\[]", r"\\\g<0>", name)) for name in names]
+
+
+def _find_unit(target: Target) -> str:
+    """Select the top level without entering litter. Usually only root can read ``lost+found``."""
+    others = "".join(f" ! -name {pattern}" for pattern in _top_litter(target))
+    return f"find {quote(target.log_dir)} -mindepth 1 -maxdepth 1{others}"
+
+
+def _delete(target: Target) -> str:
+    if not target.litter:
+        command = f"find {quote(target.log_dir)} -xdev -mindepth 1 -delete"
+    elif all("/" not in path for path in target.litter):
+        command = f"{_find_unit(target)} -exec rm -rf --one-file-system {{}} +"
+    else:
+        kept = "".join(f' ! -name "{pattern}"' for pattern in layout.LITTER_FILES)
+        inner = rf'find "$@" -xdev \( -type d -empty -o -type f{kept} \) -delete'
+        command = f"{_find_unit(target)} -exec sh -c {quote(inner)} sh {{}} +"
+    # A supervisor may have started the broker again during the comparison.
+    lock = quote(os.path.join(target.log_dir, layout.LOG_DIR_LOCK))
+    return f"flock -n {lock} {command}" if target.has_lock else command
+
+
+def quote(word: str) -> str:
+    """Quote a word for a shell, so that it also survives a terminal and the clipboard."""
+    body = word.rstrip("\n")  # command substitution would drop these
+    if body.isprintable():
+        return shlex.quote(word)
+    escaped = re.sub(rb"[^A-Za-z0-9/._]", lambda at: b"\\%03o" % at[0][0], os.fsencode(body))
+    tail = shlex.quote(word[len(body) :]) if body != word else ""
+    return f"\"$(printf '{escaped.decode()}')\"{tail}"

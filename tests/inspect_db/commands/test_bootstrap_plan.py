@@ -1,0 +1,204 @@
+"""The printed plan is executed beside foreign files: they remain, and the backup is whole."""
+
+import errno
+import fcntl
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support.database_help import log_dir
+
+from cursus import layout
+from cursus.evidence import listing
+from cursus.formats.record import Record, encode_frame
+from inspect_db.bootstrap import plan
+from inspect_db.bootstrap.steps import quote
+from inspect_db.cli.program import run
+
+SEGMENT = layout.segment_log(0, 0)
+
+
+@pytest.fixture
+def logs(tmp_path, monkeypatch):
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{Path(sys.executable).parent}", prepend=":")
+    found = shutil.copytree(log_dir("small-healthy"), tmp_path / "volume/logs")
+    (found / layout.LOG_DIR_LOCK).touch()
+    yield found
+    subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)
+
+
+def put(root, name, data=b"foreign"):
+    (root / name).parent.mkdir(parents=True, exist_ok=True)
+    (root / name).write_bytes(data)
+
+
+def files(root):
+    return {str(at.relative_to(root)): at.read_bytes() for at in root.rglob("*") if at.is_file()}
+
+
+def printed(capsys, *words):
+    """The commands of steps 4 and 5, as they are copied from the terminal."""
+    assert run(["bootstrap-plan", *map(str, words)]) == 0
+    text = capsys.readouterr().out
+    steps = (text.split(f"\n{n}. ")[1].split(f"\n{n + 1}. ")[0] for n in (4, 5))
+    return [step.partition("\n")[2] for step in steps]
+
+
+def paste(*commands):
+    subprocess.run(["sh", "-c", "\n".join(commands)], check=False)
+
+
+@pytest.mark.parametrize(
+    ("name", "litter"),
+    [
+        ("-logs 'a' \"b\" $(touch x) [l]* \\;", []),
+        ("logs\n\x1b[2J\udcff%s", ["lost+found/#12", "$RECYCLE.BIN/a", "._*"]),
+        ("é" * 126 + "{}", [".snapshot/daily/a", "visits/.DS_Store", "visits/._partition_0.hwm"]),
+    ],
+    ids=["shell", "invisible", "long"],
+)
+def test_the_plan_removes_the_storage_and_nothing_else(logs, tmp_path, capsys, name, litter):
+    logs = logs.rename(logs.with_name(name))
+    for topic in ("-delete", "raft", "._a", ".zfs"):
+        put(logs, f"{topic}/{SEGMENT}", encode_frame(Record(topic.encode(), payload=b"1")))
+    storage = files(logs)
+    foreign = ["logs/a", "-logs", "postgresql/15/PG_VERSION", *(f"{name}/{at}" for at in litter)]
+    for path in foreign:
+        put(logs.parent, path)
+    backups = tmp_path / "my {} 'backups'"
+    backups.mkdir()
+    paste(*printed(capsys, logs, "--backup-dir", backups, "--expect=-my topics.json"))
+    assert files(logs.parent) == dict.fromkeys(foreign, b"foreign")
+    assert set(os.listdir(logs)) == {path.partition("/")[0] for path in litter}
+    (archive,) = backups.glob("*-archive")
+    assert {path: data for path, data in files(archive).items() if path not in litter} == storage
+    assert list(backups.glob("*-saved/visits*.jsonl"))
+    assert os.listdir() == ["-my topics.json"]
+    assert run(["verdict", str(logs)]) == 0
+
+
+def test_the_backup_is_outside_and_replaces_no_earlier_one(logs, capsys, monkeypatch):
+    monkeypatch.chdir(logs)
+    put(logs.parent, "logs-archive/earlier")
+    storage = files(logs)
+    paste(*printed(capsys, "."))
+    assert os.listdir(logs) == []
+    assert files(logs.parent / "logs-2-archive") == storage
+    assert files(logs.parent / "logs-archive") == {"earlier": b"foreign"}
+    assert "visits" in (logs.parent / "logs-2-expected.json").read_text()
+    assert run(["bootstrap-plan", ".", "--backup-dir", "."]) == 1
+    assert "inside the log directory" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("failing", ["salvage", "cp"])
+def test_nothing_is_deleted_after_a_failed_backup(logs, tmp_path, capsys, failing):
+    storage = files(logs)
+    commands = printed(capsys, logs, "--expect", "expected.json")
+    if failing == "salvage":
+        put(Path(), "logs-saved/taken")
+    else:
+        put(tmp_path, "bin/cp", f'#!/bin/sh\n{shutil.which("cp")} "$@"\nexit 1'.encode())
+        (tmp_path / "bin/cp").chmod(0o755)
+    paste(*commands)
+    assert files(logs) == storage
+
+
+def test_nothing_is_deleted_if_the_directory_changed_after_the_plan(logs, capsys):
+    save, remove = printed(capsys, logs, "--expect", "expected.json")
+    paste(save)
+    storage = files(logs)
+    for name in ("visits/notes.txt", f"new/{SEGMENT}"):
+        put(logs, name)
+        paste(remove)
+        assert files(logs) == storage | {name: b"foreign"}
+        (logs / name).unlink()
+    (logs / "new").rmdir()
+    with (logs / layout.LOG_DIR_LOCK).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        paste(remove)
+    assert files(logs) == storage
+    paste(remove)
+    assert os.listdir(logs) == []
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "postgresql/15/PG_VERSION",
+        "cursus/__topic_metadata.json",
+        "hive/partition_0.lock",
+        "raft/raft.db",
+        "raft",
+        "visits/notes.txt",
+        "visits/partition_manager.log",
+        "visits/partition_0/part-0.parquet",
+        "visits/partition_7.hwm/a",
+        f"visits/{SEGMENT}.bak",
+        f"visits/{SEGMENT}.compacted-notes.txt",
+        "__topic_metadata.json.tmp/a",
+        ".git/HEAD",
+    ],
+)
+def test_one_foreign_file_at_any_depth_withholds_the_command(logs, capsys, name):
+    put(logs, name)
+    assert run(["bootstrap-plan", str(logs)]) == 1
+    out, err = capsys.readouterr()
+    assert "find " not in out
+    assert name.startswith(err.removeprefix("not safe: ").partition(" is not recognised")[0])
+
+
+@pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: os.symlink("a", path)])
+@pytest.mark.parametrize("name", ["uploads", "visits/partition_7.hwm"])
+def test_empty_folders_pipes_and_links_are_foreign(logs, make, name):
+    make(logs / name)
+    assert plan(str(logs)).dangers[0].startswith(name)
+
+
+def test_only_litter_may_be_unreadable(logs, monkeypatch):
+    (logs / "lost+found").mkdir()
+    real = listing.open_untouched
+
+    def denied(name, *rest):
+        if name in {"visits", "lost+found"}:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return real(name, *rest)
+
+    monkeypatch.setattr(listing, "open_untouched", denied)
+    assert plan(str(logs)).dangers == ("visits cannot be read: Permission denied",)
+
+
+def test_the_last_steps_use_the_given_file_and_ports(logs):
+    settings = {"broker_port": 9001, "health_check_port": 9081, "use_tls": True}
+    steps = plan(str(logs), settings, expect="my topics.json").steps
+    for line in (*steps[5][1][1:], *steps[6][1]):
+        assert "--broker localhost:9001 --tls" in line
+        assert shlex.split(line)[-1] == os.path.abspath("my topics.json")
+    assert "--health http://localhost:9081/ready" in steps[6][1][0]
+
+
+@pytest.mark.parametrize("word", ["a\n", "-\t'%s\\\n\n", "\u202e1", "a!b", "\udcff7"])
+def test_a_shell_reads_a_quoted_word_back(word):
+    assert subprocess.check_output(["sh", "-c", f"printf %s {quote(word)}"]) == os.fsencode(word)
+
+
+def test_groups_keep_their_pattern_and_deleted_groups_stay_deleted(tmp_path):
+    values = [
+        {"type": "group_registration", "group": "all", "topic": "p*", "epoch": 1},
+        {"type": "offset_snapshot", "group": "all", "topic": "prices", "epoch": 1},
+        {"type": "group_tombstone", "group": "gone", "epoch": 2},
+        {"type": "offset_snapshot", "group": "gone", "topic": "prices", "epoch": 1},
+    ]
+    frames = (
+        encode_frame(Record(b"__consumer_offsets", 0, at, payload=json.dumps(value).encode()))
+        for at, value in enumerate(values)
+    )
+    put(tmp_path, f"__consumer_offsets/{SEGMENT}", b"".join(frames))
+    (group,) = plan(str(tmp_path)).expectations.groups
+    assert (group.group, group.topic) == ("all", "p*")

@@ -1,0 +1,109 @@
+"""Storage of a later release is refused, but nothing calls it damaged or advises deleting it."""
+
+import json
+import shutil
+import zlib
+from pathlib import Path
+
+import pytest
+from support.database_help import log_dir
+
+from cursus import layout
+from cursus.cli import storage
+from cursus.formats.record import Record, encode, encode_frame
+from cursus.formats.record_generations import crc32c
+from inspect_db.bootstrap import plan
+from inspect_db.cli.program import run
+
+VECTORS = Path(__file__).resolve().parents[3] / "fixtures/golden/later/vectors.json"
+SEGMENT = layout.segment_log(0, 0)
+
+
+def framed(data):
+    return len(data).to_bytes(4) + data
+
+
+def records(logs, magic):
+    vectors = {item["magic"]: item for item in json.loads(VECTORS.read_bytes())["records"]}
+    body = magic.encode() + encode(Record(b"visits"))[4:] + bytes(4)
+    data = body + crc32c(body).to_bytes(4)
+    if magic in vectors:
+        data = bytes.fromhex(vectors[magic]["record_hex"])
+    (logs / "visits" / SEGMENT).write_bytes(framed(data))
+
+
+def manifest(logs, members):
+    path = logs / layout.MANIFEST
+    path.write_text(json.dumps(json.loads(path.read_bytes()) | members))
+
+
+def journal(logs, version):
+    data = json.dumps({"version": version, "transaction": {"id": "t"}}).encode()
+    (logs / layout.JOURNAL).write_bytes(framed(data) + zlib.crc32(data).to_bytes(4))
+
+
+def consumers(logs, version):
+    value = {"version": version, "type": "group_lifecycle_snapshot", "group": "g", "epoch": 1}
+    record = Record(b"__consumer_offsets", payload=json.dumps(value).encode())
+    (logs / layout.INTERNAL_TOPIC / SEGMENT).write_bytes(encode_frame(record))
+
+
+@pytest.fixture
+def logs(tmp_path):
+    return shutil.copytree(log_dir("small-healthy"), tmp_path / "logs")
+
+
+@pytest.mark.parametrize(
+    ("write", "value", "sign", "code"),
+    [
+        *((records, f"CDM{n}", f"CDM{n} records", "unsupported_record_format") for n in "4567"),
+        (manifest, {"version": 4}, "manifest version 4", "manifest_version_unsupported"),
+        (manifest, {"version": 4, "new": 1}, "manifest version 4", "manifest_unknown_field"),
+        (manifest, {"retention_time": True}, "retention_time in", "manifest_unknown_field"),
+        (journal, 3, "journal version 3", "journal_version_unsupported"),
+        (journal, 4, "journal version 4", "journal_version_unsupported"),
+        (consumers, 4, "consumer metadata version 4", "unsupported_record_version"),
+    ],
+)
+def test_no_answer_deletes_it(logs, tmp_path, capsys, write, value, sign, code):
+    write(logs, value)
+    database = str(tmp_path / "later.db")
+    assert run(["build", str(logs), "-o", database]) == 0
+    assert sign in capsys.readouterr().err
+    for source in (str(logs), database):
+        assert run(["verdict", "--all", source]) == 5
+        before, _, after = capsys.readouterr().out.partition("REFUSES")
+        assert f"A later release of Cursus wrote this directory ({sign}" in before
+        assert "not damage" in before
+        assert code in after
+        assert "empty the log directory" not in after
+    assert run(["query", database, "findings_by_code", "--json"]) == 0
+    for row in json.loads(capsys.readouterr().out):
+        assert row["action"].startswith("Keep the directory as it is")
+    assert run(["bootstrap-plan", str(logs)]) == 1
+    assert "find " not in capsys.readouterr().out
+    assert run(["bootstrap-plan", str(logs), "--delete-later-release"]) == 0
+    assert "-mindepth 1 -delete" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("write", "value"), [(records, "CDM5"), (manifest, {"version": 4})])
+def test_a_report_that_demands_a_clean_bootstrap_has_a_warning(logs, capsys, write, value):
+    write(logs, value)
+    for words in (["manifest", "inspect"], ["backup", "validate"]):
+        storage.main([*words, "--log-dir", str(logs)])
+        assert capsys.readouterr().err.startswith("warning: a later release"), words
+
+
+@pytest.mark.parametrize("magic", [b"CDM3", b"CDM4", b"CDM5", b"CDM6"])
+def test_a_damaged_magic_is_not_a_later_release(logs, capsys, magic):
+    path = logs / "visits" / SEGMENT
+    path.write_bytes(path.read_bytes().replace(b"CDM2", magic, 1))
+    assert run(["verdict", str(logs)]) == 5
+    assert capsys.readouterr().out.startswith("REFUSES")
+
+
+def test_the_name_of_a_later_file_is_enough_to_stop_the_plan(logs):
+    (logs / "visits/partition_0.lineage").write_bytes(b"CLIN0001")
+    (danger,) = plan(str(logs)).dangers
+    assert "a later release" in danger
+    assert plan(str(logs), delete_later_release=True).safe

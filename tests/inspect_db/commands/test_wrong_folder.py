@@ -1,0 +1,84 @@
+"""No command gives an answer about a folder that is not a log directory."""
+
+import shutil
+
+import pytest
+from support.database_help import log_dir
+
+from cursus import layout
+from cursus.cli import storage
+from cursus.evidence import folder
+from inspect_db.cli.program import run
+
+WRONG = {
+    "host/var/lib": "it contains one. The log directory is {}/host/var/lib/cursus",
+    "host": "it contains one. The log directory is {}/host/var/lib/cursus",
+    "host/var/lib/cursus/visits": "one topic. The log directory is {}/host/var/lib/cursus",
+    "host/var/lib/cursus/visits/partition_0": "inside one. The log directory is {}/host/var/lib",
+    "bare/logs/visits": "the folder of one topic. Name the directory that contains",
+    "bare": "The log directory is {}/bare/logs",
+    "": "several. Name one of these: {0}/bare/logs, {0}/host/var/lib/cursus",
+    "ticket": "JSON reports or other JSON files (inventory.json)",
+    "download": "logs.tar.gz. Unpack",
+    "photos": "it contains 2026, and no log directory was found below it",
+}
+
+
+@pytest.fixture(scope="module")
+def tree(tmp_path_factory):
+    root = tmp_path_factory.mktemp("folders")
+    logs = shutil.copytree(log_dir("small-healthy"), root / "host/var/lib/cursus")
+    shutil.copytree(logs / "visits", root / "bare/logs/visits")
+    (logs / "visits/partition_0").mkdir(exist_ok=True)
+    for name in ("ticket/inventory.json", "download/logs.tar.gz", "photos/2026/partition_a.log"):
+        (root / name).parent.mkdir(parents=True)
+        (root / name).write_text("{}")
+    assert run(["build", str(logs), "-o", str(root / "logs.db")]) == 0
+    return root
+
+
+@pytest.mark.parametrize("name", WRONG)
+def test_every_command_says_what_the_folder_is(tree, tmp_path, capsys, name):
+    given, out = str(tree / name), str(tmp_path / "out")
+    commands = [(run, [word, given]) for word in ("verdict", "findings", "inventory")]
+    commands += [(run, [word, given, "-o", out]) for word in ("build", "salvage", "watch")]
+    commands += [
+        (run, ["bootstrap-plan", given, "--expect", out]),
+        (run, ["fixture", "new", given, "case", "--into", out]),
+        (run, ["query", str(tree / "logs.db"), "damage", "--evidence", given]),
+    ]
+    commands += [
+        (storage.main, [*words, "--log-dir", given])
+        for words in storage.COMMANDS
+        if words != ("orphan", "archive")
+    ]
+    for main, words in commands:
+        assert main(words) == 1, words
+        assert WRONG[name].format(tree) in capsys.readouterr().err, words
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_new_volume_starts_clean(tmp_path, capsys):
+    (tmp_path / "lost+found").mkdir()
+    for name in ("lost+found/#12", ".DS_Store", layout.LOG_DIR_LOCK):
+        (tmp_path / name).touch()
+        assert run(["verdict", str(tmp_path)]) == 0
+        assert capsys.readouterr().out.startswith("STARTS CLEAN (EMPTY)")
+
+
+def test_a_log_directory_without_a_manifest_is_still_judged(tree, capsys):
+    assert run(["verdict", str(tree / "bare/logs")]) == 5
+    assert "manifest_missing_with_persisted_topics" in capsys.readouterr().out
+
+
+def test_an_earlier_database_of_a_wrong_folder_has_no_verdict(tree, tmp_path, capsys, monkeypatch):
+    database = str(tmp_path / "old.db")
+    monkeypatch.setattr(folder, "recognise", lambda path: folder.Folder(path, "log_directory"))
+    assert run(["build", str(tree / "host"), "-o", database]) == 0
+    assert run(["verdict", database]) == 1
+    assert WRONG["host"].format(tree) in capsys.readouterr().err
+
+
+def test_the_search_of_an_endless_tree_ends():
+    found = folder.recognise_tree("/tree", lambda _: {"a": True, "b": True})
+    assert "in the first 5,000 folders" in found.mistake

@@ -134,6 +134,9 @@ class _Judge:
         self._add(manifest.findings, 1)
         if text := self.config.exceeded_limit(manifest.partitions or {}):
             self._add([finding("topic_capacity_exceeded", layout.MANIFEST, message=text)], 1)
+        elif text := self.config.exceeded_default(manifest.partitions or {}):
+            text += " by default; a broker starts only if its configuration raises this limit"
+            self._add([finding("default_capacity_exceeded", layout.MANIFEST, message=text)], 1)
         self._add(topics.findings, 2)
         consumers = ConsumerReplay(self._internal_partitions())
         for files in self.survey.partitions:

@@ -8,6 +8,7 @@ syntax error gives a line and a column, and never quotes the file.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -101,8 +102,14 @@ def _unique(pairs: Iterable[tuple[str, Node]]) -> dict[str, Node]:
 def _syntax_error(text: str, index: int, language: str, advice: str) -> ConfigError:
     start = text.rfind("\n", 0, index) + 1
     number, line = text.count("\n", 0, index) + 1, text[start:].partition("\n")[0]
-    if "\u00a0" in line:
-        advice = "replace the no-break space with a normal space"
+    if space := re.search("(^|[:,-]) *\u00a0", text[: start + len(line)], re.MULTILINE):
+        # YAML takes it for a letter, and may fail only on a later line.
+        where = text.count("\n", 0, space.end()) + 1
+        advice = f"replace the no-break space in line {where} with a normal space"
+    elif not text.strip():
+        advice = "the file is empty"
+    elif line.startswith("```"):
+        advice = "remove the Markdown fence"
     elif set(line) & set("“”‘’"):
         advice = "replace the curly quotes with straight quotes"
     elif text.startswith("\t", index):

@@ -66,11 +66,18 @@ def entries(
         elif not bare:
             node.members(f"{name}: settings by name")
         elif not (shared or node.shared):  # an anchor takes effect where its alias is
-            if not node.null:
+            if node.value and not node.null:
                 _refuse_if_guarding(name, bare)
             elif ":" in typed or "=" in typed:
                 raise ConfigError("a key has no value; write 'name: value', with a space")
             warnings.append(f"{name} is not a setting")
+
+
+def refuse_misplaced(members: Mapping[str, Node]) -> None:
+    """Refuse a setting of the broker that is indented so far that it is part of a list entry."""
+    for typed in members:
+        if key := _KEYS.get(_letters(typed)):
+            raise ConfigError(f"{key} is a setting of the broker; indent it less")
 
 
 def _refuse_if_guarding(name: str, letters: str) -> None:

@@ -145,7 +145,7 @@ def _from_file(path: str, warnings: list[str]) -> Iterator[_Given]:
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     names: dict[str, str] = {}
-    ignored: list[str] = []
+    ignored = [] if members else ["the file has no settings"]
     with about(path):
         for name, key, node in keys.entries(members, ignored):
             if key in names:

@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from cursus.settings.document import NULL, Node
+from cursus.settings.keys import refuse_misplaced
 from cursus.settings.table import (
     GUARDED,
     LOG_LEVELS,
@@ -167,6 +168,7 @@ def _user_of_text(text: str) -> User:
 def _user(number: int, node: Node) -> User:
     with about(f"entry {number}"):
         members = dict(node.members("principal, token and permissions"))
+        refuse_misplaced(members)
         with about("principal"):
             principal = name(members.pop("principal", NULL).text())
         with about("token"):
@@ -198,6 +200,7 @@ def _checked_user(principal: str, token: str, permissions: Sequence[str]) -> Use
 
 def _group(node: Node) -> StaticGroup:
     members = node.members("name, topics and topic_partitions")
+    refuse_misplaced(members)
     with about("name"):
         group = name(members.get("name", NULL).typed())
     with about("topics"):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import cursus
-from cursus.server.config import load
+from cursus.settings.load import load
 
 ROOT = Path(__file__).resolve().parents[2]
 

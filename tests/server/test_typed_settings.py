@@ -98,6 +98,9 @@ def test_logins_and_tls_are_switched_on_by_every_spelling(typed, word):
         ("a: &a [*a]", "nested too deeply"),
         pytest.param(ALIASES, "more than 200,000 values", id="aliases"),
         *((USER % f"{sign}s3cret", "line 3, column 12") for sign in "@*!%`\"'"),
+        (USER % "t" + "    enable_sasl: true", "enable_sasl is a setting of the broker"),
+        ("host:\u00a0a\nlog_dir: b", "no-break space in line 1"),
+        ("```yaml\nlog_dir: b\n```", "Markdown fence"),
         (USER % "#s3cret", "no token"),
         (USER % "[s3cret]", "token: a single value"),
         ("sasl_users: [{principal: a, token: b,s3cret, permissions: [admin]}]", "comma"),
@@ -127,6 +130,10 @@ def test_a_guarding_variable_is_never_ignored(given):
 def test_a_file_that_overrides_a_guarding_option_is_named(typed):
     (warning,) = typed("enable_sasl: no", {"enable_sasl": "true"}).warnings
     assert warning.endswith("overrides the option --enable-sasl")
+
+
+def test_an_empty_file_is_named(typed):
+    assert typed("").warnings[0].endswith("the file has no settings")
 
 
 def test_the_storage_gets_no_default_that_deletes(typed):

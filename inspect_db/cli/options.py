@@ -24,10 +24,9 @@ def _as_of(_: click.Context, __: click.Parameter, value: str | None) -> int:
     if value is None:
         return timestamps.from_unix_ns(time.time_ns())
     try:
-        return timestamps.parse(value if "T" in value else f"{value}T00:00:00Z")
-    except ValueError:
-        example = "2026-09-15 or 2026-09-15T12:00:00Z"
-        raise click.BadParameter(f"'{value}' is not a time like {example}") from None
+        return timestamps.parse_typed(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def _config(context: click.Context, _: click.Parameter, value: str | None) -> StartupConfig:

@@ -37,6 +37,8 @@ MOVED: Final = {
     "cursus.replay.survey": "cursus.replay.survey.survey",
     "cursus.replay.topic_making": "cursus.replay.changes.planner",
     "cursus.broker.background": "cursus.broker.upkeep",
+    "cursus.server.config": "cursus.settings.load",
+    "cursus.server.settings": "cursus.settings.table",
     "cursus.broker.open_storage": "cursus.compatibility.storage",
 }
 #: Names that were renamed, or that moved without their module.
@@ -46,6 +48,7 @@ RENAMED: Final = {
     ),
     "cursus.replay.segments:PartitionLog": "cursus.replay.checks.segments:CheckedLog",
     "cursus.replay.start:Start": "cursus.replay.changes.planner:Planner",
+    "cursus.server.config:PERMISSIONS": "cursus.settings.values:PERMISSIONS",
     "cursus.broker.background:Background": "cursus.broker.upkeep:Upkeep",
     "cursus.broker.background:BackgroundSettings": "cursus.broker.settings:UpkeepSettings",
     "cursus.storage.checkpoint_store:PartitionCheckpoints": (

@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 JOBS ?= 2
 
-.PHONY: setup demo browse test quick test-deps lint docs fuzz crash simulate soak survive bench clean
+.PHONY: setup demo browse test quick test-deps lint docs fuzz crash simulate soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
@@ -89,6 +89,11 @@ soak: setup
 survive: setup
 	@$(BIN)/python -m pytest -s tests/client/test_survival.py tests/client/test_tasks.py \
 		--full-size
+
+# A smoke test with the lowest dependencies that pyproject.toml permits, and with the newest; minutes.
+dependencies:
+	@$(PYTHON) tools/try_dependencies.py lowest
+	@$(PYTHON) tools/try_dependencies.py newest
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

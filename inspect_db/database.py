@@ -1,17 +1,19 @@
 """Recognise databases and open them for reading.
 
-A database is an ordinary SQLite file with our application ID and the schema version of this
-release. Databases are not migrated. A database with another version has to be built again.
+A database is an ordinary SQLite file with our application ID and a schema version. A database of
+an earlier release may be all that is left of a log directory, so it is never changed. It is read
+through a temporary copy with the current schema (:mod:`inspect_db.compat`).
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import shlex
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from importlib import resources
 from typing import Final
@@ -20,15 +22,25 @@ from urllib.parse import quote
 import apsw
 
 from cursus.evidence.files import open_file
+from cursus.formats.display import safe_text
+from inspect_db.compat import copies
+from inspect_db.compat.convert import convert
 from inspect_db.failure import Failure
+from inspect_db.sql_scripts import script
 from inspect_db.values import from_name
 
 #: ``pragma application_id`` of every database ("CURS").
 APPLICATION_ID: Final = 0x43555253
 #: ``pragma user_version``: the version of the whole schema.
-SCHEMA_VERSION: Final = 4
+SCHEMA_VERSION: Final = 5
+#: The schema versions of all releases.
+READABLE_VERSIONS: Final = (2, 4, SCHEMA_VERSION)
 NO_TEMPORARY_SPACE: Final = (
     "no space left for temporary files; set TMPDIR to a directory with more space"
+)
+_SCHEMA_2_NOTE: Final = (
+    "note: %s has schema 2. The release that built it made fewer checks, so its verdict may miss "
+    "problems. A current verdict and record metadata need a new build."
 )
 _MAGIC: Final = b"SQLite format 3\0"
 
@@ -42,15 +54,15 @@ def schema_scripts() -> tuple[tuple[str, str], ...]:
     """The name and text of each script in ``schema/``, in the order in which they are executed."""
     folder = resources.files("inspect_db") / "schema"
     scripts = sorted(item.name for item in folder.iterdir() if item.name.endswith(".sql"))
-    return tuple((name, (folder / name).read_text("utf-8")) for name in scripts)
+    return tuple((name, script("schema", name)) for name in scripts)
 
 
 @contextmanager
 def empty_database() -> Iterator[apsw.Connection]:
     """Create a database in memory that has the schema of this release and no rows."""
     with closing(apsw.Connection(":memory:")) as connection:
-        for _, script in schema_scripts():
-            connection.execute(script)
+        for _, text in schema_scripts():
+            connection.execute(text)
         yield connection
 
 
@@ -78,7 +90,65 @@ def is_database_file(path: str) -> bool:
 
 
 def open_database(path: str) -> apsw.Connection:
-    """Open a database read-only. Raises :class:`DatabaseFileError`."""
+    """Open a database of any release read-only. Raises :class:`DatabaseFileError`."""
+    try:
+        return _connect(readable_path(path))
+    except apsw.Error as error:
+        raise DatabaseFileError(f"{path} cannot be read ({error})") from None
+
+
+def readable_path(path: str) -> str:
+    """The file that has the content of a database in the current schema.
+
+    This is ``path`` itself, or a temporary copy. Raises :class:`DatabaseFileError`.
+    """
+    version = _checked_version(path)
+    if version == SCHEMA_VERSION:
+        return path
+    try:
+        return copies.copy_of(path, _write_converted)
+    except apsw.FullError:
+        reason = NO_TEMPORARY_SPACE
+    # Values of the wrong kind occur if another program has changed the database.
+    except (apsw.Error, OSError, ValueError, TypeError, AttributeError, OverflowError) as error:
+        reason = str(error)
+    raise DatabaseFileError(
+        f"{path} has schema version {version}, and converting a temporary copy of it failed "
+        f"({reason}); the file is unchanged"
+    )
+
+
+def _write_converted(path: str, target: str) -> None:
+    with closing(_connect(path)) as original, closing(apsw.Connection(target)) as copy:
+        copy.pragma("journal_mode", "off")
+        copy.pragma("synchronous", "off")
+        with copy.backup("main", original, "main") as backup:
+            backup.step()
+        copy.pragma("journal_mode", "off")  # the original may have brought a write-ahead log
+        # The handler lets Python react to Ctrl-C during a long statement.
+        copy.set_progress_handler(lambda: False, 100_000)
+        with empty_database() as current:
+            convert(copy, current)
+        copy.pragma("user_version", SCHEMA_VERSION)
+        if original.pragma("user_version") == 2:
+            logging.getLogger(__name__).warning(_SCHEMA_2_NOTE, safe_text(os.path.basename(path)))
+
+
+@contextmanager
+def as_stored(connection: apsw.Connection) -> Iterator[apsw.Connection]:
+    """The database of ``connection`` with the schema that it has on disk."""
+    try:
+        original = copies.original_of(connection.filename)
+    except UnicodeDecodeError:  # no copy has such a name
+        original = None
+    if original is None:
+        yield connection
+    else:
+        with closing(_connect(original)) as stored:
+            yield stored
+
+
+def _checked_version(path: str) -> int:
     if not os.path.exists(path):
         raise DatabaseFileError(f"{path}: no such file")
     if os.path.isdir(path):
@@ -86,22 +156,23 @@ def open_database(path: str) -> apsw.Connection:
     if not is_database_file(path):
         raise DatabaseFileError(f"{path} is not a database made by `inspect-db build`")
     try:
-        connection = _connect(path)
-        version = int(connection.pragma("user_version"))
+        with closing(_connect(path)) as connection:
+            version = int(connection.pragma("user_version"))
     except apsw.Error as error:
         raise DatabaseFileError(
             f"{path} cannot be read ({error}); build it again: "
             f"inspect-db build LOG_DIR -o {shlex.quote(path)}"
         ) from None
-    if version != SCHEMA_VERSION:
+    if version not in READABLE_VERSIONS:
         where = built_from(path) or "LOG_DIR"
-        connection.close()
+        older = " and ".join(map(str, READABLE_VERSIONS[:-1]))
         raise DatabaseFileError(
-            f"{path} has schema version {version}, this release reads {SCHEMA_VERSION}; "
+            f"{path} has schema version {version}, this release reads {SCHEMA_VERSION} "
+            f"(and the older {older}); use the release that made it, or "
             f"build it again: inspect-db build {shlex.quote(where)} "
             f"-o {shlex.quote(path)}"
         )
-    return connection
+    return version
 
 
 def read_only_uri(path: str) -> str:
@@ -144,12 +215,16 @@ def reading(path: str) -> Iterator[apsw.Connection]:
 
 @dataclass(frozen=True, slots=True)
 class SchemaObject:
-    """A table or view. ``columns`` maps the name of each column to its description."""
+    """A table or view. ``columns`` maps the name of each column to its description.
+
+    ``deprecated`` does the same for the columns that only programs for older releases need.
+    """
 
     type: str
     name: str
     comment: str
     columns: dict[str, str]
+    deprecated: dict[str, str] = field(default_factory=dict)
 
     @property
     def hidden(self) -> bool:
@@ -161,7 +236,7 @@ class SchemaObject:
 
 
 _OBJECT: Final = re.compile(r"create (table|view) (\w+) \( -- (.+)", re.IGNORECASE)
-_COLUMN: Final = re.compile(r"    (\w+)(?: [^-]*)?,? -- (.+)")
+_COLUMN: Final = re.compile(r"    (\w+)(?: .*?)??,? -- (.+)")
 
 
 def described(statement: str) -> SchemaObject:
@@ -170,19 +245,25 @@ def described(statement: str) -> SchemaObject:
     found = _OBJECT.fullmatch(head)
     if found is None:
         raise ValueError(f"no comment after the name: {head}")
-    columns = {}
+    columns: dict[str, str] = {}
+    deprecated: dict[str, str] = {}
     for line in lines:
         if line.startswith(")"):
             break
         if match := _COLUMN.fullmatch(line):
-            columns[match[1]] = match[2]
-    return SchemaObject(found[1].lower(), found[2], found[3], columns)
+            (deprecated if match[2].startswith("Deprecated") else columns)[match[1]] = match[2]
+    return SchemaObject(found[1].lower(), found[2], found[3], columns, deprecated)
+
+
+def _schema_text() -> str:
+    return "\n".join(text for _, text in schema_scripts())
 
 
 @cache
 def _all_objects() -> tuple[SchemaObject, ...]:
-    text = "\n".join(script for _, script in schema_scripts())
-    statements = re.findall(r"^create (?:table|view) .+?;$", text, re.MULTILINE | re.DOTALL)
+    statements = re.findall(
+        r"^create (?:table|view) \w+ \( -- .+?;$", _schema_text(), re.MULTILINE | re.DOTALL
+    )
     return tuple(described(statement) for statement in statements)
 
 
@@ -191,6 +272,8 @@ def schema_objects() -> dict[str, SchemaObject]:
     return {item.name: item for item in _all_objects() if not item.hidden}
 
 
+@cache
 def hidden_tables() -> tuple[str, ...]:
-    """The names of all undocumented tables."""
-    return tuple(item.name for item in _all_objects() if item.hidden)
+    """The names of the tables and views that no listing shows: internal and deprecated ones."""
+    names = re.findall(r"^create (?:table|view) (\w+)", _schema_text(), re.MULTILINE)
+    return tuple(name for name in names if name not in schema_objects())

@@ -8,6 +8,9 @@ that depend on the clock. Each table has its own digest, so a comparison shows w
 The digest also covers payloads that are not in the database, because ``files.content`` is a digest
 of each log.
 
+A database of an earlier release has the digest that its release printed, so a digest that was
+written down still identifies it.
+
 Source: docs/design.md, principle 9.
 """
 
@@ -19,20 +22,18 @@ from typing import Final
 
 import apsw
 
-from inspect_db.database import schema_objects
+from inspect_db.database import as_stored, described, schema_objects
 from inspect_db.values import SqlValue
 
-_NOT_EVIDENCE: Final = {"build", "finding_codes"}
+_NOT_EVIDENCE: Final = {"build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"}
 _LEFT_OUT: Final = {
     "files": {
         *("modified_at", "mtime_ns", "changed_at", "ctime_ns", "mode", "device", "inode"),
         *("size", "sha256", "changed"),
     },
-    # The files that the broker writes at startup include the current time.
-    "recovery_actions": {"detail"},
 }
 #: Row IDs, which can differ between databases. They are used only for sorting.
-_ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id"}
+_ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id", "index_finding_id"}
 _CONDITIONS: Final = {
     "findings": "code not in ('txn_expiry_due', 'file_changed_while_reading')",
     "recovery_actions": "kind <> 'expire_transaction'",
@@ -41,9 +42,34 @@ _CONDITIONS: Final = {
 
 def table_digests(connection: apsw.Connection) -> Iterator[tuple[str, int, str]]:
     """The name, number of rows and digest of each table, sorted by name."""
-    tables = {item.name for item in schema_objects().values() if item.type == "table"}
-    for table in sorted((tables | {"records"}) - _NOT_EVIDENCE):
-        yield (table, *_digest(connection, table))
+    with as_stored(connection) as stored:
+        for table, columns in sorted(_covered(stored).items()):
+            yield (table, *_digest(stored, table, columns))
+
+
+def _covered(connection: apsw.Connection) -> dict[str, list[str]]:
+    """The tables that the digest covers, with their columns. The file itself tells which."""
+    rows = connection.execute(
+        "select name, sql from sqlite_schema "
+        "where (type = 'table' or name = 'records') and name not like 'sqlite_%'"
+    )
+    statements = {str(name): str(sql) for name, sql in rows if name not in _NOT_EVIDENCE}
+    if connection.pragma("user_version") == 2:
+        names = "select name from pragma_table_info(?)"
+        found = {
+            table: [str(column) for (column,) in connection.execute(names, (table,))]
+            for table in statements
+        }
+        found["record_rows"] = found.pop("records", [])
+        return found
+    found = {
+        table: list(described(sql).columns)
+        for table, sql in statements.items()
+        if table in schema_objects()
+    }
+    # The files that the broker writes at startup include the current time.
+    found["recovery_actions"] = [it for it in found.get("recovery_actions", ()) if it != "detail"]
+    return found
 
 
 def digest(connection: apsw.Connection) -> str:
@@ -54,19 +80,19 @@ def digest(connection: apsw.Connection) -> str:
     return whole.hexdigest()
 
 
-def _digest(connection: apsw.Connection, table: str) -> tuple[int, str]:
+def _digest(connection: apsw.Connection, table: str, columns: list[str]) -> tuple[int, str]:
     value = hashlib.sha256()
     count = 0
-    rows = _records(connection) if table == "records" else _rows(connection, table)
+    of_records = table in {"records", "record_rows"}
+    rows = _records(connection, columns) if of_records else _rows(connection, table, columns)
     for row in rows:
         value.update(repr(row).encode("utf-8", "surrogatepass"))
         count += 1
     return count, value.hexdigest()
 
 
-def _records(connection: apsw.Connection) -> Iterator[tuple[SqlValue, ...]]:
+def _records(connection: apsw.Connection, columns: list[str]) -> Iterator[tuple[SqlValue, ...]]:
     """All records, sorted by the path of their file, without file IDs."""
-    columns = [str(row[1]) for row in connection.execute("pragma table_info(records)")]
     shown = ", ".join(column for column in columns if column != "file_id")
     files = connection.execute("select file_id from files order by cast(path as blob)").fetchall()
     for file_id in files:
@@ -75,8 +101,9 @@ def _records(connection: apsw.Connection) -> Iterator[tuple[SqlValue, ...]]:
         )
 
 
-def _rows(connection: apsw.Connection, table: str) -> Iterable[tuple[SqlValue, ...]]:
-    columns = [str(row[1]) for row in connection.execute(f"pragma table_info({table})")]
+def _rows(
+    connection: apsw.Connection, table: str, columns: list[str]
+) -> Iterable[tuple[SqlValue, ...]]:
     left_out = _LEFT_OUT.get(table, set()) | _ROW_NUMBERS
     wanted = [column for column in columns if column not in left_out]
     shown = [_shown(table, column) for column in wanted]

@@ -24,9 +24,11 @@ import sqlalchemy as sa
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from inspect_db.database import (
+    SchemaObject,
     empty_database,
-    open_database,
+    hidden_tables,
     read_only_uri,
+    readable_path,
     schema_objects,
 )
 
@@ -39,6 +41,10 @@ class AnyValue(TypeDecorator[Any]):
 
     impl = sa.types.NullType
     cache_ok = True
+
+    def get_col_spec(self, **_: Any) -> str:
+        """The name of the type in SQL."""
+        return "ANY"
 
     def coerce_compared_value(self, op: Any, value: Any) -> TypeEngine[Any]:
         """Allow comparison with a value of any type."""
@@ -62,8 +68,9 @@ _TYPES: Final[dict[str, type[TypeEngine[Any]]]] = {
 def _tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str, sa.Table]]:
     metadata = sa.MetaData()
     found = {}
-    for item in schema_objects().values():
-        rows = connection.execute("select name, type, pk from pragma_table_info(?)", (item.name,))
+    deprecated = (SchemaObject("view", name, "Deprecated.", {}) for name in hidden_tables())
+    for item in (*schema_objects().values(), *(it for it in deprecated if not it.hidden)):
+        rows = connection.execute("select name, type, pk from pragma_table_xinfo(?)", (item.name,))
         keys = {
             str(column): f"{table}.{other}"
             for column, table, other in connection.execute(
@@ -77,7 +84,7 @@ def _tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str, sa.Tabl
                 (_TYPES.get(str(declared), AnyValue) if item.type == "table" else AnyValue)(),
                 *([sa.ForeignKey(keys[str(name)])] if name in keys else []),
                 primary_key=bool(pk),
-                comment=item.columns[str(name)],
+                comment=(item.columns | item.deprecated).get(str(name), item.comment),
             )
             for name, declared, pk in rows
         ]
@@ -95,5 +102,4 @@ def engine(path: str) -> sa.Engine:
 
     Raises :class:`inspect_db.database.DatabaseFileError`.
     """
-    open_database(path).close()
-    return sa.create_engine(f"sqlite:///{read_only_uri(path)}&uri=true")
+    return sa.create_engine(f"sqlite:///{read_only_uri(readable_path(path))}&uri=true")

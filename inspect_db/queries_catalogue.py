@@ -23,7 +23,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cache
 from importlib import resources
 from typing import Any, Final, Literal
@@ -31,8 +31,15 @@ from typing import Any, Final, Literal
 import apsw
 
 from cursus.formats import timestamps
-from inspect_db.database import NO_TEMPORARY_SPACE, DatabaseFileError, open_database, read_only_uri
+from inspect_db.database import (
+    NO_TEMPORARY_SPACE,
+    SCHEMA_VERSION,
+    DatabaseFileError,
+    read_only_uri,
+    readable_path,
+)
 from inspect_db.failure import Failure
+from inspect_db.sql_scripts import script
 from inspect_db.values import DIGITS, SqlValue, name, number, time_text
 
 #: Subjects of the queries, in the order in which an investigator needs them.
@@ -43,6 +50,8 @@ OCCASIONS: Final = (
     "damage and backups",
     "space",
 )
+#: Queries whose answer an older schema did not store, so that it has to come from the records.
+_FROM_RECORDS: Final = {2: ("producer_gaps", "transaction_outcomes"), 4: ("behind_damage",)}
 Need = Literal["records", "payloads"]
 _FIELD: Final = re.compile(r"-- (title|question|occasion|how to read|needs): (.+)")
 _PARAMETER: Final = re.compile(
@@ -112,12 +121,14 @@ class NamedQuery:
         """The parameters that name another database."""
         return tuple(item for item in self.parameters if item.kind == "database")
 
-    def missing(self, records: str, payload_bytes: int) -> str | None:
+    def missing(
+        self, records: str, payload_bytes: int, version: int = SCHEMA_VERSION
+    ) -> str | None:
         """The data that the query needs but the database lacks, and the build option that adds it.
 
-        ``records`` and ``payload_bytes`` are from the table ``build``.
+        ``records``, ``payload_bytes`` and the schema ``version`` are from the table ``build``.
         """
-        if self.needs and records != "all":
+        if (self.needs or self.name in _FROM_RECORDS.get(version, ())) and records != "all":
             return (
                 f"The query {self.name} needs the records of all topics. Build the database "
                 "again with --records all."
@@ -184,8 +195,24 @@ def named_queries() -> dict[str, NamedQuery]:
     return {query.name: query for query in ordered}
 
 
-def _parse(query: str, text: str) -> NamedQuery:
-    fields: dict[str, str] = {}
+@cache
+def deprecated_queries() -> dict[str, NamedQuery]:
+    """The queries of schema 2 that no longer exist, or that had more columns or parameters."""
+    found = {}
+    for entry in script("compat", "queries.sql").split("\n-- name: ")[1:]:
+        query, text = entry.split("\n", 1)
+        old = _parse(
+            query, text, {"title": query, "question": "", "occasion": "", "how to read": ""}
+        )
+        if current := named_queries().get(query):
+            sql = f"with answer as (\n{current.sql}\n)\n{old.sql}"
+            old = replace(current, sql=sql, parameters=current.parameters + old.parameters)
+        found[query] = old
+    return found
+
+
+def _parse(query: str, text: str, defaults: Mapping[str, str] | None = None) -> NamedQuery:
+    fields = dict(defaults or {})
     needs: list[Any] = []
     parameters: list[Parameter] = []
     lines = text.splitlines()
@@ -217,9 +244,15 @@ def _parse(query: str, text: str) -> NamedQuery:
     )
 
 
-def get(query: str) -> NamedQuery:
-    """The query with this name. Raises :class:`QueryError`."""
+def get(query: str, *, deprecated_columns: bool = False) -> NamedQuery:
+    """The query with this name. Raises :class:`QueryError`.
+
+    ``deprecated_columns`` appends the columns that the query had in schema 2, for output that
+    programs read.
+    """
     found = named_queries().get(query)
+    if found is None or deprecated_columns:
+        found = deprecated_queries().get(query, found)
     if found is None:
         near = difflib.get_close_matches(query, named_queries(), n=1)
         hint = "use --sql for a statement" if " " in query else "`inspect-db queries` lists them"
@@ -236,10 +269,14 @@ def run(
 
     Other databases remain attached, because the rows are read after this function returns.
     """
+    old = deprecated_queries().get(query.name)
+    if old and any(item.name in given for item in {*old.parameters} - {*query.parameters}):
+        query = old
     values = query.bind(given)
     _check(connection, query, "main")
     # If the query also reads another database, a name might be only in that database.
-    if not query.databases:
+    # A deprecated query answers with no rows, as it did when it was released.
+    if not query.databases and query.name in named_queries():
         _check_names(connection, {key: values[key] for key in given if key in _NAMED})
     for item in query.databases:
         attach(connection, item.name, given[item.name])
@@ -249,10 +286,10 @@ def run(
 
 def _check(connection: apsw.Connection, query: NamedQuery, schema: str) -> None:
     """Raise :class:`QueryError` if the database lacks data that the query needs."""
-    ((records, payload_bytes),) = connection.execute(
-        f"select records, payload_bytes from {schema}.build"
+    ((records, payload_bytes, version),) = connection.execute(
+        f"select records, payload_bytes, schema_version from {schema}.build"
     ).fetchall()
-    missing = query.missing(str(records), int(str(payload_bytes)))
+    missing = query.missing(str(records), int(str(payload_bytes)), int(str(version)))
     if missing is not None:
         raise QueryError(missing if schema == "main" else f"{schema}: {missing}")
 
@@ -274,17 +311,17 @@ def _check_names(connection: apsw.Connection, given: Mapping[str, SqlValue]) -> 
 def attach(connection: apsw.Connection, schema: str, path: str) -> None:
     """Attach another database with the name ``schema``.
 
-    Raises :class:`QueryError` unless it is a database of this release.
+    Raises :class:`QueryError` unless this release can read it.
     """
     try:
-        open_database(path).close()
+        readable = readable_path(path)
     except DatabaseFileError as error:
         raise QueryError(str(error)) from None
     authorizer, connection.authorizer = connection.authorizer, None
     try:
         if schema in connection.db_names():
             connection.execute(f'detach "{schema}"')
-        connection.execute(f'attach ? as "{schema}"', (read_only_uri(path),))
+        connection.execute(f'attach ? as "{schema}"', (read_only_uri(readable),))
     except apsw.Error as error:
         raise QueryError(f"{path} cannot be attached: {error}") from None
     finally:

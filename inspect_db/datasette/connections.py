@@ -22,7 +22,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -33,7 +33,7 @@ from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
 from cursus.formats.display import safe_bytes
-from inspect_db.database import hidden_tables, read_only_uri
+from inspect_db.database import DatabaseFileError, hidden_tables, read_only_uri, readable_path
 from inspect_db.datasette.metadata import LABELS
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
@@ -70,12 +70,15 @@ class Cost:
     """The memory that the response to a request uses.
 
     ``query`` is true if the page can report that rows were omitted. On other pages, a response that
-    is too large is an error.
+    is too large is an error. ``table`` is the requested table or named query, and ``export`` is
+    true if the client asks for JSON or CSV.
     """
 
     lane: Lane
     query: bool = False
     csv: bool = False
+    table: str = ""
+    export: bool = False
     held: int = 0
     ended: bool = False
 
@@ -230,6 +233,10 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         """The tables that Datasette does not list."""
         return [*hidden_tables(), *_STATISTICS]
 
+    async def view_names(self) -> list[str]:
+        """The views that Datasette lists. It has no hidden views, but serves unlisted ones."""
+        return [name for name in await super().view_names() if name not in hidden_tables()]
+
     async def label_column_for_table(self, table: str) -> str | None:
         """The column that other tables show when they refer to a row of this table."""
         return LABELS.get(table)
@@ -243,8 +250,11 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         if write:
             raise sqlite3.OperationalError("a database is read-only")
         seen = signature(self.path)
+        path = str(self.path)
+        with suppress(DatabaseFileError):  # Datasette can still show the tables as they are
+            path = readable_path(path)
         connection = sqlite3.connect(
-            read_only_uri(self.path) if seen is not None else ":memory:",
+            read_only_uri(path) if seen is not None else ":memory:",
             uri=seen is not None,
             check_same_thread=False,
             factory=EvidenceConnection,

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from inspect_db import database as database_files
 from inspect_db import functions
-from inspect_db.database import SCHEMA_VERSION
+from inspect_db.database import READABLE_VERSIONS
 from inspect_db.datasette.addresses import typed_name
 from inspect_db.datasette.connections import (
     EvidenceConnection,
@@ -73,13 +73,13 @@ def database_version(path: str | None) -> int | None:
 def is_ours(datasette: Any, name: str) -> bool:
     """Is the database with this name one of ours, and can this release read it?"""
     database = datasette.databases.get(name)
-    return database is not None and database_version(database.path) == SCHEMA_VERSION
+    return database is not None and database_version(database.path) in READABLE_VERSIONS
 
 
 def ours(datasette: Any) -> Iterator[tuple[str, Any]]:
     """Yield each of our databases that this release can read, with its name."""
     for name, database in datasette.databases.items():
-        if database_version(database.path) == SCHEMA_VERSION:
+        if database_version(database.path) in READABLE_VERSIONS:
             yield name, database
 
 

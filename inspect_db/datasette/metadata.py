@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
 from html import escape
 from importlib import resources
@@ -21,7 +21,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from cursus.replay.verdict_text import HEADLINES
-from inspect_db.database import hidden_tables, reading, schema_objects
+from inspect_db.database import SCHEMA_VERSION, hidden_tables, reading, schema_objects
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.queries_catalogue import NamedQuery, Parameter, named_queries
 
@@ -56,7 +56,10 @@ def tables() -> dict[str, dict[str, Any]]:
     """The metadata of each table and view."""
     found: dict[str, dict[str, Any]] = {}
     for item in schema_objects().values():
-        entry: dict[str, Any] = {"description": item.comment, "columns": item.columns}
+        entry: dict[str, Any] = {
+            "description": item.comment,
+            "columns": item.columns | item.deprecated,
+        }
         for name, value in DEFAULTS.get(item.name, {}).items():
             if name in {"_sort", "_sort_desc"}:
                 entry[name[1:]] = value
@@ -142,19 +145,25 @@ def document(path: str) -> dict[str, Any]:
 
 
 def queries(
-    records: str, payload_bytes: int, given: Given | None = None
+    records: str,
+    payload_bytes: int,
+    given: Given | None = None,
+    *,
+    version: int = SCHEMA_VERSION,
+    more: Iterable[NamedQuery] = (),
 ) -> dict[str, dict[str, Any]]:
     """Every named query as a canned query.
 
     ``given`` returns the SQL for the value of a parameter. By default, this SQL uses the functions
     of the plugin. ``records`` and ``payload_bytes`` are the options with which the database was
     built. If the database lacks data that a query needs, the query returns only a message.
+    ``version`` is the schema with which it was built. ``more`` adds or replaces queries.
     """
     found = {}
-    for query in named_queries().values():
+    for query in (*named_queries().values(), *more):
         if query.databases:
             continue  # clients must not open other files
-        missing = query.missing(records, payload_bytes)
+        missing = query.missing(records, payload_bytes, version)
         found[query_name(query.name)] = {
             "sql": form_sql(query, given or _given)
             if missing is None

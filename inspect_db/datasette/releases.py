@@ -11,7 +11,9 @@ from typing import Any
 from datasette import Forbidden
 
 from inspect_db.datasette import metadata
-from inspect_db.datasette.addresses import Addresses
+from inspect_db.datasette.addresses import Addresses, query_name
+from inspect_db.datasette.connections import current_cost
+from inspect_db.queries_catalogue import NamedQuery, deprecated_queries, named_queries
 
 
 def stores_metadata(datasette: Any) -> bool:
@@ -45,9 +47,27 @@ async def check(datasette: Any, actor: Any, database: str) -> None:
 async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
     """The named queries in the form that Datasette 0.65 expects."""
     found = await datasette.get_database(database).execute(
-        "select records, payload_bytes from build"
+        "select records, payload_bytes, schema_version from build"
     )
-    return metadata.queries(*found.first())
+    records, payload_bytes, version = found.first()
+    return metadata.queries(records, payload_bytes, version=version, more=_deprecated(datasette))
+
+
+def _deprecated(datasette: Any) -> list[NamedQuery]:
+    """The deprecated queries to offer.
+
+    Datasette lists every query that it is given. So Datasette 0.65 gets a deprecated query only
+    during a request for it, and deprecated columns only for JSON and CSV.
+    """
+    if stores_metadata(datasette):
+        return list(deprecated_queries().values())
+    request = current_cost()
+    return [
+        query
+        for name, query in deprecated_queries().items()
+        if request is not None and request.table == query_name(name)
+        if request.export or name not in named_queries()
+    ]
 
 
 async def describe(datasette: Any, addresses: Addresses, database: str) -> None:

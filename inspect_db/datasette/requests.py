@@ -50,7 +50,8 @@ class Place:
     def cost(self) -> Cost:
         """The threads that may handle the request, and the limits that apply to it."""
         lane: Lane = "page" if self.page else "sql" if self.sql else "table"
-        return Cost(lane, self.sql or self.table.startswith(QUERY), self.format == "csv")
+        query = self.sql or self.table.startswith(QUERY)
+        return Cost(lane, query, self.format == "csv", self.table, self.format in _FORMATS)
 
 
 def guard(datasette: Any) -> Callable[[App], App]:

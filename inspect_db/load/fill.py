@@ -29,6 +29,7 @@ from cursus.replay.startup import judge
 from cursus.replay.survey.survey import Survey, survey
 from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION, schema_scripts
 from inspect_db.load.consumers import load_consumers, replay_all
+from inspect_db.load.deprecated import load_runs
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.files import Content, load_files, stamp
 from inspect_db.load.findings import load_build, load_changes, load_findings
@@ -50,6 +51,7 @@ from inspect_db.load.update import (
     from_nothing,
 )
 from inspect_db.load.writer import Writer, open_for_writing, prepare
+from inspect_db.sql_scripts import script
 
 #: Errors that can occur if another program has changed the old database.
 _SPOILED: Final = (
@@ -165,6 +167,7 @@ class _Fill:
             changed, appeared = tuple(it for it in changed if not evidence.is_held(it)), ()
         load_changes(writer, changed, appeared, judged)
         load_build(writer, options, judged, document, refusal, len(changed) + len(appeared))
+        connection.execute(script("compat", "columns.sql"))
         connection.execute("commit")
         _gather_statistics(connection)
         return BuildResult(
@@ -259,6 +262,7 @@ def load_plan(
     load_checkpoints(writer, judged)
     load_aggregates(writer, judged)
     load_findings(writer, judged)
+    load_runs(writer, judged)
 
 
 def _inventory(evidence: Evidence, known: KnownSegments) -> tuple[bytes | None, str | None]:

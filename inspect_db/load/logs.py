@@ -192,6 +192,8 @@ def _partition(
         "damaged_offsets": offsets.count("damaged"),
         "cut_position": log.cut[1] if log.cut else None,
         "readable": log.readable,
+        "data_records": offsets.unread(0),
+        "unreachable_data_records": offsets.unreachable(0),
     }
 
 

@@ -6,6 +6,7 @@
 --   reason.
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.
+-- parameter partition: Number of the partition; all partitions if omitted. [integer]
 select
     epoch,
     revision,
@@ -20,5 +21,6 @@ select
 from offset_history
 where group_name = :group
   and (:topic is null or topic = :topic)
+  and (:partition is null or partition = :partition)
   and state <> 'deleted'
 order by topic, epoch, revision, partition

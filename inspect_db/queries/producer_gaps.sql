@@ -3,6 +3,7 @@
 -- occasion: transactions and producers
 -- how to read: For each missing number, the producer sent a record that is not in the log.
 --   `offset_before` and `offset_after` are the offsets of the records before and after the gap.
+-- parameter topic: Name of the topic; all topics if omitted.
 select
     topic,
     partition,
@@ -13,4 +14,6 @@ select
     offset_before,
     offset_after
 from producer_gaps
+where :topic is null
+   or topic = :topic
 order by topic, partition, producer, producer_epoch, first_missing

@@ -6,6 +6,7 @@
 --   startup. `inspect-db dump` shows the content of the record.
 -- needs: records
 -- parameter key: The complete key. (required)
+-- parameter topic: Name of the topic; all topics if omitted.
 select
     topic,
     partition,
@@ -15,4 +16,5 @@ select
     position
 from records
 where key = :key
+  and (:topic is null or topic = :topic)
 order by topic, partition, record_offset

@@ -13,7 +13,8 @@ create table build ( -- How and when this database was built. The table has one 
     config text not null, -- Broker settings that the verdict assumes, as a JSON object.
     changed_files integer not null, -- Number of files that changed during the build. If this number is 0, the database shows the log directory at a single point in time.
     inventory blob, -- Output of `cursus-storage manifest inspect`, or null if the command fails.
-    inventory_error any -- Error message of `cursus-storage manifest inspect`, or null if the command succeeds.
+    inventory_error any, -- Error message of `cursus-storage manifest inspect`, or null if the command succeeds.
+    records_mode text as (records) -- Deprecated: use `records`.
 ) strict;
 
 create table files ( -- Every file and directory in the log directory.
@@ -58,7 +59,10 @@ create table topics ( -- Every topic that the manifest declares or that has a di
     partitioner any, -- How records are assigned to partitions: `hash_key` or `round_robin`.
     auth_policy any, -- Authorization policy, which decides who may read and write.
     retention_hours any, -- Retention time in hours; 0 means the broker's default.
-    retention_bytes any -- Retention size in bytes; 0 means the broker's default.
+    retention_bytes any, -- Retention size in bytes; 0 means the broker's default.
+    directory integer, -- Deprecated: use the `files` table.
+    partitions any as (declared_partitions), -- Deprecated: use `declared_partitions`.
+    storage_partitions integer -- Deprecated: use `partitions_on_disk`.
 ) strict, without rowid;
 
 create table partitions ( -- Every partition that has files, and the offsets at which its log begins and ends.
@@ -78,6 +82,14 @@ create table partitions ( -- Every partition that has files, and the offsets at 
     damaged_offsets any not null, -- Number of damaged offsets. The `damage` table lists them.
     cut_position integer, -- Byte position at which a broker would truncate the last segment at startup; null if the broker would not truncate this segment.
     readable integer not null, -- 1 if all segments of the partition could be read, 0 if not.
+    data_records integer, -- Number of different offsets of reachable records, without control records. A new group has to read this many.
+    unreachable_data_records integer, -- The same number for offsets that only unreachable records have.
+    internal integer as (topic = '__consumer_offsets'), -- Deprecated: use `topic`.
+    first_offset any, -- Deprecated: use `log_start`.
+    record_count integer as (live_records), -- Deprecated: use `live_records`.
+    segment_count integer as (live_segments), -- Deprecated: use `live_segments`.
+    deleted_count integer as (deleted_segments), -- Deprecated: use `deleted_segments`.
+    damaged integer, -- Deprecated: use `damaged_offsets`.
     primary key (topic, partition)
 ) strict, without rowid;
 
@@ -104,7 +116,12 @@ create table segments ( -- Every segment file. The file names end in .log or .lo
     largest_record integer not null, -- Size of the largest record in bytes.
     keyed_records integer not null, -- Number of records with a key.
     transactional_records integer not null, -- Number of records with a transactional id.
-    control_records integer not null -- Number of commit and abort markers.
+    control_records integer not null, -- Number of commit and abort markers.
+    deleted integer as (state = 'deleted'), -- Deprecated: use `state`.
+    record_count integer as (reachable_records), -- Deprecated: use `reachable_records`.
+    expected_next any, -- Deprecated: use `last_offset`.
+    missing_offsets any, -- Deprecated: use the `damage` table.
+    unreachable_records integer as (records - reachable_records) -- Deprecated: use `records` and `reachable_records`.
 ) strict;
 
 create index segments_by_partition on segments (topic, partition, base_offset);
@@ -191,7 +208,10 @@ create view records ( -- Every record of the segment files.
     path, -- Path of the segment file.
     file_id, -- ID of the segment file.
     position, -- Byte position of the record's length prefix in the file.
-    length -- Size of the record in bytes, including the length prefix.
+    length, -- Size of the record in bytes, including the length prefix.
+    epoch, -- Deprecated: use `producer_epoch`.
+    deleted, -- Deprecated: use `state`.
+    reachable -- Deprecated: use `state`.
 ) as
 select
     s.topic,
@@ -225,7 +245,10 @@ select
     f.path,
     r.file_id,
     r.position,
-    r.length
+    r.length,
+    h.producer_epoch,
+    s.state = 'deleted',
+    r.position < s.reachable_bytes
 from segments as s
 join files as f on f.file_id = s.file_id
 join _record_rows as r on r.file_id = s.file_id
@@ -246,20 +269,42 @@ create view inventory ( -- The segments in the output of `cursus-storage manifes
     size -- Size of the segment in bytes.
 ) as
 select
-    t.value ->> 'name',
-    p.value ->> 'id',
-    iif(typeof(p.value ->> 'log_start') = 'real', substr('0' || (p.value -> 'log_start'), -20), p.value ->> 'log_start'),
-    iif(typeof(p.value ->> 'log_end') = 'real', substr('0' || (p.value -> 'log_end'), -20), p.value ->> 'log_end'),
-    iif(typeof(p.value ->> 'hwm') = 'real', substr('0' || (p.value -> 'hwm'), -20), p.value ->> 'hwm'),
-    s.value ->> 'state',
-    s.value ->> 'path',
-    iif(typeof(s.value ->> 'base_offset') = 'real', substr('0' || (s.value -> 'base_offset'), -20), s.value ->> 'base_offset'),
-    iif(typeof(s.value ->> 'first_offset') = 'real', substr('0' || (s.value -> 'first_offset'), -20), s.value ->> 'first_offset'),
-    iif(typeof(s.value ->> 'last_offset') = 'real', substr('0' || (s.value -> 'last_offset'), -20), s.value ->> 'last_offset'),
-    s.value ->> 'record_count',
-    s.value ->> 'size'
+    json_extract(t.value, '$.name'),
+    json_extract(p.value, '$.id'),
+    @json_number(p.value, log_start),
+    @json_number(p.value, log_end),
+    @json_number(p.value, hwm),
+    json_extract(s.value, '$.state'),
+    json_extract(s.value, '$.path'),
+    @json_number(s.value, base_offset),
+    @json_number(s.value, first_offset),
+    @json_number(s.value, last_offset),
+    json_extract(s.value, '$.record_count'),
+    json_extract(s.value, '$.size')
 from build as b
 join json_each(cast(b.inventory as text), '$.topics') as t
 join json_each(t.value, '$.partitions') as p
 join (select 'segments' as list union all select 'deleted_segments') as l
 join json_each(p.value, '$.' || l.list) as s;
+
+create view orphan_directories ( -- Directories with segments of a topic that the manifest does not declare. The view is empty if the manifest cannot be read.
+    topic, -- Name of the directory.
+    storage_partitions, -- Number of partitions that have files.
+    files, -- Number of files in the directory.
+    bytes, -- Total size of these files in bytes, including indexes and checkpoints.
+    records, -- Number of records in all segments.
+    refuses -- 1 if the directory contains live segments, so that a broker refuses to start.
+) as
+select
+    t.topic,
+    t.storage_partitions,
+    count(*),
+    sum(f.size),
+    coalesce(sum(s.records), 0),
+    t.partitions_on_disk > 0
+from topics as t
+join files as f on f.topic = t.topic and f.type <> 'directory'
+left join segments as s on s.file_id = f.file_id
+where t.declared = 0
+  and t.segments > 0
+group by t.topic;

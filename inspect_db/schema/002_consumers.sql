@@ -25,6 +25,8 @@ create table consumer_records ( -- Every record of __consumer_offsets, and how a
     generation text, -- Format of the record, if this release does not support it: `single`, `bulk`, `unrecognised`, `invalid_json`, or `version` and a number.
     key any, -- Key of the record.
     payload any, -- Beginning of the payload, if the record cannot be decoded, or if its key does not match the group or topic in its payload.
+    shape text as (iif(generation glob 'version *', null, generation)), -- Deprecated: use `generation`.
+    newer_version any as (iif(generation glob 'version *', cast(substr(generation, 9) as integer), null)), -- Deprecated: use `generation`.
     primary key (file_id, position)
 ) strict, without rowid;
 
@@ -41,6 +43,11 @@ create table lifecycle_records ( -- Registrations and tombstones of groups, incl
     content integer not null, -- Digest of the other fields of the record. Compare the digests to see whether two records of the same group and epoch have the same content.
     file_id integer not null references files (file_id), -- ID of the segment file.
     position integer not null, -- Byte position in the file.
+    length integer, -- Deprecated: use the `consumer_records` table.
+    log_partition integer, -- Deprecated: use the `consumer_records` table.
+    log_offset any, -- Deprecated: use the `consumer_records` table.
+    timestamp text as (@short_time(written_at)), -- Deprecated: use `written_at`.
+    canonical blob as (cast(content || ' ' || epoch || ' ' || group_name as blob)), -- Deprecated: use `content`.
     primary key (file_id, position)
 ) strict;
 
@@ -80,6 +87,8 @@ create table initial_offsets ( -- Initial offsets in the registrations of groups
     partition integer not null, -- Partition of the topic; -1 if the topic is listed without offsets.
     revision any not null, -- Revision of these offsets.
     committed_offset any, -- The next offset to read.
+    item_partition integer as (partition), -- Deprecated: use `partition`.
+    item_offset any as (committed_offset), -- Deprecated: use `committed_offset`.
     primary key (file_id, position, topic, partition)
 ) strict, without rowid;
 
@@ -88,6 +97,7 @@ create table historical_offsets ( -- Highest committed offsets in records that o
     topic any not null, -- Name of the topic.
     partition any not null, -- Number of the partition.
     committed_offset any not null, -- Highest committed offset that was found.
+    item_offset any as (committed_offset), -- Deprecated: use `committed_offset`.
     primary key (group_name, topic, partition)
 ) strict, without rowid;
 
@@ -98,7 +108,10 @@ create table consumer_groups ( -- Every group that has a lifecycle record, with 
     topic any, -- Topic of a live group, or a pattern for topic names.
     partition_count integer, -- Number of partitions in the registration of a live group.
     epoch any not null, -- Current lifecycle epoch.
-    next_epoch any -- The highest epoch in the records of the group, plus 1.
+    next_epoch any, -- The highest epoch in the records of the group, plus 1.
+    floor any as (next_epoch), -- Deprecated: use `next_epoch`.
+    committed_partitions integer, -- Deprecated: use the `committed_offsets` table.
+    recovered integer -- Deprecated: use the `recovery_steps` table.
 ) strict, without rowid;
 
 create table group_lives ( -- History of every group, with one row for each lifecycle epoch.
@@ -127,6 +140,7 @@ create table committed_offsets ( -- Committed offsets of existing groups after s
     unreachable integer not null, -- Number of unreachable records that the group has not read yet. Control records are not counted.
     log_start any, -- Base offset of the first live segment; null if there is no live segment.
     log_end any, -- Offset after the last reachable record; null if there is no live segment.
+    recovered integer, -- Deprecated: use the `recovery_steps` table.
     primary key (group_name, topic, partition)
 ) strict, without rowid;
 
@@ -179,3 +193,223 @@ select
 from snapshots as s
 join snapshot_offsets as o on o.file_id = s.file_id and o.position = s.position
 join files as f on f.file_id = s.file_id;
+
+create view group_partitions ( -- Every partition of every existing group, with or without a committed offset, and what the group still has to read there.
+    group_name, -- Name of the group.
+    topic, -- Name of the topic. A group with a topic pattern has the partitions of all topics that match.
+    partition, -- Number of the partition. Partitions that have neither files nor a committed offset are listed up to number 1023.
+    committed_offset, -- The next offset to read; null if the group has not committed an offset for this partition.
+    place, -- Where the committed offset is: `in_log`, `below_start`, `beyond_end`, or `no_log` (the partition has no live segment). Without a committed offset, the place is `in_log` or `no_log`.
+    unread, -- Number of reachable records that the group has not read yet. Control records are not counted.
+    unreachable, -- Number of unreachable records that the group has not read yet. Control records are not counted.
+    lag, -- `log_end` minus the committed offset, which counts as 0 if there is none. The lag is never negative, and is null if there is no live segment.
+    log_start, -- Base offset of the first live segment; null if there is no live segment.
+    log_end, -- Offset after the last reachable record; null if there is no live segment.
+    committed_at, -- Timestamp of the commit, in UTC, or null.
+    disputed -- 1 if the group has two offset histories on disk.
+) as
+with recursive low (partition) as (
+    select 0 union all select partition + 1 from low where partition < 1023
+),
+expected as (
+    select g.group_name, g.topic, p.partition, g.disputed
+    from consumer_groups as g
+    cross join partitions as p on p.topic = g.topic and p.partition < g.partition_count
+    union all
+    select g.group_name, p.topic, p.partition, g.disputed
+    from consumer_groups as g
+    cross join partitions as p on p.partition < g.partition_count
+    where g.topic glob '*[*?]*'
+      and p.topic <> '__consumer_offsets'
+      and p.topic glob replace(substr(g.topic, 1, 10000), '[', '[[]')
+    union all
+    select g.group_name, g.topic, low.partition, g.disputed
+    from consumer_groups as g
+    cross join low on low.partition < g.partition_count
+    where g.topic not glob '*[*?]*'
+      and g.partition_count > (
+          select count(*) from partitions where topic = g.topic and partition < g.partition_count
+      )
+      and not exists (select 1 from partitions where topic = g.topic and partition = low.partition)
+)
+select
+    group_name, topic, partition, committed_offset, place, unread, unreachable,
+    max(0, iif(place = 'beyond_end', 0, @minus(log_end, committed_offset))),
+    log_start, log_end, committed_at, disputed
+from committed_offsets
+union all
+select
+    e.group_name, e.topic, e.partition, null, iif(p.base_offset is null, 'no_log', 'in_log'),
+    iif(p.base_offset is null, 0, p.data_records),
+    iif(p.base_offset is null, 0, p.unreachable_data_records),
+    p.log_end, p.base_offset, p.log_end, null, e.disputed
+from expected as e
+left join partitions as p
+    on p.topic = e.topic and p.partition = e.partition and p.base_offset is not null
+where not exists (
+    select 1 from committed_offsets as c
+    where c.group_name = e.group_name and c.topic = e.topic and c.partition = e.partition
+);
+
+create view consumer_lag ( -- How far each group is behind the end of each of its partitions.
+    group_name, -- Name of the group.
+    topic, -- Name of the topic.
+    partition, -- Number of the partition.
+    committed_offset, -- The next offset to read; null if the group has not committed an offset for this partition, which counts as 0 in `lag`.
+    log_start, -- Base offset of the first live segment; null if there is no live segment.
+    log_end, -- Offset after the last reachable record; null if there is no live segment.
+    lag, -- `log_end` minus `committed_offset`, but at least 0. This counts offsets, including those of markers and of records that compaction or retention removed.
+    place, -- Where the committed offset is: `in_log`, `below_start`, `beyond_end`, or `no_log` (the partition has no live segment).
+    outside_by, -- Distance of the committed offset from the log; 0 if it is `in_log`.
+    unread -- Number of records that the group still has to read, as in the `group_partitions` view.
+) as
+select
+    group_name,
+    topic,
+    partition,
+    committed_offset,
+    log_start,
+    log_end,
+    lag,
+    place,
+    case place
+        when 'in_log' then 0
+        when 'below_start' then @minus(log_start, committed_offset)
+        when 'beyond_end' then @minus(committed_offset, log_end)
+    end,
+    unread
+from group_partitions;
+
+create view lifecycle_epochs ( -- The registrations and tombstones that a broker reads. The `group_lives` table also has the epochs whose registration is lost.
+    group_name, -- Name of the group.
+    epoch, -- Lifecycle epoch. A broker uses the record with the highest epoch.
+    type, -- Type of the record: `group_registration` or `group_tombstone`.
+    topic, -- Topic of the group, or a pattern for topic names.
+    partition_count, -- Number of partitions in the registration; 0 in a tombstone.
+    timestamp, -- Deprecated: use `written_at`.
+    disposition, -- How a broker uses the record, for example `lifecycle_current`, `lifecycle_superseded`, or `rejected`.
+    code, -- Why a broker rejects the record; null if the record is not rejected.
+    snapshots, -- Number of live offset snapshots of the group with this epoch.
+    path, -- Path of the segment file.
+    file_id, -- ID of the segment file.
+    position, -- Byte position in the file.
+    length, -- Size of the record in bytes.
+    written_at -- Timestamp of the record, in UTC.
+) as
+select
+    l.group_name,
+    l.epoch,
+    l.type,
+    l.topic,
+    l.partition_count,
+    l.timestamp,
+    l.disposition,
+    l.code,
+    (
+        select count(*)
+        from snapshots as s
+        where s.group_name = l.group_name and s.epoch = l.epoch and s.state = 'live'
+    ),
+    f.path,
+    l.file_id,
+    l.position,
+    l.length,
+    l.written_at
+from lifecycle_records as l
+join files as f on f.file_id = l.file_id
+where l.state = 'live';
+
+-- The initial offsets of a registration count as a revision.
+create view _initial_revisions as
+select l.group_name, i.topic, l.epoch, i.revision, i.partition, i.committed_offset
+from lifecycle_records as l
+join initial_offsets as i on i.file_id = l.file_id and i.position = l.position
+where l.state = 'live';
+
+-- Subqueries use the index for any filter. A window function would sort the whole history.
+create view _snapshot_chain as
+select
+    s.*,
+    iif(s.state = 'live', nullif(max(
+        coalesce((
+            select p.revision
+            from snapshots as p
+            where p.group_name = s.group_name and p.topic = s.topic and p.epoch = s.epoch
+              and p.revision < s.revision and p.state = 'live'
+            order by p.revision desc
+        ), -1),
+        coalesce((
+            select max(p.revision)
+            from _initial_revisions as p
+            where p.group_name = s.group_name and p.topic = s.topic and p.epoch = s.epoch
+              and p.revision < s.revision
+        ), -1)
+    ), -1), null) as previous_revision
+from snapshots as s;
+
+create view offset_revisions ( -- Every revision of every committed offset that is still on disk, and its change since the previous revision.
+    group_name, -- Name of the group.
+    topic, -- Name of the topic.
+    item_partition, -- Deprecated: use `partition`.
+    epoch, -- Lifecycle epoch of the group.
+    revision, -- Revision of the snapshot.
+    item_offset, -- Deprecated: use `committed_offset`.
+    previous_offset, -- Offset of the partition in the previous revision, or null.
+    change, -- `committed_offset` minus `previous_offset`. It is negative if the offset moved back.
+    previous_revision, -- The previous live revision of the group, topic, and epoch; null if there is none, or if this snapshot is not live.
+    revision_step, -- `revision` minus `previous_revision`. Above 1, the revisions between them were compacted or lost.
+    timestamp, -- Deprecated: use `committed_at`.
+    disposition, -- How a broker uses the snapshot. A broker uses only the offsets of a snapshot that is `snapshot_current`.
+    code, -- Why a broker rejects the snapshot; null if the snapshot is not rejected.
+    state, -- State of the record: `live`, `unreachable`, or `deleted`. The `records` view explains these states.
+    path, -- Path of the segment file.
+    file_id, -- ID of the segment file.
+    position, -- Byte position of the snapshot in the file.
+    length, -- Size of the snapshot in bytes.
+    partition, -- Number of the partition.
+    committed_offset, -- The next offset to read.
+    committed_at -- Timestamp of the snapshot, in UTC.
+) as
+select
+    r.group_name,
+    r.topic,
+    r.partition,
+    r.epoch,
+    r.revision,
+    r.committed_offset,
+    r.previous_offset,
+    @minus(r.committed_offset, r.previous_offset),
+    r.previous_revision,
+    @minus(r.revision, r.previous_revision),
+    @short_time(r.committed_at),
+    r.disposition,
+    r.code,
+    r.state,
+    f.path,
+    r.file_id,
+    r.position,
+    (select length from consumer_records where file_id = r.file_id and position = r.position),
+    r.partition,
+    r.committed_offset,
+    r.committed_at
+from (
+    select
+        s.*,
+        o.partition,
+        o.committed_offset,
+        (
+            select p.committed_offset
+            from _initial_revisions as p
+            where p.group_name = s.group_name and p.topic = s.topic and p.epoch = s.epoch
+              and p.revision = s.previous_revision and p.partition = o.partition
+            union all
+            select q.committed_offset
+            from snapshots as p
+            cross join snapshot_offsets as q on q.file_id = p.file_id and q.position = p.position
+            where p.group_name = s.group_name and p.topic = s.topic and p.epoch = s.epoch
+              and p.revision = s.previous_revision and q.partition = o.partition and p.state = 'live'
+        ) as previous_offset
+    from _snapshot_chain as s
+    join snapshot_offsets as o on o.file_id = s.file_id and o.position = s.position
+) as r
+join files as f on f.file_id = r.file_id;

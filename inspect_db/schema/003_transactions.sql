@@ -10,7 +10,9 @@ create table journal_frames ( -- Every complete frame of the transaction journal
     state any, -- State of the transaction after this frame: `open`, `committing`, `committed`, or `aborted`.
     updated_at text, -- When the transaction changed, in UTC; null if the year is not between 0 and 9999.
     updated_at_written text, -- The original timestamp in the frame, if `updated_at` is null because of the year.
-    after_damage integer not null -- 1 if the frame follows a damaged part of the journal. No broker reads such a frame.
+    after_damage integer not null, -- 1 if the frame follows a damaged part of the journal. No broker reads such a frame.
+    epoch any as (producer_epoch), -- Deprecated: use `producer_epoch`.
+    salvage integer as (after_damage) -- Deprecated: use `after_damage`.
 ) strict;
 
 create table transactions ( -- The last state of each transactional id in the journal. States after a damaged part of the journal are included.
@@ -28,7 +30,10 @@ create table transactions ( -- The last state of each transactional id in the jo
     after_damage integer not null, -- 1 if the state follows a damaged part of the journal. No broker reads such a state.
     staged_records integer not null, -- Number of records that are staged in the journal.
     staged_offsets integer not null, -- Number of group offsets that are staged in the journal.
-    position integer not null -- Byte position of the last frame of this transactional id in the journal.
+    position integer not null, -- Byte position of the last frame of this transactional id in the journal.
+    epoch any as (producer_epoch), -- Deprecated: use `producer_epoch`.
+    created_at text as (coalesce(@short_time(began_at), began_at_written)), -- Deprecated: use `began_at`.
+    updated_at text as (coalesce(@short_time(changed_at), changed_at_written)) -- Deprecated: use `changed_at`.
 ) strict, without rowid;
 
 create table transaction_partitions ( -- Records and group offsets of each transaction in each partition, with one row for each outcome.
@@ -44,6 +49,9 @@ create table transaction_partitions ( -- Records and group offsets of each trans
     marker_offset any, -- Offset of the transaction marker.
     staged_records integer not null, -- Number of records that the last journal frame contains for this partition. If the transaction has several rows for the partition, only the first row has this number, and the other rows have 0.
     staged_offsets integer not null, -- Number of group offsets that the last journal frame contains for this partition. If the transaction has several rows for the partition, only the first row has this number, and the other rows have 0.
+    epoch any as (producer_epoch), -- Deprecated: use `producer_epoch`.
+    open_records integer as (written_records), -- Deprecated: use `written_records`.
+    first_open_offset any as (first_offset), -- Deprecated: use `first_offset`.
     primary key (transactional_id, producer_epoch, topic, partition, outcome)
 ) strict, without rowid;
 
@@ -112,7 +120,8 @@ create table aggregate_gaps ( -- Aggregate versions that are missing from the lo
     expected any not null, -- Version that was expected next.
     found any not null, -- Version that was found instead.
     file_id integer references files (file_id), -- ID of the segment file.
-    position integer -- Byte position of the first record after the gap.
+    position integer, -- Byte position of the first record after the gap.
+    length integer -- Deprecated: use the `findings` table.
 ) strict;
 
 create table aggregate_snapshots ( -- Saved states of aggregates. Clients write these states, and a broker cannot rebuild them from the log.

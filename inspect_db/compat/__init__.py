@@ -1,0 +1,7 @@
+"""Keep the databases and the SQL of earlier releases working. See docs/older-databases.md.
+
+- ``copies.py`` holds the temporary copies through which older databases are read.
+- ``convert.py`` brings such a copy to the current schema, with one step for each older schema.
+- ``queries.sql`` has the deprecated named queries, and the deprecated columns of current ones.
+- ``columns.sql`` fills deprecated columns. The deprecated views are in ``schema/``.
+"""

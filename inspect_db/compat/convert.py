@@ -1,0 +1,95 @@
+"""Convert a copy of an older database to the current schema.
+
+A *step* moves the data of one schema into tables that have the names and columns of the next. It
+need not care about types, keys, indexes, views or surplus columns: after the last step, these are
+taken from the current schema. So a step does not change when later schemas are added.
+
+To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VERSIONS`` and to
+``_STEPS``, and store a database of the last release in ``tests/released/databases``. A table that
+has become a view can stay as it is, because a table or view that a step leaves in place of the
+other kind is kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import apsw
+
+from inspect_db.sql_scripts import script
+
+
+def _from_2(copy: apsw.Connection) -> None:
+    from inspect_db.compat import schema2  # imports numpy, which no query needs
+
+    schema2.convert(copy)
+
+
+def _from_4(copy: apsw.Connection) -> None:
+    copy.execute(script("compat", "from_4.sql"))
+
+
+#: The step that leaves each released schema. Schemas 1 and 3 were never released.
+_STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {2: _from_2, 4: _from_4}
+
+
+def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
+    """Give ``copy`` the schema of the empty database ``current``.
+
+    Tables and views that a user has added are kept, unless the schema now uses their names.
+    ``build.schema_version`` still tells with which schema the database was built.
+    """
+    version = copy.pragma("user_version")
+    tables, views = _objects(current, "table"), _objects(current, "view")
+    # Renaming a table must not rewrite, or check, what refers to it.
+    copy.pragma("legacy_alter_table", True)
+    copy.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+    copy.execute("begin")
+    for name in _objects(copy, "view").keys() & {*tables, *views}:
+        copy.execute(f"drop view {name}")
+    for older, step in _STEPS.items():
+        if older >= version:
+            step(copy)
+    for name in _objects(copy, "table").keys() & tables.keys():
+        if _layout(copy, name) != _layout(current, name):
+            _rebuild(copy, name, tables[name])
+    for kind in ("table", "view", "index"):
+        present = {name for (name,) in copy.execute("select name from sqlite_schema")}
+        for name, statement in _objects(current, kind).items():
+            if name not in present:
+                copy.execute(statement)
+    copy.execute(script("compat", "columns.sql"))
+    copy.execute("commit")
+    copy.pragma("analysis_limit", 1000)
+    copy.execute("analyze")
+
+
+def _objects(connection: apsw.Connection, kind: str) -> dict[str, str]:
+    """The statement that creates each table, view or index."""
+    rows = connection.execute(
+        "select name, sql from sqlite_schema where type = ? and sql is not null", (kind,)
+    )
+    return {str(name): str(statement) for name, statement in rows}
+
+
+def _layout(connection: apsw.Connection, table: str) -> list[tuple[apsw.SQLiteValue, ...]]:
+    # The order of the columns of an internal table is not worth rewriting every record.
+    order = "name" if table.startswith("_") else "cid"
+    return connection.execute(
+        f"select name, pk, hidden from pragma_table_xinfo(?) order by {order}", (table,)
+    ).fetchall()
+
+
+def _rebuild(copy: apsw.Connection, table: str, statement: str) -> None:
+    """Create a table again and copy its rows. What the older schema did not store is null."""
+    copy.execute(f"alter table {table} rename to _replaced")
+    copy.execute(statement.replace(" not null", ""))
+    shared = copy.execute(
+        "select name from pragma_table_info(?) "
+        "intersect select name from pragma_table_info('_replaced')",
+        (table,),
+    )
+    columns = ", ".join(str(name) for (name,) in shared)
+    copy.execute(f"insert into {table} ({columns}) select {columns} from _replaced")
+    copy.execute("drop table _replaced")

@@ -172,9 +172,9 @@ def _value(parameter: Parameter, text: str | None) -> SqlValue:
 def moment(what: str, text: str) -> SqlValue:
     """Convert a time from text to its stored form. Raises :class:`QueryError`."""
     try:
-        return time_text(timestamps.parse(text))
+        return time_text(timestamps.parse_typed(text))
     except ValueError:
-        example = "2026-09-08T08:00:00Z"
+        example = timestamps.TYPED_EXAMPLE
         raise QueryError(f"{what} needs a time like {example}, not {text[:40]!r}") from None
 
 

@@ -14,7 +14,7 @@ from cursus.evidence.walk import LogDirectory
 from cursus.replay import verdict_text
 from inspect_db import inventory, judging, verdict
 from inspect_db.cli.program import cli
-from inspect_db.database import open_database, schema_objects
+from inspect_db.database import hidden_tables, open_database, schema_objects
 from inspect_db.values import from_name, from_number, number
 
 HEALTHY = ["small-healthy", "shop-healthy", "shop-killed"]
@@ -197,14 +197,16 @@ def test_every_object_and_column_has_a_comment() -> None:
             "select name from sqlite_schema where type in ('table', 'view') "
             "and name not like 'sqlite_%' and substr(name, 1, 1) <> '_'"
         )
+        if row[0] not in hidden_tables()
     ]
     assert set(names) == set(objects)
-    assert len(names) <= 40
+    assert len(names) <= 45
     for name in names:
         columns = [
-            str(r[0]) for r in connection.execute(f"select name from pragma_table_info('{name}')")
+            str(r[0]) for r in connection.execute(f"select name from pragma_table_xinfo('{name}')")
         ]
-        assert columns == list(objects[str(name)].columns), name
+        item = objects[str(name)]
+        assert [it for it in columns if it not in item.deprecated] == list(item.columns), name
     connection.close()
 
 

@@ -23,6 +23,7 @@ from cursus.wire.compression import Compression
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 from cursus.wire.negotiation import Offer
+from cursus.wire.tls import TlsLayer
 
 DEFAULT_PORT: Final = 9000
 CONNECT_SECONDS: Final = 5.0
@@ -67,16 +68,13 @@ Dial = Callable[[Address, Callable[[], Link], float], Awaitable[object]]
 
 async def dial(address: Address, make_link: Callable[[], Link], seconds: float) -> None:
     """Connect over TCP, with TLS if the address requires it."""
-    transport, _ = await asyncio.get_running_loop().create_connection(
-        make_link,
-        address.host,
-        address.port,
-        ssl=address.tls,
-        ssl_handshake_timeout=seconds if address.tls is not None else None,
-    )
-    found = transport.get_extra_info("socket")
-    if found is not None:
-        found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    loop = asyncio.get_running_loop()  # its TCP transports set TCP_NODELAY
+    if address.tls is None:
+        await loop.create_connection(make_link, address.host, address.port)
+    else:
+        layer = TlsLayer(make_link(), address.tls, address.host)
+        await loop.create_connection(lambda: layer, address.host, address.port)
+        await layer.handshake(seconds)
 
 
 async def connect(address: Address, deadline: float, how: Dial = dial) -> Link:

@@ -108,8 +108,7 @@ class Link(asyncio.BufferedProtocol):
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         self._encrypted = transport.get_extra_info("ssl_object") is not None
-        # Pause as soon as data is left unsent. With high=0, TLS would pause on an empty buffer.
-        transport.set_write_buffer_limits(high=1, low=0)
+        transport.set_write_buffer_limits(high=0)
         transport.write(self._wire.open())
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -220,10 +219,12 @@ class Link(asyncio.BufferedProtocol):
             else:
                 transport.write(pieces[0])
                 transport.write(pieces[1])
-            if self._encrypted or not (self._paused or transport.is_closing()):
+            if not (self._paused or transport.is_closing()):
                 self._left(request)
             else:
                 self._partial = request
+                # A message of TLS itself can keep the buffer full after the request has left it.
+                request.sent = self._encrypted
 
     @staticmethod
     def _left(request: _Unanswered) -> None:

@@ -14,9 +14,9 @@ from functools import partial
 from typing import Final
 
 from cursus.broker.partition import Partition
+from cursus.formats.record_frames import RecordFrames, frames_in
 from cursus.replay.checks.transaction_records import Decide
 from cursus.storage.raw_reading import read_raw
-from cursus.wire.stored_frames import RecordFrames, frames_in
 
 #: Maximum number of bytes that are read at once if some of the records may be hidden.
 _PAGE: Final = 1 << 20

@@ -25,6 +25,7 @@ from typing import Any, Protocol, TypeVar
 from cursus import layout
 from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.formats.record import FrameEncoder, Record
+from cursus.formats.record_frames import RecordFrames
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.storage.compaction import (
@@ -53,7 +54,6 @@ from cursus.storage.partition_files import PartitionFiles
 from cursus.storage.retention import RetentionResult
 from cursus.storage.segment_files import Frames, PartitionPaths
 from cursus.storage.segment_reader import Frame
-from cursus.wire.stored_frames import RecordFrames
 
 Result = TypeVar("Result")
 _EVERYTHING = 1 << 30

@@ -14,13 +14,12 @@ from typing import Final
 import numpy as np
 
 from cursus.formats.record import MIN_RECORD_BYTES
+from cursus.formats.record_frames import RecordFrames, frames_in, window
 from cursus.formats.text_column import UInt64s
 from cursus.storage.durable import FileSystem
 from cursus.storage.log_reading import Extent, opened, read
 from cursus.storage.segment_files import PartitionPaths
 from cursus.storage.segment_reader import SegmentView, locate
-from cursus.wire.rows import window
-from cursus.wire.stored_frames import RecordFrames, frames_in
 
 #: Extra bytes to read, because a read begins at an index entry before the requested record.
 _BEFORE: Final = 8192

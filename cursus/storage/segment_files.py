@@ -21,8 +21,8 @@ import msgspec
 
 from cursus import layout
 from cursus.formats import offset_index
+from cursus.formats.record_frames import RecordFrames
 from cursus.storage.durable import FileSystem, WritableFile
-from cursus.wire.stored_frames import RecordFrames
 
 #: An index is read in pieces of this size, because most indexes have few entries and many zeros.
 _INDEX_PIECE: Final = 64 << 10

@@ -11,8 +11,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from cursus.formats.record_frames import window
 from cursus.formats.text_column import Bytes, Int64s, Mask, TextColumn
-from cursus.wire.rows import Numbers, repeated, simplest, window
+from cursus.wire.rows import Numbers, repeated, simplest
 
 
 class NotGoodError(Exception):

@@ -19,19 +19,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.formats.record_columns import RecordColumns
+from cursus.formats.record_frames import item_starts
 from cursus.formats.text_column import Bytes, Mask, TextColumn, UInt64s
 from cursus.wire import record as scalar
 from cursus.wire.batch import BatchHead
 from cursus.wire.cursor import Cursor, NotGoodError
-from cursus.wire.rows import (
-    Numbers,
-    Part,
-    item_starts,
-    join_rows,
-    packed,
-    repeated,
-    simplest,
-)
+from cursus.wire.rows import Numbers, Part, join_rows, packed, repeated, simplest
 
 _U32: Final = np.dtype(">u4")
 _I64: Final = np.dtype(">i8")

@@ -10,8 +10,6 @@ all records of a batch have fields of the same length.
 
 from __future__ import annotations
 
-import struct
-import sys
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
@@ -19,6 +17,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from cursus.formats.record_frames import window
 from cursus.formats.text_column import Bytes, Int64s, TextColumn
 
 #: A number for each row, or one number for all rows.
@@ -26,7 +25,6 @@ Numbers: TypeAlias = int | NDArray[Any]
 #: One field: the same bytes in every row, or a value for each row.
 Part: TypeAlias = bytes | NDArray[Any] | TextColumn
 
-_SIZE: Final = struct.Struct(">I")
 #: Minimum width, in bytes, at which to look for evenly spaced values.
 _WIDE: Final = 64
 
@@ -59,42 +57,6 @@ def packed(numbers: Numbers, form: str) -> bytes | NDArray[Any]:
     if isinstance(numbers, int):
         return numbers.to_bytes(int(form[2:]), "big", signed=form[1] == "i")
     return numbers.astype(form)
-
-
-def window(data: Bytes, width: int) -> NDArray[Any]:
-    """Return a view of ``data`` in which each element consists of ``width`` bytes.
-
-    Element ``n`` begins at position ``n``, so the elements overlap. They have the type ``V``,
-    because NumPy copies such elements in one step. It would copy a structure field by field.
-    """
-    return np.ndarray((len(data) - width + 1,), f"V{width}", data, strides=(1,))
-
-
-def item_starts(data: bytes, position: int = 0, most: int = sys.maxsize) -> Int64s:
-    """Return the start of each item, and the end of the last item.
-
-    Each item begins with a length field of 4 bytes. The function stops at the end of ``data`` or
-    before an incomplete item. ``most`` is the maximum number of items.
-    """
-    left = len(data) - position
-    if left >= 4 and most:
-        step = 4 + _SIZE.unpack_from(data, position)[0]
-        if left % step == 0 and left // step <= most:
-            sizes: NDArray[Any] = np.ndarray((left // step,), ">u4", data, position, (step,))
-            if (sizes == step - 4).all():
-                return np.arange(position, len(data) + 1, step)
-    found: list[int] = []
-    size, add, at = _SIZE.unpack_from, found.append, position
-    try:
-        for _ in range(most):
-            add(at)
-            at += 4 + size(data, at)[0]
-    except struct.error:  # fewer than 4 bytes are left
-        at = found.pop()
-    if at > len(data):
-        at = found.pop()
-    add(at)
-    return np.fromiter(found, np.int64, len(found))
 
 
 def join_rows(parts: Sequence[Part], count: int, before: bytes = b"") -> Bytes:

@@ -19,7 +19,6 @@ Source: docs/spec/wire-v2.md, section 6; docs/spec/segments.md, sections 3 and 4
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -39,7 +38,9 @@ from cursus.formats.record import (
     encode_frame,
 )
 from cursus.formats.record_columns import SLACK, RecordColumns, decode_frames, from_records
-from cursus.formats.text_column import Bytes, Int64s, TextColumn
+from cursus.formats.record_fields import FIELDS
+from cursus.formats.record_frames import RecordFrames, item_starts
+from cursus.formats.text_column import TextColumn
 from cursus.wire.batch import BatchHead, decode_batch, decode_head, encode_head
 from cursus.wire.cursor import Cursor, NotGoodError
 from cursus.wire.errors import WireError
@@ -48,63 +49,18 @@ from cursus.wire.frame import MAX_PAYLOAD_BYTES, Payload
 from cursus.wire.plain_records import plain_records
 from cursus.wire.record import PRODUCER, to_stored
 from cursus.wire.record_columns import OPTIONAL, read_records, write_records
-from cursus.wire.rows import (
-    Numbers,
-    Part,
-    item_starts,
-    join_rows,
-    largest,
-    packed,
-    repeated,
-    simplest,
-    window,
-)
+from cursus.wire.rows import Numbers, Part, join_rows, largest, packed, repeated, simplest
 
 #: Minimum number of records for which processing by column is faster than processing one record at
 #: a time.
 FEW_RECORDS: Final = 32
 
-_U32: Final = struct.Struct(">I")
 _TRANSACTION_FIELDS: Final = (
     "transactional_id",
     "transaction_state",
     "transaction_marker",
     "control_type",
 )
-#: Total size of the fields before the offset, not counting the topic name. These fields are the
-#: length, the magic number, the topic length and the partition.
-_BEFORE_OFFSET: Final = 14
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class RecordFrames:
-    """Consecutive frames of one partition.
-
-    Frame ``n`` is ``data[start[n] : start[n + 1]]``. So ``start`` has one more element than there
-    are frames.
-    """
-
-    data: Bytes
-    start: Int64s
-
-    def __len__(self) -> int:
-        return len(self.start) - 1
-
-    @property
-    def last_offset(self) -> int:
-        """Return the offset in the last frame."""
-        start = int(self.start[-2])
-        at = start + _BEFORE_OFFSET + int.from_bytes(self.data[start + 8 : start + 10], "big")
-        return int.from_bytes(self.data[at : at + 8], "big")
-
-    def number(self, first_offset: int) -> None:
-        """Write consecutive offsets into the frames."""
-        if not len(self):
-            return
-        topic_length = int.from_bytes(self.data[8:10], "big")
-        offsets = np.arange(len(self), dtype=np.uint64) + np.uint64(first_offset)
-        view = window(self.data, 8)
-        view[self.start[:-1] + (_BEFORE_OFFSET + topic_length)] = offsets.astype(">u8").view("V8")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -125,11 +81,6 @@ class PublishedBatch:
         """Decode every record."""
         data, start = self.frames.data.tobytes(), self.frames.start.tolist()
         return [decode(data, at + 4, end) for at, end in pairwise(start)]
-
-
-def frames_in(data: bytes) -> RecordFrames:
-    """Find the complete frames at the start of ``data``, which was read from a segment."""
-    return RecordFrames(np.frombuffer(data, np.uint8), item_starts(data))
 
 
 def frames_of_batch(data: bytes, start: tuple[BatchHead, int, int] | None = None) -> PublishedBatch:
@@ -230,25 +181,11 @@ def _write_frames(
 
 
 #: The fields of a stored record after the offset, with their types. For a text field, this is the
-#: type of its length field.
-_STORED: Final = (
-    ("producer_id", ">u2"),
-    ("sequence", ">u8"),
-    ("epoch", ">i8"),
-    ("payload", ">u4"),
-    ("event_type", ">u2"),
-    ("schema_version", ">u4"),
-    ("aggregate_version", ">u8"),
-    ("metadata", ">u2"),
-    ("key", ">u2"),
-    ("transactional_id", ">u2"),
-    ("transaction_state", ">u2"),
-    ("transaction_marker", ">u2"),
-    ("control_type", ">u2"),
-    ("control_version", ">i2"),
-    ("control_coordinator_epoch", ">i8"),
-    ("control_key", ">u2"),
-    ("control_value", ">u2"),
+#: type of its length field. ``epoch`` is unsigned on disk, but signed in batches and columns.
+_STORED: Final = tuple(
+    (name, f">{'i' if form.signed or name == 'epoch' else 'u'}{form.size}")
+    for name, form in FIELDS.items()
+    if name not in {"topic", "partition", "offset"}
 )
 #: The presence bits of the optional fields.
 _BITS: Final = {

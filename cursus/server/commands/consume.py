@@ -20,6 +20,7 @@ from cursus.broker.membership import MAX_MEMBER_ID
 from cursus.broker.partition import Partition
 from cursus.findings import FormatError
 from cursus.formats.record import decode
+from cursus.formats.record_frames import RecordFrames
 from cursus.formats.topic_pattern import topic_matches
 from cursus.server.answers import refuse
 from cursus.server.calls import Call
@@ -33,12 +34,7 @@ from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Payload
 from cursus.wire.record import from_stored
-from cursus.wire.stored_frames import (
-    FEW_RECORDS,
-    RecordFrames,
-    batch_of_columns,
-    columns_of_frames,
-)
+from cursus.wire.stored_frames import FEW_RECORDS, batch_of_columns, columns_of_frames
 
 MAX_RECORDS: Final = 8192
 MAX_WAIT_MS: Final = 30_000

@@ -53,12 +53,14 @@ Answer: TypeAlias = Payload | ErrorReply | Literal[_NoAnswer.NO_ANSWER]
 class AfterDisk(msgspec.Struct, frozen=True):
     """An answer that is sent when the added records are on disk.
 
-    ``failed`` creates the error reply if the records cannot be written.
+    ``failed`` creates the error reply if the records cannot be written. ``acks`` is the mode
+    under which the result of a PUBLISH is counted.
     """
 
     accepted: Accepted
     answer: Answer
     failed: Callable[[BaseException], ErrorReply]
+    acks: str = ""
 
 
 class Outlet(Protocol):

@@ -307,6 +307,9 @@ class Connection(asyncio.BufferedProtocol):
 
         def durable(error: BaseException | None) -> None:
             slot.answer = outcome.answer if error is None else outcome.failed(error)
+            if outcome.acks:
+                result = "success" if error is None else "failure"
+                self._clients.tally.acknowledged[outcome.acks, result] += 1
             self._flush()
 
         outcome.accepted.when_durable(durable)

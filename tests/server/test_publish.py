@@ -82,12 +82,17 @@ def test_a_failed_write_says_whether_the_records_may_be_there(tmp_path: Path) ->
     with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
         client.ask("CREATE", topic="orders", partitions=1)
         log = broker.serving.services.storage.topics.partition("orders", 0).log
+        client.ask("PUBLISH", **fields)
         log._queue._write = _fail  # type: ignore[assignment]
         for outcome in ("unknown", "not_accepted"):
             with pytest.raises(RefusedError) as raised:
                 client.ask("PUBLISH", **fields)
             assert raised.value.fields["outcome"] == outcome
             assert raised.value.reply.retryable
+        assert broker.serving.services.tally.acknowledged == {
+            ("1", "success"): 1,
+            ("1", "failure"): 2,
+        }
 
 
 def _fail(_: object) -> None:

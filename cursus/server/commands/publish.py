@@ -21,7 +21,7 @@ from cursus.formats.canonical_json import quote
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import Record
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Outcome, refuse
+from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Outcome, RefusalError, refuse
 from cursus.server.calls import Call
 from cursus.server.services import Services, require_access
 from cursus.server.session import Session
@@ -283,15 +283,16 @@ def _added(
         services.tally.acknowledged[acks, "failure"] += 1
         return _failure(acks, error)
     services.tally.records += len(batch)
-    services.tally.acknowledged[acks, "success"] += 1
-    if acks == "0":
-        waiting = accepted.log.next - accepted.log.hwm
-        if waiting <= _UNWATCHED:
-            return NO_ANSWER
-        # Too many records are still waiting to be written to disk, so even this client has to wait.
-        return AfterDisk(accepted, NO_ANSWER, lambda error: _failure(acks, error))
-    answer = _answer(batch, accepted)
-    return AfterDisk(accepted, answer, lambda error: _failure(acks, error))
+    # If too many records are waiting for the disk, even a client with acks 0 has to wait.
+    if acks == "0" and accepted.log.next - accepted.log.hwm <= _UNWATCHED:
+        services.tally.acknowledged[acks, "success"] += 1
+        return NO_ANSWER
+    try:
+        answer: Answer = NO_ANSWER if acks == "0" else _answer(batch, accepted)
+    except RefusalError:
+        services.tally.acknowledged[acks, "failure"] += 1
+        raise
+    return AfterDisk(accepted, answer, lambda error: _failure(acks, error), acks)
 
 
 def _answer(batch: PublishedBatch | Sequence[Record], accepted: Accepted) -> bytes:

@@ -62,15 +62,16 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     import shutil
 
     from cursus.formats.display import safe_text
+    from cursus.formats.terminal import display_width, padded
 
     lines = [[safe_text(cell) for cell in line] for line in lines]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    widths = [max(map(display_width, column)) for column in zip(*lines, strict=True)]
     width = sum(widths) + len(_GAP) * (len(widths) - 1)
     if len(rows) == 1 and width > shutil.get_terminal_size().columns:
         lines = [list(field) for field in zip(*lines, strict=True)]
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+        widths = [max(map(display_width, column)) for column in zip(*lines, strict=True)]
     for line in lines:
-        cells = (cell.ljust(width) for cell, width in zip(line, widths, strict=True))
+        cells = (padded(cell, width) for cell, width in zip(line, widths, strict=True))
         click.echo(_GAP.join(cells).rstrip())
 
 

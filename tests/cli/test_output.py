@@ -129,3 +129,11 @@ def test_records_are_not_found_by_time(filled: RunningBroker, cursus: Cursus) ->
         found = cursus(*words, "2026-03-29T02:30")
         assert (found.status, found.out) == (2, b"")
         assert "records have no time" in found.err
+
+
+def test_wide_and_combining_characters_keep_columns_aligned(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    table(["group", "lag"], [["注文処理", 1], ["cafe\u0301", 2]])
+    assert capsys.readouterr().out == "group     lag\n注文処理  1\ncafe\u0301      2\n"

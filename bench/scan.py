@@ -80,7 +80,7 @@ def write_segment(log_dir: Path, partition: int, count: int, seed: int = 1) -> N
                     bytes(22),
                 )
             )
-            if offset_index.is_due(position, indexed, 0):
+            if position - indexed >= offset_index.DEFAULT_INTERVAL:
                 entries.append((offset, position))
                 indexed = position
             log.write(struct.pack(">I", len(body)) + body)

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from cursus.findings import FormatError
-from cursus.formats import canonical_json
-from cursus.formats.canonical_json import UINT64, JsonError, JsonValue, Number
+from cursus.formats.canonical_json import UINT64, JsonValue, Number
 from cursus.formats.consumer_keys import (
     REGISTRATION,
     SNAPSHOT,
@@ -73,15 +72,6 @@ class LaterRecord:
     members: tuple[str, ...] = ()
     reserved_by: tuple[str, ...] = ()
     key: str | None = None
-
-
-def decode_unversioned(payload: bytes) -> UnversionedRecord:
-    """Decode a payload without a version. Never raises an error."""
-    try:
-        value = canonical_json.parse(payload)
-    except JsonError:
-        return UnversionedRecord("invalid_json")
-    return unversioned(value) if isinstance(value, dict) else UnversionedRecord("unrecognised")
 
 
 def unversioned(fields: Mapping[str, JsonValue]) -> UnversionedRecord:

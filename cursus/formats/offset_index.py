@@ -102,8 +102,3 @@ def without_entries_from(data: bytes, log_bytes: int) -> bytes:
 def encode(entries: Iterable[tuple[int, int]]) -> bytes:
     """Encode entries, which are pairs of offset and position."""
     return b"".join(_ENTRY.pack(offset, position) for offset, position in entries)
-
-
-def is_due(position: int, last_indexed: int, interval: int) -> bool:
-    """Does a record at ``position`` need an entry? Interval 0 means 4096."""
-    return position - last_indexed >= (interval if interval > 0 else DEFAULT_INTERVAL)

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from support import database_help
 from support import segment_scans as scans
+from support.segment_scans import scan_plain
 from support.sources import Positioned
 
 from cursus import layout
-from cursus.evidence.plain_scan import scan_plain
 from cursus.evidence.segment_scan import scan_segment
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.checks import aggregates

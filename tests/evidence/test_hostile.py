@@ -22,6 +22,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.consumer_vectors import decode_unversioned
 from support.segment_scans import ByColumns, Plainly, judged_by
 from support.sources import Positioned
 
@@ -41,7 +42,6 @@ from cursus.formats import (
     topic_manifest,
     transaction_journal,
 )
-from cursus.formats.consumer_evidence import decode_unversioned
 from cursus.formats.record_generations import decode_any
 from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import SegmentRef

@@ -13,12 +13,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.consumer_vectors import decode_unversioned
 
 from cursus.catalogue import explained
 from cursus.findings import FormatError
 from cursus.formats import consumer_metadata as cm
 from cursus.formats import timestamps
-from cursus.formats.consumer_evidence import LaterRecord, decode_unversioned
+from cursus.formats.consumer_evidence import LaterRecord
 from cursus.formats.consumer_keys import (
     SNAPSHOT,
     TOMBSTONE,

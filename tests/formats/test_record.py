@@ -382,19 +382,3 @@ def test_index_prefix_of_anything_ascends(data: bytes) -> None:
     found = pairs(offset_index.valid_prefix(data))
     assert all(a[0] < b[0] and a[1] < b[1] for a, b in pairwise(found))
     assert offset_index.encode(found) == data[: len(found) * offset_index.ENTRY_BYTES]
-
-
-@pytest.mark.parametrize(
-    ("position", "last", "interval", "due"),
-    [
-        (0, 0, 256, False),
-        (255, 0, 256, False),
-        (256, 0, 256, True),
-        (4095, 0, 0, False),
-        (4096, 0, 0, True),
-    ],
-)
-def test_index_entries_are_due_by_distance(
-    position: int, last: int, interval: int, due: bool
-) -> None:
-    assert offset_index.is_due(position, last, interval) is due

@@ -50,6 +50,11 @@ USERS = (
 DENIED = {"authentication_required", "authentication_failed", "NOT_AUTHORIZED_FOR_OPERATION"}
 
 
+def forgive(broker: RunningBroker) -> None:
+    """Forget all failed logins, so that the next one is answered without delay."""
+    broker.serving.services.security._failures.clear()
+
+
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningBroker]:
     users = ",".join(f"{user}:token:{user}" for user in USERS)
@@ -79,7 +84,7 @@ def test_only_the_right_permissions_open_a_command(command: str, broker: Running
             wrong = {"principal": "admin", "auth_token": "guessed"}
             assert denied(client, command, **wrong) == "authentication_failed"
             assert denied(client, command) == "authentication_required"
-        broker.serving.services.security.forgive()
+        forgive(broker)
     for user in USERS:
         allowed = user == "*" or needed <= set(user.split("|"))
         expected = "" if allowed or not needed else "NOT_AUTHORIZED_FOR_OPERATION"
@@ -131,7 +136,7 @@ def test_a_batch_needs_what_a_record_needs(way: str, broker: RunningBroker) -> N
             client.send(Command.PUBLISH, batch)
             with pytest.raises(RefusedError, match=expected):
                 client.reply()
-    broker.serving.services.security.forgive()
+    forgive(broker)
 
 
 def test_a_failed_login_keeps_the_earlier_one(broker: RunningBroker) -> None:
@@ -143,7 +148,7 @@ def test_a_failed_login_keeps_the_earlier_one(broker: RunningBroker) -> None:
         client.ask("AUTH", principal="admin", token="token")
         with pytest.raises(RefusedError, match="NOT_AUTHORIZED_FOR_OPERATION"):
             client.ask("LIST")
-    broker.serving.services.security.forgive()
+    forgive(broker)
 
 
 def test_the_policy_of_a_topic_counts_in_every_command(broker: RunningBroker) -> None:

@@ -7,6 +7,9 @@ import json
 from pathlib import Path
 from typing import Any
 
+from cursus.formats import canonical_json
+from cursus.formats.canonical_json import JsonError
+from cursus.formats.consumer_evidence import UnversionedRecord, unversioned
 from cursus.formats.record import Record
 from cursus.replay.batches import Batch
 from cursus.replay.checks.consumer_groups import ConsumerReplay
@@ -66,3 +69,12 @@ def as_vector(group: GroupState) -> dict[str, Any]:
         "revisions": group.revisions,
         "topic": group.topic,
     }
+
+
+def decode_unversioned(payload: bytes) -> UnversionedRecord:
+    """Decode a payload without a version. Never raises an error."""
+    try:
+        value = canonical_json.parse(payload)
+    except JsonError:
+        return UnversionedRecord("invalid_json")
+    return unversioned(value) if isinstance(value, dict) else UnversionedRecord("unrecognised")

@@ -11,13 +11,13 @@ from typing import Any
 
 import numpy as np
 
-from cursus.evidence.plain_scan import scan_plain
+from cursus.evidence.plain_scan import Scan
 from cursus.evidence.segment_scan import Tuning, scan_segment
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import offset_index
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import Record, encode_frame
-from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.startup import plan
 from support.sources import Positioned
 
@@ -189,3 +189,16 @@ def mutations(data: bytes, count: int, chance: random.Random) -> Iterator[bytes]
             if not changed:
                 break
         yield bytes(changed)
+
+
+def scan_plain(
+    source: ByteSource,
+    ref: SegmentRef,
+    visit: Visit | None = None,
+    index: Prefix | None = None,
+) -> SegmentScan:
+    """Scan ``ref`` from byte 0, one record after another.
+
+    Returns the same result as :func:`cursus.evidence.segment_scan.scan_segment`.
+    """
+    return Scan(source, ref, visit, index).run()

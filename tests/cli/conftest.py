@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 
 import pytest
 from server.running import RunningBroker
+from support.broker_process import served, shared_brokers  # noqa: F401
+from support.transports import transport  # noqa: F401
 
 from cursus.cli.main import run
 

@@ -1,20 +1,13 @@
-"""A broker as a process that can be killed, and a proxy that breaks connections."""
+"""A runner for asyncio tests, and a proxy that breaks connections."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
-import socket
-import subprocess
-import sys
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Self
 
-from server.running import free_port
+from support.broker_process import BrokerProcess as BrokerProcess
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
@@ -31,65 +24,6 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 
     asyncio.run(watched())
     assert not problems, problems
-
-
-class BrokerProcess:
-    """``cursus serve`` on one directory and one port, started as often as a test wants."""
-
-    def __init__(self, log_dir: Path, **settings: object) -> None:
-        self.port, self.health_port, self.metrics_port = free_port(), free_port(), free_port()
-        self.log_dir = log_dir
-        self._environment = {
-            "LOG_DIR": str(log_dir),
-            "BROKER_PORT": str(self.port),
-            "HEALTH_CHECK_PORT": str(self.health_port),
-            "EXPORTER_PORT": str(self.metrics_port),
-            "STORAGE_MIN_FREE_BYTES": "0",
-            "STORAGE_MIN_FREE_PERCENT": "0",
-            **{name.upper(): str(value) for name, value in settings.items()},
-        }
-        self.process: subprocess.Popen[bytes] | None = None
-
-    @property
-    def address(self) -> str:
-        """Where clients connect."""
-        return f"127.0.0.1:{self.port}"
-
-    def start(self, wait: bool = True) -> None:
-        """Start it; return when it takes connections."""
-        self.process = subprocess.Popen(
-            [sys.executable, "-m", "cursus.cli.main", "serve"],
-            env={**os.environ, **self._environment},
-            stdout=subprocess.DEVNULL,
-            stderr=None if wait else subprocess.DEVNULL,
-        )
-        until = time.monotonic() + 120
-        while wait:
-            with suppress(OSError):
-                socket.create_connection(("127.0.0.1", self.port), 1).close()
-                return
-            assert self.process.poll() is None, "the broker has ended"
-            assert time.monotonic() < until
-            time.sleep(0.02)
-
-    def kill(self, how: signal.Signals = signal.SIGKILL) -> None:
-        """End it; return when it has ended."""
-        if self.process is not None:
-            self.process.send_signal(how)
-            self.process.wait(30)
-            self.process = None
-
-    def freeze(self) -> None:
-        """It keeps its connections and does nothing."""
-        assert self.process is not None
-        self.process.send_signal(signal.SIGSTOP)
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_exception: object) -> None:
-        self.kill()
 
 
 #: Gets the number of bytes that a connection has passed on in one direction, and those that come;

@@ -16,11 +16,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
+from support.transports import TCP, Transport
+
 from cursus.broker.machine import Machine, this_machine
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.server.config import load
 from cursus.server.serving import Serving, storage_settings
+from cursus.server.tls import Certificate
 from cursus.storage.durable import Durable, Operation
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
@@ -94,11 +97,19 @@ class Controls:
 class RunningBroker:
     """A broker in a thread of this process. Inside ``with`` it serves clients."""
 
-    def __init__(self, log_dir: Path, machine: Machine | None = None, **settings: Any) -> None:
+    def __init__(
+        self,
+        log_dir: Path,
+        machine: Machine | None = None,
+        transport: Transport = TCP,
+        **settings: Any,
+    ) -> None:
+        self.transport = transport
         self._machine = machine or this_machine()
         self.port = settings.pop("broker_port", None) or free_port()
-        options = {key: str(value) for key, value in settings.items()}
+        options = {key: str(value) for key, value in (transport.settings | settings).items()}
         options |= {"log_dir": str(log_dir), "broker_port": str(self.port)}
+        options.setdefault("host", "127.0.0.1")
         options.setdefault("storage_min_free_bytes", "0")
         options.setdefault("storage_min_free_percent", "0")
         self.config = load(options).config
@@ -125,7 +136,8 @@ class RunningBroker:
         assert runtime.storage is not None, runtime.diagnostics
         self.storage = runtime.storage
         self.serving = await Serving.open(self.config, runtime.storage, self.loop)
-        self.serving.accept()
+        context = Certificate(self.config).context
+        self.serving.accept(lambda: context)
         self._ready.set()
         await self._stop.wait()
         await self.serving.close()
@@ -147,7 +159,7 @@ class RunningBroker:
 
     def client(self, **options: Any) -> Client:
         """A new connection."""
-        return Client(self.port, **options)
+        return Client(self.port, transport=self.transport, **options)
 
 
 class RefusedError(Exception):
@@ -164,11 +176,14 @@ class Client:
     """One connection on which each request waits for its answer."""
 
     def __init__(
-        self, port: int, compression: Compression = Compression.NONE, timeout: float = 20
+        self,
+        port: int,
+        compression: Compression = Compression.NONE,
+        timeout: float = 20,
+        transport: Transport = TCP,
     ) -> None:
         self.wire = ClientConnection(Offer(compressions=(compression,)))
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket = transport.connect(port, timeout)
         self.socket.sendall(self.wire.open())
         assert isinstance(self.event(), Negotiated)
 

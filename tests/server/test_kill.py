@@ -54,7 +54,9 @@ class Load:
         flags = ("--log-dir", self.log_dir, "--port", self.port, "--health-port", health)
         words = [*map(str, flags), "--exporter-port", str(metrics), "--log-level", "error"]
         command = "from cursus.cli.main import main; main()"
-        process = subprocess.Popen([sys.executable, "-c", command, "serve", *words])
+        process = subprocess.Popen(
+            [sys.executable, "-c", command, "serve", "--host", "127.0.0.1", *words]
+        )
         try:
             for _ in range(600):
                 with suppress(OSError):

@@ -1,0 +1,120 @@
+"""``cursus serve`` in a process of its own.
+
+A broker in a thread takes turns with its client, which hides faults that depend on timing.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Self
+
+import pytest
+from server.running import Client, free_port
+
+from cursus.client import sync
+from cursus.layout import INTERNAL_TOPIC
+from support.transports import TCP, Transport
+
+
+class BrokerProcess:
+    """``cursus serve`` on one directory and one port, started as often as a test wants."""
+
+    def __init__(self, log_dir: Path, transport: Transport = TCP, **settings: object) -> None:
+        self.port, self.health_port, self.metrics_port = free_port(), free_port(), free_port()
+        self.log_dir = log_dir
+        self.transport = transport
+        #: The argument ``tls`` of a client.
+        self.tls = transport.context or False
+        self._environment = {
+            "LOG_DIR": str(log_dir),
+            "BROKER_HOST": "127.0.0.1",
+            "BROKER_PORT": str(self.port),
+            "HEALTH_CHECK_PORT": str(self.health_port),
+            "EXPORTER_PORT": str(self.metrics_port),
+            "STORAGE_MIN_FREE_BYTES": "0",
+            "STORAGE_MIN_FREE_PERCENT": "0",
+            **{name.upper(): str(value) for name, value in (transport.settings | settings).items()},
+        }
+        self.process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def address(self) -> str:
+        """Where clients connect."""
+        return f"127.0.0.1:{self.port}"
+
+    def client(self, **options: Any) -> Client:
+        """A new connection."""
+        return Client(self.port, transport=self.transport, **options)
+
+    def start(self, wait: bool = True) -> None:
+        """Start it; return when it takes connections."""
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "cursus.cli.main", "serve"],
+            env={**os.environ, **self._environment},
+            stdout=subprocess.DEVNULL,
+            stderr=None if wait else subprocess.DEVNULL,
+        )
+        until = time.monotonic() + 120
+        while wait:
+            with suppress(OSError):
+                socket.create_connection(("127.0.0.1", self.port), 1).close()
+                return
+            assert self.process.poll() is None, "the broker has ended"
+            assert time.monotonic() < until
+            time.sleep(0.02)
+
+    def kill(self, how: signal.Signals = signal.SIGKILL) -> None:
+        """End it; return when it has ended."""
+        if self.process is not None:
+            self.process.send_signal(how)
+            self.process.wait(30)
+            self.process = None
+
+    def freeze(self) -> None:
+        """It keeps its connections and does nothing."""
+        assert self.process is not None
+        self.process.send_signal(signal.SIGSTOP)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.kill()
+
+
+@pytest.fixture(scope="module")
+def shared_brokers(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[Callable[[Transport], BrokerProcess]]:
+    """One process for each transport, because a start takes longer than most tests."""
+    running: dict[str | None, BrokerProcess] = {}
+
+    def broker_for(transport: Transport) -> BrokerProcess:
+        if transport.certificate not in running:
+            broker = BrokerProcess(tmp_path_factory.mktemp("broker") / "logs", transport)
+            running[transport.certificate] = stack.enter_context(broker)
+        return running[transport.certificate]
+
+    with ExitStack() as stack:
+        yield broker_for
+
+
+@pytest.fixture
+def served(
+    shared_brokers: Callable[[Transport], BrokerProcess], transport: Transport
+) -> BrokerProcess:
+    """A broker process without topics, once over TCP and once over TLS."""
+    broker = shared_brokers(transport)
+    with sync.Client(broker.address, tls=broker.tls) as client:
+        for topic in set(client.topics()) - {INTERNAL_TOPIC}:
+            client.delete_topic(topic)
+    return broker

@@ -78,6 +78,8 @@ if TYPE_CHECKING:  # type checkers need these imports
     from cursus.producer import *
     from cursus.transaction import *
     from cursus.types import *
+else:  # type checkers cannot read a computed list
+    __all__ = list(_MODULES)
 
 
 def __getattr__(name: str) -> Any:

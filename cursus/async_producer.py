@@ -10,7 +10,7 @@ from cursus.client import CursusError
 from cursus.config import ProducerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected
 from cursus.errors import ProducerClosedError, official
-from cursus.producer import Bookkeeping, producer_options
+from cursus.producer import Bookkeeping, producer_options, start_error
 
 
 class AsyncProducer:
@@ -40,7 +40,7 @@ class AsyncProducer:
                 found = await self._client.topic(config.topic)
         except CursusError as error:
             await self._client.close()
-            raise official(error) from error
+            raise start_error(error) from error
         self._books.limit(found.partitions)
         self._producer = client.Producer(self._client, **self._options)
         self._producer.on_answer = self._books.answered

@@ -71,6 +71,16 @@ class AuthenticationRequiredError(BrokerError):
 class AuthorizationDeniedError(BrokerError):
     """The principal does not have permission for the request."""
 
+    @property
+    def topic(self) -> str:
+        """The topic whose policy denied the request, or ``""`` if the broker named none."""
+        return self.fields.get("topic", "")
+
+    @property
+    def operation(self) -> str:
+        """``read`` or ``write``, or ``""`` if the broker named no operation."""
+        return self.fields.get("operation", "")
+
 
 class ValidationError(BrokerError):
     """The request is invalid."""

@@ -2,27 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from cursus.client import CursusError
 from cursus.config import ConnectionConfig, connection_options
 from cursus.connecting import connected_sync
 from cursus.errors import official
+from cursus.types import PartitionOffsetRange
 
-
-@dataclass
-class PartitionOffsetRange:
-    """The offsets of a partition.
-
-    ``earliest`` is the offset of the first record. ``latest`` is the next offset after the last
-    record.
-    """
-
-    partition: int
-    earliest: int
-    latest: int
-    leo: int
-    hwm: int
+__all__ = ["OffsetClient", "PartitionOffsetRange"]
 
 
 class OffsetClient:

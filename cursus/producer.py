@@ -100,6 +100,13 @@ def producer_options(config: ProducerConfig) -> ProducerOptions:
     )
 
 
+def start_error(error: CursusError) -> CursusError:
+    """Return the exception for a producer that cannot start."""
+    if error.code == "topic_not_found":  # cursus-client 0.1.1 would have created the topic
+        error.message += "; create the topic, or set auto_create_topics=True in ProducerConfig"
+    return official(error)
+
+
 class Producer:
     """Sends text records to one topic.
 
@@ -124,7 +131,7 @@ class Producer:
             self._books.metrics.watch(self._client.inner.counters)
         except CursusError as error:
             self._client.close()
-            raise official(error) from error
+            raise start_error(error) from error
         self._closed = False
 
     @property

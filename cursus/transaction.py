@@ -7,30 +7,13 @@ but all its methods raise :class:`cursus.errors.BrokerError`.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
 from typing import NoReturn, Self
 
 from cursus.config import ConnectionConfig, connection_options
 from cursus.errors import BrokerError
+from cursus.types import ProducerSession, TransactionStatus
 
-
-@dataclass
-class ProducerSession:
-    """The producer ID and epoch of a transactional ID."""
-
-    transactional_id: str
-    producer_id: str
-    epoch: int
-
-
-@dataclass
-class TransactionStatus:
-    """The state of a transaction, with the number of its records and offsets."""
-
-    transactional_id: str
-    state: str
-    messages: int
-    offsets: int
+__all__ = ["ProducerSession", "TransactionStatus", "TransactionalProducer", "unsupported"]
 
 
 def unsupported(what: str) -> NoReturn:

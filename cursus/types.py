@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from cursus.client.batches import Record
@@ -102,6 +102,8 @@ class AckResponse:
     producer_id: str = ""
     seq_start: int = 0
     seq_end: int = 0
+    leader: str = ""
+    error: str = ""
 
 
 @dataclass
@@ -121,9 +123,9 @@ class StreamEvent:
     version: int
     offset: int
     payload: str
-    type: str
-    schema_version: int
-    metadata: str
+    type: str = ""
+    schema_version: int = 0
+    metadata: str = ""
 
 
 @dataclass
@@ -139,7 +141,7 @@ class StreamData:
     """The newest snapshot of an aggregate, or ``None``, and the events after this snapshot."""
 
     snapshot: Snapshot | None
-    events: list[StreamEvent]
+    events: list[StreamEvent] = field(default_factory=list)
 
 
 @dataclass
@@ -149,3 +151,58 @@ class AppendResult:
     version: int
     offset: int
     partition: int
+
+
+@dataclass
+class PartitionOffsetRange:
+    """The offsets of a partition.
+
+    ``earliest`` is the offset of the first record. ``latest`` is the next offset after the last
+    record.
+    """
+
+    partition: int
+    earliest: int
+    latest: int
+    leo: int
+    hwm: int
+
+
+@dataclass
+class ProducerSession:
+    """The producer ID and epoch of a transactional ID."""
+
+    transactional_id: str
+    producer_id: str
+    epoch: int
+
+
+@dataclass
+class TransactionStatus:
+    """The state of a transaction, with the number of its records and offsets."""
+
+    transactional_id: str
+    state: str
+    messages: int
+    offsets: int
+
+
+@dataclass(frozen=True)
+class OffsetRange:
+    """A requested offset and the retained range. This client never returns this type."""
+
+    requested: int
+    earliest: int
+    latest: int
+
+
+@dataclass(frozen=True)
+class StreamControl:
+    """A notice from the broker about a stream. This client never returns this type."""
+
+    type: str
+    reason: str = ""
+    offset: int | None = None
+    requested: int | None = None
+    earliest: int | None = None
+    latest: int | None = None

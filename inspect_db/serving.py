@@ -43,7 +43,10 @@ def instance(database: str, evidence: str | None, base_url: str = "/") -> Any:
     name of the variable.
     """
     if importlib.util.find_spec("datasette") is None:
-        raise Failure("Datasette is not installed; pip install 'cursus-storage[serve]'")
+        raise Failure(
+            "Datasette is not installed; install this program with its extra 'serve': "
+            "pip install '/path/to/checkout[serve]'"
+        )
     # Import the application before the handler. Otherwise, Datasette does not register the handler.
     application = importlib.import_module("datasette.app")
     handler = importlib.import_module("datasette.handle_exception")

@@ -15,8 +15,8 @@ from typing import Final
 
 OTHER: Final = "cursus-client"
 _ADVICE: Final = (
-    "run: pip uninstall cursus-client cursus-storage && pip install cursus-storage "
-    "(programs written for cursus-client work with it)"
+    "run 'pip uninstall cursus-client cursus-storage', then install this program again from its "
+    "checkout or wheel (see docs/coming-from-cursus-client.md)"
 )
 
 

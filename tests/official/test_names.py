@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import inspect
 import pickle
@@ -14,6 +15,7 @@ from typing import Any
 
 import pytest
 from server.running import RunningBroker, free_port
+from support.broker_process import BrokerProcess
 
 import cursus
 from cursus import (
@@ -57,8 +59,8 @@ PARAMETERS = {
     "Producer": "config, metrics=None",
     "ProducerSession": "transactional_id, producer_id, epoch",
     "Snapshot": "version, payload",
-    "StreamData": "snapshot, events",
-    "StreamEvent": "version, offset, payload, type, schema_version, metadata",
+    "StreamData": "snapshot, events=<factory>",
+    "StreamEvent": "version, offset, payload, type='', schema_version=0, metadata=''",
     "TransactionStatus": "transactional_id, state, messages, offsets",
     "TransactionalProducer": f"transactional_id, brokers=None, {CONNECTION}, {RETRY}",
     "TruncateTopicOptions": "expected_revision",
@@ -278,3 +280,46 @@ def test_a_record_that_is_not_text_is_an_error(address: str) -> None:
         pytest.raises(cursus.ProtocolError, match="offset 0 of partition 0"),
     ):
         next(iter(consumer))
+
+
+def test_a_star_import_gives_the_public_names() -> None:
+    names: dict[str, Any] = {}
+    exec("from cursus import *", names)
+    assert {"Producer", "AsyncConsumer", "ProducerConfig", "Acks", *EXCEPTIONS} <= set(names)
+
+
+def test_the_types_module_has_every_type_with_its_defaults() -> None:
+    from cursus import types
+
+    for name in ("PartitionOffsetRange", "ProducerSession", "TransactionStatus"):
+        assert getattr(types, name) is getattr(cursus, name)
+    assert vars(types.OffsetRange(1, 5, 9)) == {"requested": 1, "earliest": 5, "latest": 9}
+    assert dataclasses.astuple(types.StreamControl("CLOSE")) == ("CLOSE", "", *[None] * 4)
+    assert dataclasses.astuple(types.StreamEvent(1, 0, "x")) == (1, 0, "x", "", 0, "")
+    assert types.StreamData(None).events == []
+
+
+def test_a_missing_topic_names_the_setting_that_creates_it(served: BrokerProcess) -> None:
+    connection = {"brokers": [served.address], "tls_cert_path": served.transport.certificate}
+    config = ProducerConfig("t", **connection)
+    advice = "topic not found.*auto_create_topics=True"
+    with pytest.raises(BrokerError, match=advice):
+        Producer(config)
+    with pytest.raises(BrokerError, match=advice):
+        asyncio.run(cursus.AsyncProducer(config).start())
+    config.auto_create_topics = True
+    with Producer(config) as producer:
+        producer.send("first")
+    with Consumer(ConsumerConfig("t", group_id="g", **connection)) as consumer:
+        assert next(iter(consumer)).payload == "first"
+
+
+def test_a_denied_request_names_its_topic(address: str) -> None:
+    patch = TopicDefinitionPatch(partitions=1, auth_policy="deny_write")
+    AdminClient(AdminConfig([address])).create_topic("t", patch)
+    with (
+        pytest.raises(cursus.AuthorizationDeniedError) as raised,
+        Producer(ProducerConfig("t", [address])) as producer,
+    ):
+        producer.send("x")
+    assert (raised.value.topic, raised.value.operation) == ("t", "write")

@@ -32,10 +32,10 @@ from support.segment_scans import (
     prefix_of,
     records,
     ref,
+    scan_plain,
 )
 
 from cursus.evidence import frame_walk
-from cursus.evidence.plain_scan import scan_plain
 from cursus.evidence.segment_scan import Tuning, scan_segment
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import offset_index

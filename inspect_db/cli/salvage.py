@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from inspect_db.salvage import Salvaged
 
 LEFT_OUT = 3
+#: Maximum number of lines of one kind about a partition.
+_LINES = 20
 _REASONS = ("expired", "compacted", "damaged", "missing")
 _COLUMNS = ("topic", "partition", "records", "undecided", *_REASONS, "unread_bytes", "conflicting")
 
@@ -30,17 +32,17 @@ _COLUMNS = ("topic", "partition", "records", "undecided", *_REASONS, "unread_byt
     help="New directory for the files.",
 )
 @click.option("--topic", help="Save only this topic.")
-@click.option("--json", "as_json", is_flag=True, help="Print the whole report as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print all details as JSON.")
 def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     """Save every record that can still be read.
 
     This command writes the records of each partition to a file of JSON lines, ordered by offset. It
-    also reads damaged segments, deleted segments and segments that older releases wrote. Separate
-    directories contain the records of aborted or undecided transactions, and records that have the
-    same offset as another record. The report lists the missing offsets of each partition and the
-    reasons.
+    also reads damaged segments, deleted segments, segments of older releases, and decided commits
+    in the transaction journal. Separate directories contain aggregate snapshots, records of aborted
+    or undecided transactions, records with the offset of another record, and records that may be
+    wrong. The file salvage.json has the topics, the groups, and the reason for each missing offset.
 
-    The exit code is 0 if all records were saved, and 3 if records are missing.
+    The exit code is 0 if all records were saved, and 3 if records are missing or may be missing.
 
     \b
     Example:
@@ -49,22 +51,34 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     """
     import msgspec
 
-    from inspect_db.salvage import salvage
+    from inspect_db.salvage import salvage_with_report
 
-    found = salvage(log_dir, output, topic)
+    report = salvage_with_report(log_dir, output, topic)
+    found = report.partitions
+    if report.later_release:
+        say(
+            f"a later release wrote this storage ({', '.join(report.later_release)}). This is not "
+            "damage. Keep the directory, and read it with that release"
+        )
     if as_json:
         write_json(msgspec.to_builtins(found))
     else:
         write_rows(_COLUMNS, map(_row, found), "table", whole="--json")
-    for warning in _warnings(found):
-        say(warning)
-    incomplete = sum(not item.complete for item in found)
+    # A problem of a topic or of the directory belongs to several partitions.
+    problems = dict.fromkeys(text for item in found for text in item.problems)
+    for text in (*report.notes, *_about(found, _recovered), *problems, *_about(found, _left_out)):
+        say(text)
     partitions = counted(len(found), "partition")
-    if incomplete:
-        say(f"records are missing from {incomplete} of {partitions}, see above")
-        return LEFT_OUT
-    say(f"complete: all records of {partitions} are in {output}")
-    return 0
+    if report.complete:
+        say(f"complete: all records of {partitions} are in {output}")
+        return 0
+    incomplete = [item for item in found if not item.complete]
+    verb = "are" if all(item.lost for item in incomplete) else "may be"
+    if report.later_release:
+        say(f"{output} cannot replace the log directory, see above")
+    else:
+        say(f"records {verb} missing from {len(incomplete)} of {partitions}, see above")
+    return LEFT_OUT
 
 
 def _row(item: Salvaged) -> Row:
@@ -83,16 +97,39 @@ def _row(item: Salvaged) -> Row:
     )
 
 
-def _warnings(found: Sequence[Salvaged]) -> Iterator[str]:
-    """Describe conflicting records and skipped files, and then the offsets that are lost."""
-    partitions = [(f"{item.topic} partition {item.partition}", item) for item in found]
-    for where, item in partitions:
-        if item.conflicting:
-            records = counted(item.conflicting, "record")
-            yield f"{where}: {records} with an offset of another record: {item.conflicting_file}"
-        for path in item.skipped:
-            yield f"{path} was not read: it is not a regular file"
-    for where, item in partitions:
-        for gap in item.lost:
+def _about(found: Sequence[Salvaged], texts: Callable[[Salvaged], Iterator[str]]) -> Iterator[str]:
+    for item in found:
+        lines = list(texts(item))
+        if len(lines) > _LINES + 1:
+            lines[_LINES:] = [f"salvage.json lists {len(lines) - _LINES:,} more places"]
+        for text in lines:
+            yield f"{item.topic} partition {item.partition}: {text}"
+
+
+def _recovered(item: Salvaged) -> Iterator[str]:
+    """Describe what was saved in addition to the valid frames of the log."""
+    if item.from_journal:
+        yield f"saved {counted(item.from_journal, 'committed record')} from the transaction journal"
+    if item.snapshots:
+        yield f"saved {counted(item.snapshots, 'snapshot')}: {item.snapshots_file}"
+    for offset in item.repaired:
+        yield f"saved the record at offset {offset}, although its length field is wrong"
+
+
+def _left_out(item: Salvaged) -> Iterator[str]:
+    """Describe what the main file of a partition lacks."""
+    if item.conflicting:
+        records = counted(item.conflicting, "record")
+        yield f"{records} with an offset of another record: {item.conflicting_file}"
+    if item.doubtful:
+        yield f"{counted(item.doubtful, 'record')} may be wrong: {item.doubtful_file}"
+    if item.undecoded:
+        yield f"this release cannot decode {counted(item.undecoded, 'record')} of a later release"
+    for path in item.skipped:
+        yield f"{path} was not read: it is not a regular file"
+    if item.unread_bytes and not item.lost:
+        yield f"no record can be read from {counted(item.unread_bytes, 'byte')} of the log"
+    for gap in item.lost:
+        if gap.reason != "later_release":
             verb = "is" if gap.first == gap.last else "are"
-            yield f"{where}: {spanned('offset', gap.first, gap.last)} {verb} {gap.reason}"
+            yield f"{spanned('offset', gap.first, gap.last)} {verb} {gap.reason}"

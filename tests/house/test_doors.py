@@ -41,7 +41,7 @@ OTHER_FILES = {
     "inspect_db/load/fill.py": "the database that is being built",
     "inspect_db/load/update.py": "the database that is being built",
     "inspect_db/load/worker.py": "the database that is being built",
-    "inspect_db/salvage.py": "the new directory for what is saved",
+    "inspect_db/salvage/output.py": "the new directory for what is saved",
 }
 #: Calls that read a file or a directory, and so may move its access time.
 READING = {"open", "os.open", "os.readlink", "os.listdir", "os.scandir", "os.walk", "os.fwalk"}

@@ -1,0 +1,139 @@
+"""The file ``salvage.json``, which describes the output of ``inspect-db salvage``.
+
+::
+
+    salvage.json                  this report; written last, so an interrupted run has none
+    TOPIC-N.jsonl                 the records that consumers of partition N receive
+    snapshots/TOPIC-N.jsonl       the latest snapshot of each aggregate
+    undecided/TOPIC-N.jsonl       records of aborted and undecided transactions
+    conflicting/TOPIC-N.jsonl     records with the offset of another, different record
+    doubtful/TOPIC-N.jsonl        records that may be wrong
+    doubtful-snapshots/TOPIC-N.jsonl
+
+All lines have the format of ``record_lines``, and a file exists only if it has lines. Releases that
+wrote no report wrote the same files of records. A reader ignores unknown members of the report.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final, Literal
+
+import msgspec
+
+from cursus.formats.topic_manifest import TopicDefinition
+
+FILE_NAME: Final = "salvage.json"
+
+#: ``expired`` means that retention deleted the record, ``later_release`` that this release cannot
+#: decode it, and ``missing`` that the reason is unknown.
+Reason = Literal["expired", "compacted", "damaged", "missing", "later_release"]
+
+
+class Gap(msgspec.Struct, frozen=True):
+    """Offsets from ``first`` to ``last`` without a saved record, and the reason."""
+
+    first: int
+    last: int
+    reason: Reason
+
+    @property
+    def is_loss(self) -> bool:
+        """Do neither retention nor compaction explain the gap?"""
+        return self.reason not in {"expired", "compacted"}
+
+
+class Salvaged(msgspec.Struct, frozen=True):
+    """The result for one partition. Each ``*_file`` is ``None`` if its count is 0.
+
+    ``records`` counts the lines of ``file``. The last ``from_journal`` of them were only in the
+    transaction journal. ``repaired`` has the offsets of records whose length field was wrong.
+    ``unread_bytes`` is the number of bytes that do not belong to a complete record, and
+    ``undecoded`` counts the records of a later release that were not saved. ``skipped`` lists
+    segments that are not regular files, such as symbolic links. ``problems`` has all other reasons
+    why data may be missing, including those that concern the whole directory.
+    """
+
+    topic: str
+    partition: int
+    file: str
+    records: int
+    undecided: int
+    undecided_file: str | None
+    markers: int
+    gaps: tuple[Gap, ...]
+    unread_bytes: int
+    conflicting: int = 0
+    conflicting_file: str | None = None
+    skipped: tuple[str, ...] = ()
+    from_journal: int = 0
+    repaired: tuple[int, ...] = ()
+    doubtful: int = 0
+    doubtful_file: str | None = None
+    undecoded: int = 0
+    snapshots: int = 0
+    snapshots_file: str | None = None
+    problems: tuple[str, ...] = ()
+
+    @property
+    def lost(self) -> tuple[Gap, ...]:
+        """The gaps that neither retention nor compaction explains."""
+        return tuple(gap for gap in self.gaps if gap.is_loss)
+
+    @property
+    def complete(self) -> bool:
+        """Is everything saved that a recovered broker would serve, with no sign of a loss?"""
+        left_out = self.unread_bytes or self.skipped or self.doubtful or self.undecoded
+        return not (left_out or self.lost or self.problems)
+
+
+class SavedTopic(msgspec.Struct, frozen=True):
+    """A topic. Without a ``definition``, its settings are unknown, including who has access."""
+
+    topic: str
+    definition: TopicDefinition | None
+
+
+class SavedGroup(msgspec.Struct, frozen=True):
+    """A consumer group. ``topic`` can be a pattern.
+
+    ``offsets`` has the next offset to read, by topic and partition, after decided commits.
+    """
+
+    group: str
+    topic: str
+    offsets: dict[str, dict[int, int]]
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the file.
+
+    ``only_topic`` is the value of ``--topic``. ``offsets_replayed`` is true if versioned consumer
+    metadata and the journal replayed without damage or conflict. Otherwise ``groups`` has no
+    offsets and may lack groups. ``later_release`` lists the signs of a later release. ``notes`` are
+    warnings that do not mean that records are missing.
+    """
+
+    version: Literal[1] = 1
+    complete: bool
+    only_topic: str | None
+    later_release: tuple[str, ...]
+    notes: tuple[str, ...]
+    topics: tuple[SavedTopic, ...]
+    offsets_replayed: bool
+    groups: tuple[SavedGroup, ...]
+    partitions: tuple[Salvaged, ...]
+
+
+def encode(report: Report) -> bytes:
+    """Encode the file with indentation, so that an operator can read it."""
+    # Unlike msgspec, the json module can write file names that are not valid UTF-8.
+    return json.dumps(msgspec.to_builtins(report), indent=2).encode() + b"\n"
+
+
+def decode(data: bytes) -> Report:
+    """Decode the file. Raises ``ValueError``."""
+    try:
+        return msgspec.convert(json.loads(data), Report, str_keys=True)
+    except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+        raise ValueError(f"not the report of a salvage: {error}") from None

@@ -1,0 +1,75 @@
+"""The topics and groups that a new broker needs in addition to the records."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cursus import layout
+from cursus.formats import canonical_json, topic_manifest
+from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
+from cursus.formats.salvage_report import SavedGroup
+from cursus.formats.topic_manifest import TopicDefinition
+from cursus.replay.changes.commit import staged_offsets
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
+from inspect_db.salvage.problems import is_grave
+
+
+class _AnyManifest(msgspec.Struct):
+    """The members that manifests of all versions share."""
+
+    topics: list[TopicDefinition]
+
+
+def declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefinition] | None:
+    """The topics in a manifest of any version, or ``None`` if they are unknown."""
+    if not plan.manifest.present:
+        return None
+    if plan.manifest.definitions is not None:
+        return plan.manifest.by_name
+    if plan.manifest.version in {None, topic_manifest.VERSION}:
+        # A damaged member would read as its default, and the default gives everyone access.
+        return None
+    try:
+        data = evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
+        canonical_json.parse(data)  # refuses duplicate keys
+        return {item.name: item for item in msgspec.json.decode(data, type=_AnyManifest).topics}
+    except (OSError, ValueError, canonical_json.JsonError, msgspec.MsgspecError):
+        return None
+
+
+def doubt_about_offsets(plan: Plan) -> str | None:
+    """The first reason to distrust the committed offsets, or ``None``."""
+    for item in plan.findings:
+        source = item.path.partition("/")[0]
+        if source in {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST} and is_grave(item):
+            return f"{item.path}: {item.message}"
+    return plan.consumers.failure.text if plan.consumers.failure else None
+
+
+def replayed_groups(plan: Plan) -> list[SavedGroup]:
+    """The groups, with the offsets that they have after a broker has finished its commits."""
+    groups = {
+        name: SavedGroup(name, item.topic, {key: dict(at) for key, at in item.offsets.items()})
+        for name, item in sorted(plan.consumers.groups.items())
+    }
+    for state in plan.journal.transactions.values():
+        if state.state != "committing" or state.expired:
+            continue
+        for (name, topic, _), staged in staged_offsets(state).items():
+            offsets = groups[name].offsets.setdefault(topic, {}) if name in groups else {}
+            for partition, offset in staged.items():
+                offsets[partition] = max(offset, offsets.get(partition, 0))
+    return list(groups.values())
+
+
+def readable_groups(plan: Plan) -> list[SavedGroup]:
+    """The groups without offsets, also from unversioned records and from records after damage."""
+    topics = {group: topic for group, topic, _ in plan.consumers.historical}
+    records = [row.decoded for row in plan.consumers.rows if row.decoded is not None]
+    for record in sorted(records, key=lambda record: record.epoch):
+        if record.type == REGISTRATION:
+            topics[record.group] = record.topic
+        elif record.type == TOMBSTONE:
+            topics.pop(record.group, None)
+    return [SavedGroup(group, topic, {}) for group, topic in sorted(topics.items())]

@@ -1,0 +1,159 @@
+"""Save all partitions of a log directory, and then the report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from msgspec import structs
+
+from cursus import layout
+from cursus.formats import salvage_report
+from cursus.formats.salvage_report import Report, Salvaged, SavedTopic
+from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.topic_pattern import topic_matches
+from cursus.layout import FileKind
+from cursus.replay import later_release
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
+from cursus.replay.survey.partition_files import PartitionListing, survey_partition
+from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
+from inspect_db.failure import Failure
+from inspect_db.judging import examined
+from inspect_db.salvage import definitions
+from inspect_db.salvage.output import new_directory, write
+from inspect_db.salvage.partition import PartitionSalvage
+from inspect_db.salvage.problems import Problems
+from inspect_db.salvage.transactions import Journal
+
+_LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
+#: A note for each state of a topic whose records no broker would serve.
+_NOT_SERVED: Final = {
+    "undeclared": "the manifest does not declare this topic, so somebody may have deleted it",
+    "resumable": "a broker would finish a truncation of this topic and delete its records",
+}
+
+
+def salvage(log_dir: str, output: str, topic: str | None = None) -> list[Salvaged]:
+    """Save the records of ``topic``, or of all application topics. Raises :class:`Failure`.
+
+    ``output`` is the path of a new or empty directory outside the log directory.
+    """
+    return list(salvage_with_report(log_dir, output, topic).partitions)
+
+
+def salvage_with_report(log_dir: str, output: str, topic: str | None = None) -> Report:
+    """Like :func:`salvage`, but return the whole content of ``salvage.json``."""
+    with examined(log_dir) as (evidence, plan):
+        directory = _Directory(evidence, plan, topic)
+        if not directory.wanted:
+            cause = plan.first_cause
+            raise Failure(
+                f"found no records of {topic or 'any application topic'} in {log_dir}"
+                + (f"; {cause.path}: {cause.message}" if cause else "")
+            )
+        target = new_directory(output, evidence.log_dir)
+        report = directory.report([directory.save(key, target) for key in directory.wanted])
+    write(target, salvage_report.FILE_NAME, [("", salvage_report.encode(report))])
+    return report
+
+
+class _Directory:
+    """``wanted`` has the partitions that a file name, the manifest or the journal mentions."""
+
+    def __init__(self, evidence: Evidence, plan: Plan, only: str | None) -> None:
+        self._evidence, self._plan, self._only = evidence, plan, only
+        declared = definitions.declared_topics(evidence, plan)
+        self._declared = declared or {}
+        self._journal = Journal(evidence, plan.journal)
+        self._skipped = _skipped(evidence)
+        self._later = later_release.signs(plan.findings)
+        self._unreadable = unreadable_entries(evidence)
+        keys = {*plan.partitions, *self._skipped, *self._journal.staged}
+        keys.update(list(_absent(self._declared, keys)))
+        self.wanted = sorted(
+            key for key in keys if key[0] != layout.INTERNAL_TOPIC and only in {None, key[0]}
+        )
+        self._problems = Problems(evidence, plan, {key[0] for key in keys}, everything=not only)
+        if self._later:
+            self._problems.add("this release cannot check what a later release has stored")
+        elif declared is None:
+            self._problems.add(
+                "without a readable manifest, it is unknown which topics and partitions existed, "
+                "and their settings are not saved"
+            )
+
+    def save(self, key: PartitionKey, target: Path) -> Salvaged:
+        topic, partition = key
+        storage = self._plan.topics.topics.get(topic)
+        state = storage.state if storage else "live"
+        listing = (storage.partitions.get(partition) if storage else None) or PartitionListing()
+        saved = PartitionSalvage(
+            self._evidence,
+            self._plan,
+            self._journal,
+            survey_partition(self._evidence, *key, listing, internal=False),
+            self._declared.get(topic),
+            # Somebody has deleted these records on purpose. They come back only on request.
+            trusted=state != "resumable" or self._only is not None,
+        ).save(target)
+        problems = [*self._problems.of(*key), *saved.problems]
+        if state not in _NOT_SERVED:
+            if self._evidence.in_use:
+                problems.append("a broker is using the directory and can add records at any time")
+            if not listing.logs and topic not in self._unreadable:
+                problems.append(f"{topic} partition {partition}: no log was found")
+        skipped = tuple(self._skipped.get(key, ()))
+        return structs.replace(saved, skipped=skipped, problems=tuple(problems))
+
+    def report(self, partitions: Sequence[Salvaged]) -> Report:
+        plan, only = self._plan, self._only
+        topics = sorted({item.topic for item in partitions})
+        notes = [
+            f"{name}: {_NOT_SERVED[storage.state]}"
+            for name in topics
+            if (storage := plan.topics.topics.get(name)) and storage.state in _NOT_SERVED
+        ]
+        notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
+        doubt = (
+            "a later release wrote them" if self._later else definitions.doubt_about_offsets(plan)
+        )
+        if doubt:
+            notes.append(f"committed offsets are not saved, and groups may be missing: {doubt}")
+        groups = definitions.readable_groups(plan) if doubt else definitions.replayed_groups(plan)
+        return Report(
+            complete=all(item.complete for item in partitions),
+            only_topic=only,
+            later_release=self._later,
+            notes=tuple(notes),
+            topics=tuple(SavedTopic(name, self._declared.get(name)) for name in topics),
+            offsets_replayed=not doubt,
+            groups=tuple(item for item in groups if not only or topic_matches(item.topic, only)),
+            partitions=tuple(partitions),
+        )
+
+
+def _absent(
+    declared: Mapping[str, TopicDefinition], present: set[PartitionKey]
+) -> Iterator[PartitionKey]:
+    """The lowest declared partitions of each topic without files. There can be 2^63-1 of them."""
+    total = 0
+    for name, definition in declared.items():
+        limit = total + (MAX_MISSING if total < MAX_MISSING_IN_ALL else 1)
+        for partition in range(definition.partitions):
+            if total == limit:
+                break
+            if (name, partition) not in present:
+                total += 1
+                yield name, partition
+
+
+def _skipped(evidence: Evidence) -> dict[PartitionKey, list[str]]:
+    """Segments that are links, directories or devices."""
+    found: dict[PartitionKey, list[str]] = {}
+    for entry in evidence.entries:
+        if entry.kind in _LOGS and entry.type != "file" and entry.topic is not None:
+            found.setdefault((entry.topic, entry.partition or 0), []).append(entry.path)
+    return found

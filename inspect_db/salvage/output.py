@@ -1,0 +1,87 @@
+"""Write the files of a salvage.
+
+A file gets its final name only when it is complete and on disk. So a file from an interrupted run
+cannot be mistaken for a complete one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import IO, Final
+
+from cursus import layout
+from inspect_db.failure import Failure
+
+_DIRECTORY_MODE, _FILE_MODE = 0o700, 0o600
+_LONGEST_NAME: Final = 200
+_UNFINISHED: Final = ".unfinished"
+
+
+def new_directory(output: str, log_dir: str) -> Path:
+    """Create the output directory. It must be empty and outside the log directory."""
+    target, evidence = Path(output).resolve(), Path(log_dir).resolve()
+    if target == evidence or evidence in target.parents:
+        raise Failure(f"{output} is inside the log directory, and nothing may be written there")
+    try:
+        made = [path for path in (target, *target.parents) if not path.exists()]
+        target.mkdir(_DIRECTORY_MODE, parents=True, exist_ok=True)
+        if any(target.iterdir()):
+            raise Failure(f"{output} is not empty")
+        for path in made:
+            _sync_directory(path.parent)
+    except OSError as error:
+        raise Failure(f"{output}: {error.strerror}") from error
+    return target
+
+
+def file_name(topic: str, partition: int) -> str:
+    """The name of a partition's file.
+
+    A digest replaces a topic name that is invalid or too long for a file name. This also applies to
+    a name that begins with a dot, because ``*.jsonl`` does not match hidden files.
+    """
+    if len(topic) > _LONGEST_NAME or topic.startswith(".") or not layout.is_topic_name(topic):
+        topic = f"topic-{hashlib.sha256(os.fsencode(topic)).hexdigest()[:32]}"
+    return f"{topic}-{partition}.jsonl"
+
+
+def write(target: Path, name: str, lines: Iterable[tuple[str, bytes]]) -> Counter[str]:
+    """Write each line to the file ``name`` in its folder of ``target``. Count lines by folder."""
+    counts: Counter[str] = Counter()
+    files: dict[str, IO[bytes]] = {}
+    with ExitStack() as stack:
+        for folder, line in lines:
+            if folder not in files:
+                files[folder] = stack.enter_context(_new_file(target / folder, name))
+            files[folder].write(line)
+            counts[folder] += 1
+        for file in files.values():
+            file.flush()
+            os.fsync(file.fileno())
+    for folder in files:
+        os.rename(target / folder / (name + _UNFINISHED), target / folder / name)
+        _sync_directory(target / folder)
+    return counts
+
+
+def _new_file(folder: Path, name: str) -> IO[bytes]:
+    folder.mkdir(_DIRECTORY_MODE, exist_ok=True)
+    if (folder / name).exists():
+        # The names of two topics can differ only in case. The rename would replace the first file.
+        raise Failure(f"{folder / name} exists; save to a file system that distinguishes case")
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+    descriptor = os.open(folder / (name + _UNFINISHED), flags, _FILE_MODE)
+    return os.fdopen(descriptor, "wb", buffering=1 << 20)
+
+
+def _sync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,265 @@
+"""Sort the records and snapshots of one partition into files, and account for every offset.
+
+The first pass keeps the place of each record in memory. The second pass reads the records in the
+order of their offsets.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats import checkpoints, record_lines
+from cursus.formats.record import Record
+from cursus.formats.salvage_report import Salvaged
+from cursus.formats.terminal import counted
+from cursus.formats.topic_manifest import TopicDefinition
+from cursus.layout import FileKind
+from cursus.replay.checks.aggregates import AggregateIndex
+from cursus.replay.interfaces import Evidence, SegmentRef, UnreadableError
+from cursus.replay.limited import listed
+from cursus.replay.plan import Plan
+from cursus.replay.survey.partition_files import SurveyedPartition
+from inspect_db.salvage import output
+from inspect_db.salvage.frames import NO_FRAMES, Frames, Segment, read
+from inspect_db.salvage.gaps import Gaps
+from inspect_db.salvage.problems import known_ends
+from inspect_db.salvage.transactions import Decisions, Journal
+
+#: The folders of a salvage.
+_GOOD, _UNDECIDED, _CONFLICTING, _DOUBTFUL = "", "undecided", "conflicting", "doubtful"
+_SNAPSHOTS, _DOUBTFUL_SNAPSHOTS = "snapshots", "doubtful-snapshots"
+_FOLDERS: Final = {"committed": _GOOD, "undecided": _UNDECIDED, "doubtful": _DOUBTFUL}
+_Lines = Iterator[tuple[str, bytes]]
+
+
+class PartitionSalvage:
+    """Saves one partition. If ``trusted`` is false, all records of its log are doubtful."""
+
+    def __init__(
+        self,
+        evidence: Evidence,
+        plan: Plan,
+        journal: Journal,
+        files: SurveyedPartition,
+        definition: TopicDefinition | None,
+        *,
+        trusted: bool,
+    ) -> None:
+        self._evidence, self._plan, self._files = evidence, plan, files
+        key = (files.topic, files.partition)
+        self._checked = plan.partitions.get(key)
+        self._name = output.file_name(*key)
+        self._problems: dict[str, None] = {}
+        self._markers = self._from_journal = 0
+        #: The highest epoch and sequence of each producer, and version of each aggregate.
+        self._producers: dict[bytes, tuple[int, int]] = {}
+        self._versions: dict[bytes, int] = {}
+        hwm = self._high_watermark()
+        self._segments = [
+            Segment(evidence, item.ref, number, hwm) for number, item in enumerate(files.segments)
+        ]
+        frames = np.concatenate([NO_FRAMES, *(item.frames for item in self._segments)])
+        self._doubtful = frames[frames["doubtful"]]
+        # Among records with the same offset, those of live segments stay first.
+        order = np.argsort(frames["offset"], kind="stable")
+        self._frames = frames = frames[order[~frames["doubtful"][order]]]
+        self._trusted = trusted
+        markers = (record for _, record in self._read(frames[frames["marker"]]))
+        self._decisions = Decisions(journal, key, markers)
+        gaps = Gaps(self._segments, files.files, definition)
+        self._end = max(hwm, *gaps.bases, int(frames["offset"][-1]) + 1 if len(frames) else 0)
+        self._gaps = tuple(gaps.among(frames["offset"], self._end))
+        if gaps.vanished:
+            names = [layout.segment_log(files.partition, base) for base in sorted(gaps.vanished)]
+            self._problem(f"only an index or a compaction marker is left of {listed(names)}")
+
+    def save(self, target: Path) -> Salvaged:
+        """Write the files of this partition."""
+        counts = output.write(target, self._name, self._lines())
+        paths = {folder: f"{folder}/{self._name}" for folder in counts}
+        if count := counts[_DOUBTFUL_SNAPSHOTS]:
+            self._problem(
+                f"{counted(count, 'snapshot')} may be damaged or newer than the saved events: "
+                f"{paths[_DOUBTFUL_SNAPSHOTS]}"
+            )
+        self._check_log()
+        return Salvaged(
+            topic=self._files.topic,
+            partition=self._files.partition,
+            file=self._name,
+            records=counts[_GOOD],
+            undecided=counts[_UNDECIDED],
+            undecided_file=paths.get(_UNDECIDED),
+            markers=self._markers,
+            gaps=self._gaps,
+            unread_bytes=sum(item.unread_bytes for item in self._segments),
+            conflicting=counts[_CONFLICTING],
+            conflicting_file=paths.get(_CONFLICTING),
+            from_journal=self._from_journal,
+            repaired=tuple(offset for item in self._segments for offset in item.repaired),
+            doubtful=counts[_DOUBTFUL],
+            doubtful_file=paths.get(_DOUBTFUL),
+            undecoded=sum(item.undecoded for item in self._segments),
+            snapshots=counts[_SNAPSHOTS],
+            snapshots_file=paths.get(_SNAPSHOTS),
+            problems=tuple(self._problems),
+        )
+
+    # -- lines -----------------------------------------------------------------------------
+
+    def _lines(self) -> _Lines:
+        yield from self._log_lines()
+        for _, record in self._read(self._doubtful):
+            if record.is_control:
+                self._problem("a transaction marker may be damaged")
+            else:
+                yield _DOUBTFUL, self._line(record, record.offset)
+        yield from self._journal_lines()
+        yield from self._snapshot_lines()
+
+    def _log_lines(self) -> _Lines:
+        """The records of the log. Of several identical copies, only one is included."""
+        first, others = Record(offset=-1), set[Record]()
+        for ref, record in self._read(self._frames):
+            if record.offset != first.offset:
+                first = record
+                others.clear()
+            elif record == first or record in others:
+                continue
+            else:
+                others.add(record)
+                if not ref.deleted:
+                    self._problem("the log has different records with the same offset")
+            folder = _GOOD
+            self._note(record)
+            if record.is_control:
+                self._markers += 1
+                continue
+            if others:
+                folder = _CONFLICTING
+            elif not self._trusted:
+                folder = _DOUBTFUL
+            elif record.transactional_id or record.transaction_state:
+                folder = _FOLDERS[self._decisions.outcome(record)]
+            yield folder, self._line(record, record.offset)
+
+    def _journal_lines(self) -> _Lines:
+        for record in self._decisions.due(self._end):
+            self._from_journal += 1
+            self._note(record)
+            yield _GOOD, self._line(record, record.offset)
+        if self._trusted and (not self._gaps or any(gap.is_loss for gap in self._gaps)):
+            # Their place in the log is unknown. At its end, they could replace newer values.
+            for record in self._decisions.gone():
+                self._problem("the journal has committed records that the log has lost")
+                yield _DOUBTFUL, self._line(record, None)
+
+    def _snapshot_lines(self) -> _Lines:
+        """The latest snapshot of each aggregate, which is the one that a broker serves."""
+        key = (self._files.topic, self._files.partition)
+        path = layout.aggregate_path(*key, FileKind.AGGREGATE_SNAPSHOTS)
+        entry, checked = self._evidence.get(path), self._checked
+        if entry is None or checked is None:
+            return
+        found = checked.aggregates
+        if not checked.live:
+            found = AggregateIndex(*key).finish(self._evidence, checked.log, openable=False)
+        # Zeros read as snapshots without a key or a version, and can begin in the snapshot before.
+        size = sum(row.length for row in found.snapshots)
+        sound = next(
+            (row.position for row in found.snapshots if not (row.key and row.version)), size
+        )
+        if sound != entry.size:
+            self._problem(f"the snapshots in {path} cannot be read from byte {sound} on")
+        if not size:
+            return
+        with self._evidence.open(path) as source:
+            for row in (row for row in found.snapshots if row.current and row.key):
+                end = row.position + row.length
+                payload = source.pread(row.payload_bytes, end - row.payload_bytes)
+                zeroed = end > sound or (end == sound != entry.size and not any(payload[-1:]))
+                ahead = row.version > self._versions.get(row.key, 0)
+                good = self._trusted and len(payload) == row.payload_bytes and not (zeroed or ahead)
+                record = Record(key=row.key, aggregate_version=row.version, payload=payload)
+                yield _SNAPSHOTS if good else _DOUBTFUL_SNAPSHOTS, self._line(record, None)
+
+    def _read(self, frames: Frames) -> Iterator[tuple[SegmentRef, Record]]:
+        return read(self._evidence, self._segments, frames)
+
+    def _line(self, record: Record, offset: int | None) -> bytes:
+        return record_lines.encode(
+            record_lines.RecordLine(
+                record_lines.data(record.payload),
+                self._files.topic,
+                self._files.partition,
+                offset,
+                record_lines.data(record.key),
+                record_lines.data(record.event_type),
+                record.schema_version,
+                record.aggregate_version,
+                record_lines.data(record.metadata),
+            )
+        )
+
+    # -- signs of a loss -------------------------------------------------------------------
+
+    def _problem(self, text: str) -> None:
+        self._problems[f"{self._files.topic} partition {self._files.partition}: {text}"] = None
+
+    def _note(self, record: Record) -> None:
+        if record.sequence:
+            now = (record.epoch, record.sequence)
+            if now > self._producers.get(record.producer_id, (0, 0)):
+                self._producers[record.producer_id] = now
+        if record.aggregate_version and record.aggregate_version > self._versions.get(
+            record.key, 0
+        ):
+            self._versions[record.key] = record.aggregate_version
+
+    def _high_watermark(self) -> int:
+        path = layout.topic_file(self._files.topic, layout.hwm(self._files.partition))
+        if self._evidence.get(path) is None:
+            return 0
+        try:
+            return checkpoints.decode_hwm(self._evidence.read(path, checkpoints.MAX_NUMBER_BYTES))
+        except (FormatError, UnreadableError):
+            return 0
+
+    def _check_log(self) -> None:
+        """Compare other files with the records. The startup check omits this for a damaged log."""
+        for segment in self._segments:
+            if segment.scan.end == "unreadable":
+                self._problem(f"{segment.ref.path}: {segment.scan.findings[-1].message}")
+        if count := self._decisions.unresolved:
+            self._problem(f"neither a marker nor the journal decides {counted(count, 'record')}")
+        if any(segment.undecoded for segment in self._segments):
+            return
+        ends = known_ends(self._evidence, self._plan, self._files)
+        source, end = max(ends, key=lambda item: item[1], default=("", 0))
+        if end > self._end:
+            self._problem(f"the log ends at offset {self._end}, but {source} implies {end}")
+        elif not any(gap.is_loss for gap in self._gaps) and (ahead := self._producers_ahead()):
+            self._problem(f"the log lacks the last records of the producers {listed(ahead)}")
+
+    def _producers_ahead(self) -> list[str]:
+        checkpoint = self._checked.producers.checkpoint if self._checked else None
+        if checkpoint is None or any(gap.reason == "compacted" for gap in self._gaps):
+            return []
+        ahead = []
+        for name, stored in checkpoint.producers.items():
+            last = self._producers.get(os.fsencode(name))
+            expired = last is None and bool(self._gaps)
+            if (
+                stored.sequence
+                and not expired
+                and (stored.epoch, stored.sequence) > (last or (0, 0))
+            ):
+                ahead.append(name)
+        return ahead

@@ -1,0 +1,123 @@
+"""Signs of a loss that the offsets of the records do not show.
+
+Every grave finding of the startup check counts, unless this module knows that the salvage accounts
+for it in another way. So a new kind of finding makes a salvage incomplete, not wrong.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import Final
+
+from cursus import layout
+from cursus.catalogue import FINDINGS
+from cursus.findings import Finding
+from cursus.formats import aggregate_files
+from cursus.layout import FileKind
+from cursus.replay.index_check import load_index
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
+from cursus.replay.survey.partition_files import SurveyedPartition
+
+_GRAVE: Final = frozenset({"refuses", "unknown", "data_missing", "repairs"})
+#: A broker starts in spite of these findings, but they can mean that data is gone.
+_SIGNS: Final = frozenset(
+    {
+        "offsets_without_registration",
+        "snapshot_record_torn",
+        "topic_entry_symlink",
+        "txn_marker_decision_conflict",
+    }
+)
+#: Findings that the gaps, the counts or the notes of a salvage cover.
+_ACCOUNTED: Final = frozenset(
+    {
+        "aggregate_snapshot_ahead_of_log",
+        "committed_offset_behind_journal",
+        "committed_transaction_missing_in_log",
+        "hwm_checkpoint_ahead_of_log",
+        "log_head_missing",
+        "producer_checkpoint_ahead_of_log",
+        "segment_offsets_gap",
+        "segment_offsets_overlap",
+        "undeclared_persisted_topic",
+    }
+)
+#: Maximum number of findings that are quoted for the directory, a topic or a partition.
+_QUOTED: Final = 5
+
+
+def is_grave(item: Finding) -> bool:
+    """Can the finding mean a loss? It also counts in files that a broker would not open."""
+    return bool({item.effect, FINDINGS[item.code].effect} & _GRAVE) or item.code in _SIGNS
+
+
+class Problems:
+    """The grave findings, by the partitions that they concern.
+
+    ``topics`` are all known topics. If ``everything`` is true, unknown topics are wanted as well.
+    """
+
+    def __init__(
+        self, evidence: Evidence, plan: Plan, topics: Collection[str], *, everything: bool
+    ) -> None:
+        self._found: dict[tuple[object, object], list[str]] = {}
+        in_frames = {
+            (item.path, item.code)
+            for partition in plan.partitions.values()
+            for scan in (*partition.log.segments, *partition.log.deleted)
+            for item in scan.findings
+        }
+        for item in filter(is_grave, plan.findings):
+            name = item.path.partition("/")[0]
+            if item.code in _ACCOUNTED or (item.path, item.code) in in_frames:
+                continue
+            if name in {layout.INTERNAL_TOPIC, layout.MANIFEST, layout.LOG_DIR_LOCK}:
+                continue  # they hold no records; see ``definitions``
+            text = f"{item.path or '.'}: {item.message}"
+            if name in topics:
+                entry = evidence.get(item.path)
+                self.add(text, name, item.detail.get("partition", entry and entry.partition))
+            elif name in {"", layout.JOURNAL} or (everything and layout.is_topic_name(name)):
+                self.add(text)
+
+    def add(self, text: str, topic: str | None = None, partition: object = None) -> None:
+        """Add a problem of a partition, a topic or the whole directory."""
+        self._found.setdefault((topic, partition), []).append(text)
+
+    def of(self, topic: str, partition: int) -> Iterator[str]:
+        """The problems that concern a partition."""
+        for scope in ((None, None), (topic, None), (topic, partition)):
+            found = self._found.get(scope, [])
+            yield from found[:_QUOTED]
+            if len(found) > _QUOTED:
+                yield "`inspect-db verdict` lists more problems"
+
+
+def known_ends(
+    evidence: Evidence, plan: Plan, files: SurveyedPartition
+) -> Iterator[tuple[str, int]]:
+    """The log end offsets that indexes and groups imply, each with its source.
+
+    A broker corrects or ignores these values. But after a log and its checkpoints were replaced
+    with older copies, nothing else shows the loss.
+    """
+    topic, partition = files.topic, files.partition
+    for name, group in plan.consumers.groups.items():
+        if offset := group.offsets.get(topic, {}).get(partition):
+            yield f'the committed offset of group "{name}"', offset
+    if indexes := files.files.indexes:
+        entry = indexes[max(indexes)]
+        index = load_index(evidence, entry, active=False, step=2)
+        if index is not None and index.prefix is not None and index.prefix.offsets:
+            yield entry.path, index.prefix.offsets[-1] + 1
+    events = evidence.get(layout.aggregate_path(topic, partition, FileKind.AGGREGATE_INDEX))
+    size = aggregate_files.INDEX_ENTRY_BYTES
+    if events is not None and events.size >= size:
+        data = b""
+        with suppress(OSError), evidence.open(events.path) as source:
+            data = source.pread(size, (events.size // size - 1) * size)
+        if len(data) == size:
+            _, version, last, _ = aggregate_files.INDEX_ENTRY.unpack(data)
+            yield events.path, last + 1 if version else 0

@@ -1,0 +1,123 @@
+"""Decide which transactional records are committed, and find those that only the journal holds.
+
+The startup plan finishes commits only if a broker can start. A salvage must also finish them in a
+damaged directory, so it compares the journal with all records that can be read.
+
+Source: docs/spec/journal.md, sections 3.1, 4 and 5.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal
+
+from msgspec import structs
+
+from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats import transaction_journal
+from cursus.formats.record import Record
+from cursus.formats.transaction_journal import Transaction
+from cursus.replay.changes.commit import staged_records
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.journal_scan import VERSIONS, import_problem
+from cursus.replay.checks.transactions import JournalReplay
+from cursus.replay.interfaces import Evidence
+
+#: Transactional ID and epoch.
+_Key = tuple[bytes, int]
+_COMMITS: Final = frozenset({"committing", "committed", "prepare_commit"})
+
+
+class Journal:
+    """The last readable state of each transactional ID, and the records of decided commits."""
+
+    def __init__(self, evidence: Evidence, replay: JournalReplay) -> None:
+        self.states: dict[_Key, str] = {}
+        self.staged: dict[PartitionKey, dict[_Key, list[Record]]] = {}
+        latest = replay.transactions | {item.id: item for item in _after_damage(evidence, replay)}
+        for name in sorted(latest, key=layout.name_order):
+            state = latest[name]
+            if state.expired or import_problem(state) is not None:
+                continue
+            key = (os.fsencode(name), state.epoch)
+            # In a damaged journal, a lost frame may have decided an open transaction.
+            if replay.complete or state.state in _COMMITS:
+                self.states[key] = state.state
+            if state.state in _COMMITS:
+                for partition, records in staged_records(state).items():
+                    self.staged.setdefault(partition, {})[key] = records
+
+
+def _after_damage(evidence: Evidence, replay: JournalReplay) -> Iterator[Transaction]:
+    """The states after a damaged part of the journal. Their checksums are correct."""
+    for frame in {frame.transactional_id: frame for frame in replay.salvage}.values():
+        with evidence.open(layout.JOURNAL) as source:
+            data = source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
+        try:
+            state = transaction_journal.decode(data, versions=VERSIONS["A"]).transaction
+        except FormatError:
+            continue  # the damaged journal is reported anyway
+        if state is not None:
+            yield state
+
+
+class Decisions:
+    """The transactions of one partition. ``markers`` are in the order of their offsets.
+
+    Pass all transactional records of the log to :meth:`outcome` before you ask what the log lacks.
+    ``unresolved`` counts the records that neither a marker nor the journal decides.
+    """
+
+    def __init__(
+        self, journal: Journal, partition: PartitionKey, markers: Iterable[Record]
+    ) -> None:
+        self.unresolved = 0
+        self._states = journal.states
+        self._markers: dict[_Key, list[tuple[int, bytes]]] = {}
+        for marker in markers:
+            found = self._markers.setdefault((marker.transactional_id, marker.epoch), [])
+            found.append((marker.offset, marker.transaction_marker))
+        #: The staged records that have not been seen in the log, by sequence number.
+        self._absent: dict[_Key, dict[int, Record]] = {}
+        for key, records in journal.staged.get(partition, {}).items():
+            for record in records:
+                self._absent.setdefault(key, {}).setdefault(record.sequence, record)
+
+    def outcome(self, record: Record) -> Literal["committed", "undecided", "doubtful"]:
+        """The next marker decides, or else the journal. If they disagree, neither is trusted."""
+        key = (record.transactional_id, record.epoch)
+        staged = self._absent.get(key, {}).get(record.sequence)
+        decided = staged is not None and (staged.key, staged.payload) == (
+            record.key,
+            record.payload,
+        )
+        if decided:
+            del self._absent[key][record.sequence]
+        markers, state = self._markers.get(key, []), self._states.get(key)
+        after = bisect_right(markers, record.offset, key=lambda marker: marker[0])
+        marker = markers[after][1] if after < len(markers) else None
+        if marker == b"abort" or record.transaction_state == b"aborted":
+            return "doubtful" if decided else "undecided"
+        if marker is None:
+            self.unresolved += not decided
+            return "committed" if decided else "undecided"
+        agrees = (state is None or state in _COMMITS) and (decided or staged is None)
+        return "committed" if marker == b"commit" and agrees else "doubtful"
+
+    def due(self, end: int) -> Iterator[Record]:
+        """The records that a broker would append at the offset ``end`` to finish its commits."""
+        for key, records in self._absent.items():
+            if self._states[key] == "committing":
+                for record in records.values():
+                    yield structs.replace(record, offset=end)
+                    end += 1
+                end += bool(records) or key not in self._markers  # the commit marker
+
+    def gone(self) -> Iterator[Record]:
+        """The records of finished commits that are no longer in the log."""
+        for key, records in self._absent.items():
+            if self._states[key] == "committed":
+                yield from records.values()

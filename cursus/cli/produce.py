@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import takewhile
@@ -37,13 +38,16 @@ def _lines(files: list[IO[bytes]], key: bytes, separator: bytes) -> Iterator[Ite
             yield value, key, None, None, None
 
 
-def _json_lines(files: list[IO[bytes]]) -> Iterator[Item]:
+def _json_lines(files: list[IO[bytes]]) -> Iterator[Item | None]:
+    """The record of each line, or ``None`` for an empty line."""
     from cursus.client import Extras
-    from cursus.formats.record_lines import decode, raw
+    from cursus.formats.record_lines import raw, read
 
     for file in files:
-        for line in file:
-            found = decode(line)
+        for found in read(file):
+            if found is None:
+                yield None
+                continue
             extras = None
             if (
                 found.event_type
@@ -109,7 +113,7 @@ def produce(
         inputs: list[IO[bytes]] = [stack.enter_context(open(name, "rb")) for name in files]
         inputs = inputs or [sys.stdin.buffer]
         if whole:
-            items: Iterator[Item] = (
+            items: Iterator[Item | None] = (
                 (file.read(), key.encode(), None, None, None) for file in inputs
             )
         elif jsonl:
@@ -138,11 +142,13 @@ class Sending:
         self._partition = partition
         self._by_key = by_key
         self._sent = 0
+        #: For each empty line, the number of records before it.
+        self._empty_lines: list[int] = []
         #: The sent records that are still in memory. From time to time, accepted records are
         #: removed from the front of this list.
         self._open: list[Delivery] = []
 
-    async def run(self, items: Iterator[Item]) -> int:
+    async def run(self, items: Iterator[Item | None]) -> int:
         """Send everything and return the exit code."""
         from cursus.client import CursusError, OutcomeUnknown, RecordsLost
 
@@ -161,21 +167,25 @@ class Sending:
         unknown = problem.unknown if isinstance(problem, RecordsLost) else 0
         unknown += isinstance(problem, OutcomeUnknown)
         say(f"error: {problem}")
-        next_line = self._sent - len(self._open) + self._accepted() + 1
+        next_line = self._line_after(self._sent - len(self._open) + self._accepted())
         say(
             f"{accepted} accepted, {unknown} unknown, the others not; "
             f"the first that was not accepted is line {next_line}"
         )
         return UNKNOWN if unknown else REFUSED
 
-    async def _send(self, items: Iterator[Item]) -> None:
+    async def _send(self, items: Iterator[Item | None]) -> None:
         """Send records until the input ends or a record fails."""
         put, opened = self._producer.put, self._open
-        for value, key, topic, partition, extras in items:
+        for item in items:
+            if item is None:
+                self._empty_lines.append(self._sent)
+                continue
+            value, key, topic, partition, extras = item
             topic = self._topic or topic
             if not topic:
-                text = f"line {self._sent + 1} names no topic; name one on the command line"
-                raise ValueError(text)
+                line = self._line_after(self._sent)
+                raise ValueError(f"line {line} names no topic; name one on the command line")
             if self._partition is not None or self._by_key:
                 partition = self._partition
             opened.append(await put(topic, value, key=key, partition=partition, extras=extras))
@@ -184,6 +194,10 @@ class Sending:
                 del opened[: self._accepted()]
                 if opened and opened[0].done:
                     return
+
+    def _line_after(self, records: int) -> int:
+        """The line number of the record that follows this many records."""
+        return records + bisect_right(self._empty_lines, records) + 1
 
     def _accepted(self) -> int:
         """Count the accepted records at the front of the list ``_open``.

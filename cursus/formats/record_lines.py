@@ -13,10 +13,15 @@ written as a JSON string. Other bytes are written as ``{"base64":"…"}``, so no
 from __future__ import annotations
 
 import binascii
+import codecs
 from base64 import b64decode, b64encode
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
+
+from cursus.formats.typed_text import encoding_of
 
 
 class Base64(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -44,6 +49,7 @@ class RecordLine(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown
 
 _DECODER: Final = msgspec.json.Decoder(RecordLine)
 _ENCODER: Final = msgspec.json.Encoder()
+_SAVE_AS: Final = "save the file with the encoding UTF-8"
 
 
 def data(value: bytes) -> Data:
@@ -75,3 +81,61 @@ def decode(line: bytes) -> RecordLine:
         return _DECODER.decode(line)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise ValueError(str(error)) from None
+
+
+def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
+    """Decode each line of a binary file, as editors and Windows save it. Empty lines give ``None``.
+
+    The file is read line by line, so it can be a pipe. Raises ``ValueError`` with the line number.
+    """
+    number = 1
+    try:
+        for line in _utf8_lines(iter(file)):
+            found: Iterable[RecordLine | None]
+            try:
+                found = (_DECODER.decode(line),)
+            except (msgspec.MsgspecError, UnicodeDecodeError):
+                found = map(_decode_typed, line.rstrip(b"\r\n").split(b"\r"))
+            for item in found:
+                yield item
+                number += 1
+    except UnicodeDecodeError as error:
+        encoding = error.encoding.upper()
+        raise ValueError(f"line {number} is not valid {encoding} text; {_SAVE_AS}") from None
+    except ValueError as error:
+        raise ValueError(f"line {number}: {error}") from None
+
+
+def _utf8_lines(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    first = next(pieces, b"")
+    encoding = encoding_of(first)
+    if encoding == "UTF-8":
+        return chain([first] if first else [], pieces)
+    return _joined(codecs.iterdecode(chain([first], pieces), encoding))
+
+
+def _joined(texts: Iterable[str]) -> Iterator[bytes]:
+    """Split at the real line ends. In UTF-16, the byte of a line feed is also in other letters."""
+    line = bytearray()
+    for text in texts:
+        *ends, rest = text.encode().split(b"\n")
+        for end in ends:
+            yield bytes(line + end)
+            line.clear()
+        line += rest
+    if line:
+        yield bytes(line)
+
+
+def _decode_typed(line: bytes) -> RecordLine | None:
+    # After `cat`, any line can have a byte order mark or the end-of-file character of DOS.
+    text = line.decode().strip("\ufeff\x1a \t")
+    if not text:
+        return None
+    if "\0" in text:
+        raise ValueError(
+            f"a zero byte shows that the file is binary or mixes encodings; {_SAVE_AS}"
+        )
+    if not (text.startswith("{") and text.endswith("}")):
+        raise ValueError('each line must be one whole JSON object, such as {"value":"text"}')
+    return decode(text.encode())

@@ -1,0 +1,57 @@
+"""JSON lines and expectations, saved as editors and Windows save them."""
+
+import io
+
+import pytest
+
+from cursus.formats import expectations, record_lines
+from cursus.formats.expectations import Expectations, ExpectedGroup
+from cursus.formats.record_lines import RecordLine
+
+# In UTF-16, U+4E0A contains the byte of a line feed. U+2028 ends a line only for str.splitlines.
+VALUE = "Zo\u00eb \u4e0a\u2028\U0001f600\ufeff"
+ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r", "\r\r\n"])
+def test_encodings_and_line_ends_change_nothing(encoding, end):
+    text = f'{{"value":"{VALUE}"}}{end} {end}\ufeff{{"value":"a\\r\\n"}}{end}\x1a'
+    found = list(record_lines.read(io.BytesIO(text.encode(encoding))))
+    assert found == [RecordLine(VALUE), None, RecordLine("a\r\n"), None]
+    text = f'{{"groups":{end}[{{"group":"{VALUE}","topic":"p*"}}]}}{end}'
+    wanted = Expectations(groups=(ExpectedGroup(VALUE, "p*"),))
+    assert expectations.decode(text.encode(encoding)) == wanted
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        (b'{"value":"Zo\xeb"}', "not valid UTF-8"),
+        ('{"value":"a"}'.encode("utf-16-le"), "mixes encodings"),
+        (b'[{"value":"a"}]', "one whole JSON object"),
+        (b'{\n"value":"a"}', "one whole JSON object"),
+        (b'{"Value":"a"}', "unknown field `Value`"),
+    ],
+)
+def test_a_wrong_line_is_named_with_its_cause(line, cause):
+    with pytest.raises(ValueError, match=f"line 3.*{cause}"):
+        list(record_lines.read(io.BytesIO(b'{"value":"a"}\n\n' + line)))
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (b"", "is empty"),
+        (b'{"topics":[', "ends too early"),
+        (b"{\n// none\n}", "line 2, column 1: .* comments"),
+        (b'{"topics":[],}', "comma"),
+        (b"{'topics':[]}", "double quotes"),
+        (b'{"topics":[{"auth_policy":"acl","auth_policy":"open"}]}', 'values for "auth_policy"'),
+        (b'{"groups":[{"group":"\xeb"}]}', "not valid UTF-8"),
+        pytest.param(b"[" * 200_000, "nested too deeply", id="deep"),
+    ],
+)
+def test_wrong_expectations_are_refused_with_their_cause(data, cause):
+    with pytest.raises(ValueError, match=cause):
+        expectations.decode(data)

@@ -4,7 +4,7 @@
 
     salvage.json                  this report; written last, so an interrupted run has none
     TOPIC-N.jsonl                 the records that consumers of partition N receive
-    snapshots/TOPIC-N.jsonl       the latest snapshot of each aggregate
+    snapshots/TOPIC-N.jsonl       aggregate snapshots; the last one of each key is current
     undecided/TOPIC-N.jsonl       records of aborted and undecided transactions
     conflicting/TOPIC-N.jsonl     records with the offset of another, different record
     doubtful/TOPIC-N.jsonl        records that may be wrong

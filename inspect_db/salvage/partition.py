@@ -162,7 +162,7 @@ class PartitionSalvage:
                 yield _DOUBTFUL, self._line(record, None)
 
     def _snapshot_lines(self) -> _Lines:
-        """The latest snapshot of each aggregate, which is the one that a broker serves."""
+        """The snapshots in the order of their file. A broker serves the last one of each key."""
         key = (self._files.topic, self._files.partition)
         path = layout.aggregate_path(*key, FileKind.AGGREGATE_SNAPSHOTS)
         entry, checked = self._evidence.get(path), self._checked
@@ -181,7 +181,7 @@ class PartitionSalvage:
         if not size:
             return
         with self._evidence.open(path) as source:
-            for row in (row for row in found.snapshots if row.current and row.key):
+            for row in (row for row in found.snapshots if row.key):
                 end = row.position + row.length
                 payload = source.pread(row.payload_bytes, end - row.payload_bytes)
                 zeroed = end > sound or (end == sound != entry.size and not any(payload[-1:]))

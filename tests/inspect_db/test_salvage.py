@@ -31,6 +31,7 @@ def accounted(item: Salvaged) -> int:
         item.records
         + item.undecided
         + item.markers
+        - item.from_journal
         + sum(gap.last - gap.first + 1 for gap in item.gaps)
     )
 
@@ -115,7 +116,7 @@ def test_different_records_with_one_offset_are_all_saved(tmp_path: Path) -> None
     _segment(logs, 0, 0, b"same", b"now")
     _segment(logs, 0, 0, b"same", b"before", b"more", deleted=True)
     (found,) = salvage(str(logs), str(saved))
-    assert (found.records, found.conflicting, found.complete) == (3, 1, True)
+    assert (found.records, found.conflicting, found.lost) == (3, 1, ())
     lines = [decode(line) for line in (saved / found.file).read_bytes().splitlines()]
     assert [line.value for line in lines] == ["same", "now", "more"]
     assert {raw(line.event_type) for line in lines} == {b"\xff"}
@@ -129,7 +130,7 @@ def test_a_partition_may_have_more_segments_than_a_process_can_open(tmp_path: Pa
     limited = ["sh", "-c", 'ulimit -n 64 && exec "$@"', "sh"]
     words = [sys.executable, "-m", "inspect_db", "salvage", "logs", "-o", "saved"]
     done = subprocess.run([*limited, *words], cwd=tmp_path, capture_output=True, check=False)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 3, done.stderr  # the directory has no manifest
     lines = (tmp_path / "saved" / "t-0.jsonl").read_bytes().splitlines()
     assert [decode(line).offset for line in lines] == list(range(100))
 
@@ -162,8 +163,9 @@ def test_a_segment_that_is_a_link_or_a_directory_is_not_complete(tmp_path: Path)
 
 @pytest.mark.parametrize("topic", ["x" * 249, ".hidden"])
 def test_every_topic_name_gives_a_file_that_a_shell_finds(tmp_path: Path, topic: str) -> None:
-    _segment(tmp_path / "logs", 0, 0, b"one")
-    (tmp_path / "logs" / "t").rename(tmp_path / "logs" / topic)
+    (tmp_path / "logs" / topic).mkdir(parents=True)
+    frame = encode_frame(Record(topic.encode(), payload=b"one"))
+    (tmp_path / "logs" / topic / layout.segment_log(0, 0)).write_bytes(frame)
     salvage(str(tmp_path / "logs"), str(tmp_path / "saved"))
     (file,) = glob.glob(str(tmp_path / "saved" / "*.jsonl"))
     assert decode(Path(file).read_bytes()).topic == topic
@@ -177,10 +179,11 @@ def test_an_interrupted_run_leaves_no_file_that_looks_whole(
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+    (tmp_path / "saved").mkdir()
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
         salvage(str(tmp_path / "logs"), str(tmp_path / "saved"))
-    assert not list((tmp_path / "saved").glob("*.jsonl"))
+    assert os.listdir(tmp_path / "saved") == ["t-0.jsonl.unfinished"]
 
 
 @pytest.mark.parametrize(

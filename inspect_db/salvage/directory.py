@@ -17,6 +17,7 @@ from cursus.layout import FileKind
 from cursus.replay import later_release
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
+from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
 from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
@@ -116,6 +117,14 @@ class _Directory:
             for name in topics
             if (storage := plan.topics.topics.get(name)) and storage.state in _NOT_SERVED
         ]
+        expired = {
+            item.topic for item in partitions for gap in item.gaps if gap.reason == "expired"
+        }
+        if expired:
+            notes.append(
+                f"the first offsets of {listed(sorted(expired))} count as expired, but segments "
+                "that somebody has removed would look the same"
+            )
         notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
         doubt = (
             "a later release wrote them" if self._later else definitions.doubt_about_offsets(plan)

@@ -6,7 +6,6 @@ order of their offsets.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -76,9 +75,9 @@ class PartitionSalvage:
         gaps = Gaps(self._segments, files.files, definition)
         self._end = max(hwm, *gaps.bases, int(frames["offset"][-1]) + 1 if len(frames) else 0)
         self._gaps = tuple(gaps.among(frames["offset"], self._end))
-        if gaps.vanished:
-            names = [layout.segment_log(files.partition, base) for base in sorted(gaps.vanished)]
-            self._problem(f"only an index or a compaction marker is left of {listed(names)}")
+        for base in sorted(gaps.vanished):
+            name = layout.segment_log(files.partition, base)
+            self._problem(f"only an index or a compaction marker is left of {name}")
 
     def save(self, target: Path) -> Salvaged:
         """Write the files of this partition."""
@@ -152,9 +151,10 @@ class PartitionSalvage:
 
     def _journal_lines(self) -> _Lines:
         for record in self._decisions.due(self._end):
-            self._from_journal += 1
             self._note(record)
-            yield _GOOD, self._line(record, record.offset)
+            if not record.is_control:
+                self._from_journal += 1
+                yield _GOOD, self._line(record, record.offset)
         if self._trusted and (not self._gaps or any(gap.is_loss for gap in self._gaps)):
             # Their place in the log is unknown. At its end, they could replace newer values.
             for record in self._decisions.gone():
@@ -254,7 +254,7 @@ class PartitionSalvage:
             return []
         ahead = []
         for name, stored in checkpoint.producers.items():
-            last = self._producers.get(os.fsencode(name))
+            last = self._producers.get(name.encode("utf-8", "surrogateescape"))
             expired = last is None and bool(self._gaps)
             if (
                 stored.sequence

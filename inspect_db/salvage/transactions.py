@@ -8,7 +8,6 @@ Source: docs/spec/journal.md, sections 3.1, 4 and 5.
 
 from __future__ import annotations
 
-import os
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal
@@ -17,7 +16,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import transaction_journal
+from cursus.formats import control_marker, transaction_journal
 from cursus.formats.record import Record
 from cursus.formats.transaction_journal import Transaction
 from cursus.replay.changes.commit import staged_records
@@ -42,7 +41,7 @@ class Journal:
             state = latest[name]
             if state.expired or import_problem(state) is not None:
                 continue
-            key = (os.fsencode(name), state.epoch)
+            key = (name.encode("utf-8", "surrogateescape"), state.epoch)
             # In a damaged journal, a lost frame may have decided an open transaction.
             if replay.complete or state.state in _COMMITS:
                 self.states[key] = state.state
@@ -75,6 +74,7 @@ class Decisions:
         self, journal: Journal, partition: PartitionKey, markers: Iterable[Record]
     ) -> None:
         self.unresolved = 0
+        self._partition = partition
         self._states = journal.states
         self._markers: dict[_Key, list[tuple[int, bytes]]] = {}
         for marker in markers:
@@ -108,13 +108,15 @@ class Decisions:
         return "committed" if marker == b"commit" and agrees else "doubtful"
 
     def due(self, end: int) -> Iterator[Record]:
-        """The records that a broker would append at the offset ``end`` to finish its commits."""
+        """The records and markers that a broker would append at ``end`` to finish its commits."""
         for key, records in self._absent.items():
-            if self._states[key] == "committing":
-                for record in records.values():
+            if self._states[key] == "committing" and (records or key not in self._markers):
+                marker = control_marker.commit(
+                    key[0].decode("utf-8", "surrogateescape"), key[1], *self._partition
+                )
+                for record in (*records.values(), marker):
                     yield structs.replace(record, offset=end)
                     end += 1
-                end += bool(records) or key not in self._markers  # the commit marker
 
     def gone(self) -> Iterator[Record]:
         """The records of finished commits that are no longer in the log."""

@@ -179,3 +179,9 @@ def test_the_shop_is_saved_with_all_that_a_new_broker_needs(tmp_path):
         for name, group in truth["consumer_groups"].items()
         if group["state"] == "live"
     }
+
+
+def test_a_commit_that_only_the_journal_holds_is_no_loss(tmp_path):
+    """The producer checkpoint knows the record and its marker, but the log has neither."""
+    report = salvage_with_report(str(log_dir("commit-lost-by-producers")), str(tmp_path))
+    assert (report.complete, sum(item.from_journal for item in report.partitions)) == (True, 1)

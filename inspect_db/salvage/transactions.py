@@ -74,7 +74,6 @@ class Decisions:
         self, journal: Journal, partition: PartitionKey, markers: Iterable[Record]
     ) -> None:
         self.unresolved = 0
-        self._partition = partition
         self._states = journal.states
         self._markers: dict[_Key, list[tuple[int, bytes]]] = {}
         for marker in markers:
@@ -111,8 +110,13 @@ class Decisions:
         """The records and markers that a broker would append at ``end`` to finish its commits."""
         for key, records in self._absent.items():
             if self._states[key] == "committing" and (records or key not in self._markers):
-                marker = control_marker.commit(
-                    key[0].decode("utf-8", "surrogateescape"), key[1], *self._partition
+                producer = control_marker.producer(key[0].decode("utf-8", "surrogateescape"))
+                # Unlike ``control_marker.commit``, this also works for an epoch above 32 bits.
+                marker = Record(
+                    producer_id=producer.encode("utf-8", "surrogateescape"),
+                    sequence=1,
+                    epoch=key[1],
+                    transaction_marker=b"commit",
                 )
                 for record in (*records.values(), marker):
                     yield structs.replace(record, offset=end)

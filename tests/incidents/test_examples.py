@@ -19,6 +19,7 @@ from incidents.laws import lines_in
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report
 
+FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
 LOG = f"t/{layout.segment_log(0, 0)}"
 VALUES = [letter * 100 for letter in (b"a", b"b", b"c", b"d", b"e")]
 #: The size of each frame, and the positions of the topic and of the offset in a frame.
@@ -136,9 +137,12 @@ def test_a_directory_in_use_is_not_complete(logs, save):
     assert "a broker is using the directory" in said
 
 
-def test_records_of_a_later_release_are_not_damaged(logs, save):
-    data = (logs / LOG).read_bytes()
-    (logs / LOG).write_bytes(data[:FRAME] + data[FRAME:].replace(b"CDM2", b"CDM5"))
+@pytest.mark.parametrize("magic", ["CDM5", "CDM6"])
+def test_records_of_a_later_release_are_not_damaged(logs, save, magic):
+    vectors = json.loads((FIXTURES / "golden/later/vectors.json").read_bytes())["records"]
+    record = bytes.fromhex(next(item["record_hex"] for item in vectors if item["magic"] == magic))
+    frame = len(record).to_bytes(4) + record
+    (logs / LOG).write_bytes((logs / LOG).read_bytes()[:FRAME] + 4 * frame)
     status, said, values = save()
     assert (status, values) == (3, VALUES[:1])
     assert said.startswith("a later release wrote")
@@ -167,8 +171,7 @@ def test_the_shop_is_saved_with_all_that_a_new_broker_needs(tmp_path):
         lines[path.name.rpartition("-")[0]] += path.read_bytes().count(b"\n")
     assert (lines["orders"], lines["payments"]) == (22_216, 8_886)
     assert len(lines_in(tmp_path / "snapshots")) == 513
-    fixtures = Path(__file__).resolve().parents[2] / "fixtures"
-    truth = json.loads((fixtures / "shop-healthy/expected.json").read_bytes())
+    truth = json.loads((FIXTURES / "shop-healthy/expected.json").read_bytes())
     saved = {item["topic"]: item["definition"] for item in json.loads(data)["topics"]}
     for name in truth["topics"].keys() - {layout.INTERNAL_TOPIC}:
         wanted = truth["topics"][name]["definition"]

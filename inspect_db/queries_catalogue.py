@@ -128,6 +128,11 @@ class NamedQuery:
 
         ``records``, ``payload_bytes`` and the schema ``version`` are from the table ``build``.
         """
+        if version == 2 and self.name == "backup_records":
+            return (
+                f"The query {self.name} compares record metadata, which schema 2 did not store. "
+                "It needs a new build."
+            )
         if (self.needs or self.name in _FROM_RECORDS.get(version, ())) and records != "all":
             return (
                 f"The query {self.name} needs the records of all topics. Build the database "

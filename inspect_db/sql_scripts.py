@@ -60,6 +60,11 @@ def _expand(call: re.Match[str]) -> str:
             return _json_number(*arguments)
 
 
+def expand(sql: str) -> str:
+    """Replace the macros in ``sql``."""
+    return _CALL.sub(_expand, sql)
+
+
 def script(folder: str, name: str) -> str:
     """The SQL in a file of the package."""
-    return _CALL.sub(_expand, (resources.files("inspect_db") / folder / name).read_text("utf-8"))
+    return expand((resources.files("inspect_db") / folder / name).read_text("utf-8"))

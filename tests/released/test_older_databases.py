@@ -1,0 +1,147 @@
+"""A database of any release opens whole, without its log directory, and stays unchanged."""
+
+import os
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from contextlib import closing
+
+import pytest
+from support import database_help
+from support.browse_help import Site
+from support.released_databases import (
+    DAMAGED,
+    FIXTURES,
+    OLDER,
+    SCHEMAS,
+    WITHOUT_RECORDS,
+    content,
+    recorded,
+    stored,
+)
+
+import inspect_db
+from inspect_db import digest, models
+from inspect_db.database import READABLE_VERSIONS, SCHEMA_VERSION, reading, schema_objects
+from inspect_db.failure import Failure
+
+every_schema = pytest.mark.parametrize("schema", SCHEMAS)
+#: These depend on the checks of the release, or on the copy of the log directory.
+OF_THE_BUILD = {"build", "files", "findings", "finding_codes", "recovery_steps", "recovery_actions"}
+NOT_IN_SCHEMA_2 = {"metadata", "control_key", "control_value", "content", "seam"}
+
+
+def test_every_older_schema_has_stored_databases():
+    assert (*SCHEMAS, SCHEMA_VERSION) == READABLE_VERSIONS
+
+
+@every_schema
+@pytest.mark.parametrize("name", FIXTURES)
+def test_it_has_the_rows_of_a_new_build(schema, name):
+    with reading(str(stored(schema, name))) as old, reading(str(database_help.built(name))) as new:
+        for table, item in schema_objects().items():
+            if table in OF_THE_BUILD:
+                sql = f"select count(*) from {table}"
+                assert list(old.execute(sql)) == database_help.rows(stored(schema, name), sql)
+                continue
+            columns = [it for it in item.columns if schema > 2 or it not in NOT_IN_SCHEMA_2]
+            sql = f"select {', '.join(columns)} from {table}"
+            assert Counter(old.execute(sql)) == Counter(new.execute(sql)), table
+
+
+@every_schema
+@pytest.mark.parametrize("name", [*FIXTURES, WITHOUT_RECORDS])
+def test_it_keeps_the_digest_that_its_release_printed(schema, name):
+    with reading(str(stored(schema, name))) as connection:
+        assert digest.digest(connection) == recorded(schema, name)["digest"]
+
+
+@every_schema
+def test_a_command_changes_nothing_and_leaves_nothing(schema, tmp_path):
+    path = stored(schema, OLDER)
+    done = subprocess.run(
+        [sys.executable, "-m", "inspect_db", "query", path, "commits_beyond_log_end", "--csv"],
+        env=os.environ | {"TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert done.stdout.splitlines()[1:] == ["counter,visits,0,86,72,14"]
+    assert ("verdict may miss problems" in done.stderr) == (schema == 2)
+    assert path.read_bytes() == content(schema, OLDER)
+    assert [*path.parent.iterdir(), *tmp_path.iterdir()] == [path]
+
+
+@every_schema
+def test_python_reads_its_verdict_and_attaches_it(schema):
+    path = str(stored(schema, OLDER))
+    count = "select count(*) from {}offset_history"
+    ((offsets,),) = database_help.rows(database_help.built(OLDER), count.format(""))
+    with inspect_db.open(str(stored(schema, DAMAGED)), attached={"other": path}) as database:
+        assert database.judgement.verdict == "refuses"
+        assert database.sql(count.format("other.")).rows == [(offsets,)]
+        assert database.query("backup_offsets", backup=path).rows
+    engine = models.engine(path)
+    with engine.connect() as connection:
+        found = connection.execute(models.tables["offset_snapshot_items"].select()).all()
+    engine.dispose()
+    assert len(found) == offsets
+
+
+@every_schema
+@pytest.mark.parametrize("name", [OLDER, WITHOUT_RECORDS])
+def test_datasette_serves_it(schema, name):
+    site = Site({"old": stored(schema, name)}, settings={"sql_time_limit_ms": 60_000})
+    for page in ("", "/group/billing", "/topic/payments", "/topic/payments/0"):
+        assert "payments" in site.page(f"/-/cursus/old{page}")
+    assert (
+        site.json("/old/query-groups.json")["rows"]
+        == recorded(2, name)["queries"]["groups"]["rows"]
+    )
+    assert "bytes" in site.json("/old/query-largest_records.json")["columns"]
+    assert site.json("/old/replayed_groups.json")["rows"]
+    listing = site.page("/old")
+    assert "offset_revisions" in listing
+    assert "replayed_groups" not in listing
+    assert "query-lag" not in listing
+
+
+@pytest.mark.parametrize(
+    ("schema", "query"), [(2, "producer_gaps"), (2, "transaction_outcomes"), (4, "behind_damage")]
+)
+def test_an_answer_that_was_not_stored_is_an_error_and_not_empty(schema, query):
+    with inspect_db.open(str(stored(schema, WITHOUT_RECORDS))) as database:
+        with pytest.raises(Failure, match="--records all"):
+            database.query(query)
+
+
+def test_records_without_their_metadata_are_not_compared():
+    path = str(stored(2, OLDER))
+    with inspect_db.open(path) as database, pytest.raises(Failure, match="record metadata"):
+        database.query("backup_records", backup=path)
+
+
+def changed(folder, schema, sql):
+    path = folder / "old.db"
+    path.write_bytes(content(schema, "offset-goes-backwards"))
+    with closing(sqlite3.connect(path)) as connection:
+        connection.executescript(sql)
+    return str(path)
+
+
+@every_schema
+def test_what_a_user_added_is_kept_and_a_changed_file_is_read_again(schema, tmp_path):
+    for note in ("first", "second" * 2000):
+        added = f"create table notes as select '{note}'; create view mine as select * from notes"
+        with inspect_db.open(changed(tmp_path, schema, added)) as database:
+            assert database.sql("select * from mine").rows == [(note,)]
+
+
+@every_schema
+def test_a_failed_conversion_is_a_clear_error(schema, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with pytest.raises(Failure, match=r"no such table.*the file is unchanged"):
+        inspect_db.open(changed(tmp_path, schema, "drop table segments"))
+    assert os.listdir(tmp_path) == ["old.db"]

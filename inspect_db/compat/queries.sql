@@ -85,10 +85,10 @@ left join files as f on f.file_id = i.file_id
 order by i.index_finding_id
 
 -- name: lag
--- how to read: Deprecated: use the query `unread`.
+-- how to read: Deprecated: use the query `unread`, which also has partitions without a commit.
 -- parameter group: Name of the group; all groups if omitted.
 select group_name, topic, partition, committed_offset, log_end, lag
-from consumer_lag
+from replayed_offsets
 where place <> 'no_log'
   and (:group is null or group_name = :group)
 order by lag desc, group_name, topic, partition

@@ -112,9 +112,9 @@ def test_datasette_serves_it(schema, name):
     ("schema", "query"), [(2, "producer_gaps"), (2, "transaction_outcomes"), (4, "behind_damage")]
 )
 def test_an_answer_that_was_not_stored_is_an_error_and_not_empty(schema, query):
-    with inspect_db.open(str(stored(schema, WITHOUT_RECORDS))) as database:
-        with pytest.raises(Failure, match="--records all"):
-            database.query(query)
+    path = str(stored(schema, WITHOUT_RECORDS))
+    with inspect_db.open(path) as database, pytest.raises(Failure, match="--records all"):
+        database.query(query)
 
 
 def test_records_without_their_metadata_are_not_compared():

@@ -41,8 +41,6 @@ def test_the_queries_of_schema_2_give_the_recorded_answers(name):
     with reading(str(stored(2, name))) as connection:
         for query, expected in queries.items():
             found = answer(connection, query, expected)
-            if query == "lag":
-                found = [row for row in found if row[3] is not None]
             if query == "offset_history":
                 assert sorted(found, key=repr) == sorted(expected["rows"], key=repr)
             elif query not in {*OTHER_ROWS, "transaction_history"}:

@@ -144,6 +144,12 @@ def stored_judgement(rows: Rows) -> Judgement:
     )
 
 
+def later_formats(rows: Rows) -> tuple[str, ...]:
+    """The formats of later releases that the build found. Usually there are none."""
+    marked = "detail like '%\"later_release\"%' or code = 'unsupported_record_format'"
+    return later_release.signs(_stored_findings(rows, marked))
+
+
 def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
     """Refuse the verdict on a wrong folder. Earlier releases built a database of any folder."""
     tree: dict[str, dict[str, bool]] = {}
@@ -160,12 +166,12 @@ def _outcomes(detail: str) -> tuple[FileOutcome, ...]:
     return tuple(FileOutcome(**outcome) for outcome in json.loads(detail)["files"])
 
 
-def _stored_findings(rows: Rows) -> Iterator[Finding]:
+def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
     """Findings in the order in which a broker would find them."""
     found = rows.execute(
         "select code, path, severity, effect, step, message, action, position, length, "
         "detail, lost_bytes, lost_records, lost_first_offset, lost_last_offset "
-        "from findings order by finding_id"
+        f"from findings where {condition} order by finding_id"
     )
     for code, path, severity, effect, step, message, action, at, length, detail, *lost in found:
         known = any(value is not None for value in lost)

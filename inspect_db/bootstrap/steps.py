@@ -64,7 +64,7 @@ def steps(target: Target, *, safe: bool) -> Steps:
         _delete(target),
     ]
     withheld = ("# this command is shown only if all checks pass",)
-    rest = "Only the litter remains." if target.litter else "The second command must print nothing."
+    rest = "Only the litter may remain." if target.litter else "Nothing may remain."
     return (
         ("Stop the broker and every application that can write here.", ("systemctl stop cursus",)),
         (
@@ -74,8 +74,8 @@ def steps(target: Target, *, safe: bool) -> Steps:
         ("Confirm that it belongs to this broker only.", (f"ls -la {here}",)),
         (
             "Save the records, and archive the directory. Read the report of salvage: "
-            "what it cannot save remains only in the archive.",
-            (" && ".join(save),) if safe else withheld,
+            "what it cannot save remains only in the archive. After an error, print a new plan.",
+            (" &&\n       ".join(save),) if safe else withheld,
         ),
         (
             "Remove everything together. All data in the directory will be gone. The command "
@@ -90,8 +90,9 @@ def _new_broker(settings: Mapping[str, Any], expect: str) -> Steps:
     host = str(settings.get("host") or "")
     host = "localhost" if host in {"", "0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
     address = f"{host}:{settings.get('broker_port', 9000)}"
-    # The address is always given, because a profile or CURSUS_BROKER may name another broker.
-    broker = f"--broker {quote(address)}" + (" --tls" if settings.get("use_tls") else "")
+    # Without a configuration, the operator's profile or CURSUS_BROKER knows the address best.
+    broker = f" --broker {quote(address)}" if settings else ""
+    broker += " --tls" if settings.get("use_tls") else ""
     pages = "".join(
         f" {flag} {quote(f'http://{host}:{settings[key]}/{page}')}"
         for flag, key, page in (
@@ -110,13 +111,13 @@ def _new_broker(settings: Mapping[str, Any], expect: str) -> Steps:
             text,
             (
                 "systemctl start cursus",
-                f"cursus topic create {broker} --from {expect}",
-                f"cursus group register {broker} --from {expect}",
+                f"cursus topic create{broker} --from {expect}",
+                f"cursus group register{broker} --from {expect}",
             ),
         ),
         (
             "Check the new broker.",
-            (f"inspect-db bootstrap-check {broker}{pages} --expect {expect}",),
+            (f"inspect-db bootstrap-check{broker}{pages} --expect {expect}",),
         ),
         (
             "Restart the broker when the check asks for it; it compares a test commit.",

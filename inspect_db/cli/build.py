@@ -88,14 +88,17 @@ def command(
       inspect-db build /var/lib/cursus -o DATABASE
     """
     from cursus.replay import later_release
-    from inspect_db.judging import judge
+    from inspect_db.database import reading
+    from inspect_db.judging import later_formats
     from inspect_db.load import BuildOptions, build
 
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
     with _progress() as progress:
         result = build(log_dir, output, options, progress)
-    if result.verdict == "refuses" and (later := later_release.signs(judge(output).findings)):
-        say(later_release.notice(later))
+    if result.verdict == "refuses":
+        with reading(output) as rows:
+            if later := later_formats(rows):
+                say(later_release.notice(later))
     if result.full:
         say(f"{output}: a full build, since {result.full}")
     records_read = counted(result.records, "record")

@@ -174,6 +174,16 @@ def test_only_litter_may_be_unreadable(logs, monkeypatch):
     assert plan(str(logs)).dangers == ("visits cannot be read: Permission denied",)
 
 
+@pytest.mark.parametrize(
+    ("name", "text"), [("a.json", '{"log.dir": "%s"}'), ("a.yaml", "broker:\n  log_dir: %s")]
+)
+def test_the_configuration_must_name_this_directory(logs, capsys, name, text):
+    for configured, status in ((logs, 0), (logs.parent, 1)):
+        Path(name).write_text(text % configured)
+        assert run(["bootstrap-plan", str(logs), "--config", name]) == status
+        assert ("another log_dir" in capsys.readouterr().err) == bool(status)
+
+
 def test_the_last_steps_use_the_given_file_and_ports(logs):
     settings = {"broker_port": 9001, "health_check_port": 9081, "use_tls": True}
     steps = plan(str(logs), settings, expect="my topics.json").steps

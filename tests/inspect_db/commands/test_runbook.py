@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import filecmp
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -76,29 +76,29 @@ def test_the_eight_steps(
     assert contents(old) == before
     assert "manifest_version_unsupported" in run("inspect-db", "verdict", str(old), status=5)
 
-    # Steps 2 to 4: plan, save, archive.
-    text = run("inspect-db", "bootstrap-plan", str(old), "--expect", "expected.json")
-    assert f"find {old} -xdev -mindepth 1 -delete" in text
-    run("inspect-db", "salvage", str(old), "-o", "saved")
-    shutil.copytree(old, "archive")
-    assert not filecmp.dircmp(old, "archive").diff_files
-    assert contents(old) == before
+    Path("broker.yaml").write_text(
+        f"log_dir: {old}\nhost: 127.0.0.1\nbroker_port: {broker.port}\n"
+        f"health_check_port: {broker.health_port}\nexporter_port: {broker.metrics_port}\n"
+    )
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    options = ("--config", "broker.yaml", "--expect", "my topics.json", "--json")
+    steps = json.loads(run("inspect-db", "bootstrap-plan", str(old), *options))["steps"]
 
-    # Step 5, with the command that the plan shows.
-    subprocess.run(["find", str(old), "-xdev", "-mindepth", "1", "-delete"], check=True)
+    def follow(step: int) -> None:
+        for line in steps[step - 1][1]:
+            if not line.startswith("systemctl"):
+                subprocess.run(["sh", "-c", line], check=True)
+
+    follow(4)
+    subprocess.run(["chmod", "-R", "u+w", "logs-archive"], check=True)  # so that it can be removed
+    assert contents(old) == contents(Path("logs-archive")) == before
+    follow(5)
     assert not os.listdir(old)
-
-    # Step 6: start, topics and groups.
     broker.start()
-    run("cursus", "topic", "create", "--from", "expected.json")
-    run("cursus", "group", "register", "--from", "expected.json")
+    follow(6)
 
     # Steps 7 and 8: the check asks for a restart, and gets it.
-    urls = (
-        *("--health", f"http://127.0.0.1:{broker.health_port}/ready"),
-        *("--metrics", f"http://127.0.0.1:{broker.metrics_port}/metrics"),
-    )
-    command = ("inspect-db", "bootstrap-check", "--expect", "expected.json", *urls)
+    command = shlex.split(steps[6][1][0])
     results: list[str] = []
     checking = threading.Thread(
         target=lambda: results.append(run(*command, "--json", "--report", "report.json"))
@@ -117,7 +117,7 @@ def test_the_eight_steps(
     assert "bootstrap-check" not in run("cursus", "topic", "list"), "it removes its own topic"
 
     # What was saved goes into the new broker.
-    lines = [line for path in sorted(Path("saved").glob("*.jsonl")) for line in path.open()]
+    lines = [line for path in sorted(Path("logs-saved").glob("*.jsonl")) for line in path.open()]
     Path("all.jsonl").write_text("".join(lines))
     run("cursus", "produce", "--jsonl", "-f", "all.jsonl")
     shown = run("cursus", "consume", "orders", "--until", "end", "--jsonl")

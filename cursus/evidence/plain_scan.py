@@ -51,19 +51,6 @@ KEPT_TOPIC: Final = 256
 End = Literal["clean", "torn", "in_progress", "damaged", "unreadable"]
 
 
-def scan_plain(
-    source: ByteSource,
-    ref: SegmentRef,
-    visit: Visit | None = None,
-    index: Prefix | None = None,
-) -> SegmentScan:
-    """Scan ``ref`` from byte 0, one record after another.
-
-    Returns the same result as :func:`cursus.evidence.segment_scan.scan_segment`.
-    """
-    return Scan(source, ref, visit, index).run()
-
-
 class VisitError(Exception):
     """A visitor raised an ``OSError``, for example because of a closed pipe or a full disk."""
 

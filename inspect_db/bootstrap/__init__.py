@@ -187,6 +187,7 @@ def _dangers(evidence: LogDirectory, owners: Ownership) -> Iterator[str]:
     elif not owners.ours:
         yield "there is nothing of a broker in it"
     unproven = owners.foreign | dict(_unreadable(evidence, owners))
+    unproven |= dict.fromkeys(_locked(evidence, owners), "is not writable, so it would remain")
     for path, reason in islice(unproven.items(), _NAMED):
         yield f"{path} {reason}"
     if len(unproven) > _NAMED:
@@ -205,6 +206,13 @@ def _unreadable(evidence: LogDirectory, owners: Ownership) -> Iterator[tuple[str
                 evidence.open(entry.path).close()
             except UnreadableError as error:
                 yield entry.path, error.finding.message
+
+
+def _locked(evidence: Evidence, owners: Ownership) -> list[str]:
+    """The folders that would make a deletion partial. A wholly read-only copy has none."""
+    folders = [".", *(path for path in sorted(owners.ours) if evidence.children(path))]
+    locked = [path for path in folders if not os.access(f"{evidence.log_dir}/{path}", os.W_OK)]
+    return locked if locked != folders else []
 
 
 def _other_directory(log_dir: str, settings: Mapping[str, Any]) -> Iterator[str]:

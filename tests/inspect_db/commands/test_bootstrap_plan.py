@@ -184,6 +184,11 @@ def test_the_configuration_must_name_this_directory(logs, capsys, name, text):
         assert ("another log_dir" in capsys.readouterr().err) == bool(status)
 
 
+def test_a_deletion_that_would_be_partial_is_withheld(logs, monkeypatch):
+    monkeypatch.setattr(os, "access", lambda path, _: not path.endswith("/visits"))
+    assert plan(str(logs)).dangers == ("visits is not writable, so it would remain",)
+
+
 def test_the_last_steps_use_the_given_file_and_ports(logs):
     settings = {"broker_port": 9001, "health_check_port": 9081, "use_tls": True}
     steps = plan(str(logs), settings, expect="my topics.json").steps

@@ -13,10 +13,19 @@ from typing import Any
 
 import pytest
 from cli.conftest import Cursus
-from server.running import RunningBroker, free_port
+from server.running import free_port
+from support.broker_process import BrokerProcess
 
 
-def test_topics(broker: RunningBroker, cursus: Cursus) -> None:
+@pytest.fixture
+def broker(served: BrokerProcess, monkeypatch: pytest.MonkeyPatch) -> BrokerProcess:
+    monkeypatch.setenv("CURSUS_BROKER", served.address)
+    if served.transport.certificate:
+        monkeypatch.setenv("CURSUS_CA", served.transport.certificate)
+    return served
+
+
+def test_topics(broker: BrokerProcess, cursus: Cursus) -> None:
     made = cursus("topic", "create", "a.b", "--partitions", "2", "--read-acl", "x,y", "--json")
     assert (made.status, made.json["partitions"], made.json["read_acl"]) == (0, 2, ["x", "y"])
     assert cursus("topic", "create", "a.b").status == 1
@@ -38,7 +47,7 @@ def test_topics(broker: RunningBroker, cursus: Cursus) -> None:
     assert "topic not found" in missing.err
 
 
-def test_groups_of_a_file(broker: RunningBroker, cursus: Cursus, tmp_path: Path) -> None:
+def test_groups_of_a_file(broker: BrokerProcess, cursus: Cursus, tmp_path: Path) -> None:
     """One group that the broker refuses does not stop the others."""
     file = tmp_path / "expected.json"
     groups = [("default-group", "b"), ("lost", "nothing"), ("mail", "b")]  # "a" has the first
@@ -52,7 +61,7 @@ def test_groups_of_a_file(broker: RunningBroker, cursus: Cursus, tmp_path: Path)
     assert cursus("group", "list").out.split() == [b"default-group", b"mail"]
 
 
-def test_json_lines_are_exact(broker: RunningBroker, cursus: Cursus) -> None:
+def test_json_lines_are_exact(broker: BrokerProcess, cursus: Cursus) -> None:
     """Any bytes come out of one topic and go into the next unchanged."""
     from cursus.client import Extras, sync
 
@@ -62,7 +71,7 @@ def test_json_lines_are_exact(broker: RunningBroker, cursus: Cursus) -> None:
         "\ud800".encode("utf-8", "surrogatepass"),
         b"a\nb\0",
     ]
-    with sync.Client(f"127.0.0.1:{broker.port}") as client, sync.Producer(client) as producer:
+    with sync.Client(broker.address, tls=broker.tls) as client, sync.Producer(client) as producer:
         client.create_topic("one", 2)
         client.create_topic("two", 2)
         for value in values:
@@ -77,7 +86,7 @@ def test_json_lines_are_exact(broker: RunningBroker, cursus: Cursus) -> None:
 
 
 def test_lines_keys_files_and_formats(
-    broker: RunningBroker, cursus: Cursus, tmp_path: Path
+    broker: BrokerProcess, cursus: Cursus, tmp_path: Path
 ) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
     assert cursus("produce", "t", "--key-separator", ":", stdin=b"k:v\nplain\n\nlast").status == 0
@@ -93,7 +102,7 @@ def test_lines_keys_files_and_formats(
     assert cursus("group", "list").out == b"default-group\n", "looking creates no group"
 
 
-def test_a_refused_line_is_named(broker: RunningBroker, cursus: Cursus) -> None:
+def test_a_refused_line_is_named(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
     lines = b"x\n" * 56 + b"k" * 70_000 + b":x\n" + b"x\n" * 43
     found = cursus("produce", "t", "--key-separator", ":", stdin=lines)
@@ -107,7 +116,7 @@ def test_a_refused_line_is_named(broker: RunningBroker, cursus: Cursus) -> None:
     assert "connection refused" in found.err
 
 
-def test_groups_and_offsets(broker: RunningBroker, cursus: Cursus) -> None:
+def test_groups_and_offsets(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "2")
     cursus("produce", "t", "--partition", "0", stdin=b"1\n2\n3\n")
     assert cursus("group", "register", "g", "t").status == 0
@@ -131,13 +140,13 @@ def test_groups_and_offsets(broker: RunningBroker, cursus: Cursus) -> None:
     assert cursus("offset", "get", "h", "--json").json[0]["offset"] == 2
 
 
-def test_a_reset_waits_for_members_to_stop(broker: RunningBroker, cursus: Cursus) -> None:
+def test_a_reset_waits_for_members_to_stop(broker: BrokerProcess, cursus: Cursus) -> None:
     from cursus.client import sync
 
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"1\n")
     with (
-        sync.Client(f"127.0.0.1:{broker.port}") as client,
+        sync.Client(broker.address, tls=broker.tls) as client,
         sync.Consumer(client, "t", group="g"),
     ):
         found = cursus("offset", "reset", "g", "--to", "latest", "--execute")
@@ -145,7 +154,7 @@ def test_a_reset_waits_for_members_to_stop(broker: RunningBroker, cursus: Cursus
         assert "stop them first" in found.err
 
 
-def test_ping_says_why(broker: RunningBroker, cursus: Cursus) -> None:
+def test_ping_says_why(broker: BrokerProcess, cursus: Cursus) -> None:
     assert cursus("ping").out.startswith(f"127.0.0.1:{broker.port} answers".encode())
     refused = cursus("ping", "--broker", f"127.0.0.1:{free_port()}")
     assert (refused.status, refused.out, refused.err.count("\n")) == (1, b"", 1)
@@ -192,7 +201,7 @@ def _program(*words: str, **options: Any) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options)
 
 
-def test_a_pipe_that_closes_during_output(broker: RunningBroker, cursus: Cursus) -> None:
+def test_a_pipe_that_closes_during_output(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"a line\n" * 100_000)
     process = _program("consume", "t", "--until", "end")
@@ -213,7 +222,7 @@ def _wait_for_members(cursus: Cursus, wanted: int) -> None:
         time.sleep(0.05)
 
 
-def test_ctrl_c_leaves_the_group(broker: RunningBroker, cursus: Cursus) -> None:
+def test_ctrl_c_leaves_the_group(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
     process = _program("consume", "t", "--group", "g")
     _wait_for_members(cursus, 1)

@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from server.running import RunningBroker
+from support.broker_process import BrokerProcess
+from support.transports import Transport
 from wire.sessions import steps
 
-from client.help import BrokerProcess, run
+from client.help import run
 from cursus.client import (
     BrokerFailed,
     Client,
@@ -102,9 +103,11 @@ def test_a_stream_that_is_refused_says_why(
     run(main())
 
 
-def test_pushed_records_arrive_over_a_restart_and_are_committed(tmp_path: Path) -> None:
+def test_pushed_records_arrive_over_a_restart_and_are_committed(
+    tmp_path: Path, transport: Transport
+) -> None:
     async def main() -> None:
-        async with Client(broker.address) as client, Producer(client) as producer:
+        async with Client(broker.address, tls=broker.tls) as client, Producer(client) as producer:
             await client.create_topic("t", 2)
             async with Consumer(client, "t", group="g", push=True, heartbeat=60) as consumer:
                 found = []
@@ -117,15 +120,15 @@ def test_pushed_records_arrive_over_a_restart_and_are_committed(tmp_path: Path) 
                 assert found == list(range(40))
             assert [await client.committed("g", "t", part) for part in (0, 1)] == [20, 20]
 
-    with BrokerProcess(tmp_path / "logs") as broker:
+    with BrokerProcess(tmp_path / "logs", transport=transport) as broker:
         run(main())
 
 
-def test_a_slow_reader_of_a_stream_holds_little_and_misses_nothing(tmp_path: Path) -> None:
+def test_a_slow_reader_of_a_stream_holds_little_and_misses_nothing(served: BrokerProcess) -> None:
     """What is not taken stays at the broker, which ends the stream after a while."""
 
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
             async with Producer(client) as producer:
                 for n in range(300):
@@ -140,15 +143,14 @@ def test_a_slow_reader_of_a_stream_holds_little_and_misses_nothing(tmp_path: Pat
                 found = [first, *[await consumer.get(60) for _ in range(299)]]
                 assert [int(record.value) for record in found] == list(range(300))
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_a_stream_ends_with_its_topic(tmp_path: Path) -> None:
+def test_a_stream_ends_with_its_topic(served: BrokerProcess) -> None:
     """Offsets count from 0 again after a truncation, so nobody may read on without a word."""
 
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client, Producer(client) as producer:
+        async with Client(served.address, tls=served.tls) as client, Producer(client) as producer:
             await client.create_topic("t", 1)
             with pytest.raises(ValueError, match="has no end"):
                 Consumer(client, "t", push=True, until="end")
@@ -159,5 +161,4 @@ def test_a_stream_ends_with_its_topic(tmp_path: Path) -> None:
                 with pytest.raises(NotFound, match="deleted or truncated"):
                     await consumer.get(60)
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 from server.running import RunningBroker, free_port
+from support.broker_process import BrokerProcess
 
 import cursus.client as core
 from cursus.client import ConnectionFailed, NotFound, RecordsLost, sync
 
 
-def test_produce_and_consume(tmp_path: Path) -> None:
+def test_produce_and_consume(served: BrokerProcess) -> None:
     with (
-        RunningBroker(tmp_path / "logs") as broker,
-        sync.Client(f"127.0.0.1:{broker.port}") as client,
+        sync.Client(served.address, tls=served.tls) as client,
     ):
         client.create_topic("t", 2)
         with sync.Producer(client) as producer:
@@ -39,10 +39,9 @@ def test_produce_and_consume(tmp_path: Path) -> None:
     assert threading.active_count() == 1
 
 
-def test_what_was_lost_is_raised(tmp_path: Path) -> None:
+def test_what_was_lost_is_raised(served: BrokerProcess) -> None:
     with (
-        RunningBroker(tmp_path / "logs") as broker,
-        sync.Client(f"127.0.0.1:{broker.port}") as client,
+        sync.Client(served.address, tls=served.tls) as client,
     ):
         producer = sync.Producer(client)
         producer.put("missing", "x")
@@ -58,10 +57,9 @@ def test_what_was_lost_is_raised(tmp_path: Path) -> None:
     assert RecordsLost.__mro__[1] is core.CursusError
 
 
-def test_closing_in_another_thread_ends_the_loop(tmp_path: Path) -> None:
+def test_closing_in_another_thread_ends_the_loop(served: BrokerProcess) -> None:
     with (
-        RunningBroker(tmp_path / "logs") as broker,
-        sync.Client(f"127.0.0.1:{broker.port}") as client,
+        sync.Client(served.address, tls=served.tls) as client,
     ):
         client.create_topic("t", 1)
         consumer = sync.Consumer(client, "t")

@@ -14,12 +14,16 @@ import inspect
 import io
 import json
 import re
+import socket
+import subprocess
+import sys
 import tarfile
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import redirect_stderr, redirect_stdout
-from functools import cached_property
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from functools import cached_property, partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -28,7 +32,8 @@ from typing import Any
 
 import click
 
-SAMPLE = Path(__file__).resolve().parents[1] / "fixtures/damaged-length-bit-flip/log_dir.tar.xz"
+ROOT = Path(__file__).resolve().parents[1]
+SAMPLE = ROOT / "fixtures/damaged-length-bit-flip/log_dir.tar.xz"
 PROGRAMS = {"cursus": "cursus.cli.main:main", "inspect-db": "inspect_db.cli.program:cli"}
 STORAGE_COMMANDS = (
     "manifest inspect",
@@ -37,6 +42,15 @@ STORAGE_COMMANDS = (
     "orphan archive",
     "backup validate",
 )
+#: Commands of ``cursus``, which run in this order against an empty broker.
+CLIENT_COMMANDS = """
+    topic create t --partitions 1 --json; topic alter t --partitions 2 --json; group register g t;
+    produce t --partition 0 -f {lines}; consume t --from 0 --until end --jsonl;
+    topic list --json; topic describe t --json;
+    offset reset g --to 1 --partition 0 --execute --json; offset get g --json;
+    group list --json; group describe g --json; ping --json; topic truncate t --yes --json;
+    topic delete t --yes --json
+"""
 #: Public modules, and single public names as ``module:name``.
 PYTHON = """
     cursus cursus.admin cursus.async_consumer cursus.async_eventstore cursus.async_producer
@@ -131,7 +145,9 @@ class Installed:
     def _of_query(self, name: str) -> list[str]:
         from inspect_db.queries_catalogue import get
 
-        query = get(name)
+        # Where programs read the answer, a query also has the columns of earlier releases.
+        has_old = "deprecated_columns" in inspect.signature(get).parameters
+        query = get(name, deprecated_columns=True) if has_old else get(name)
         values = {one.name: 1 for one in query.parameters}
         optional = [f":{one.name}=" for one in query.parameters if not one.required]
         return [*(f":{name}" for name in values), *optional, *self._rows(query.sql, values)[0]]
@@ -170,7 +186,21 @@ class Installed:
             _collect_keys(json.loads(_inspect_db(name, *arguments, "--json")), name, found)
         for name, document in asyncio.run(self._pages()).items():
             _collect_keys(document, f"/{name}", found)
+        if _exists(PROGRAMS["cursus"]):
+            for name, text in self._client_output():
+                _collect_keys(json.loads(text), f"cursus {name}", found)
         return dict(found)
+
+    def _client_output(self) -> Iterator[tuple[str, str]]:
+        lines = self._scratch / "lines"
+        lines.write_text("one\n")
+        main = partial(_command("cursus").main, standalone_mode=False)
+        with _broker(self._scratch / "served") as address:
+            for line in CLIENT_COMMANDS.split(";"):
+                words = [word.format(lines=lines) for word in line.split()]
+                out, _ = _printed(main, [*words, "--broker", address])
+                if "--json" in line:
+                    yield " ".join(word for word in words[:2] if word[1:].isalpha()), out
 
     async def _pages(self) -> dict[str, Any]:
         from inspect_db import serving
@@ -306,6 +336,32 @@ def _inspect_db(*arguments: str) -> str:
     if not out and "error:" in err:
         raise RuntimeError(err)
     return out
+
+
+@contextmanager
+def _broker(log_dir: Path) -> Iterator[str]:
+    """Run the broker of this checkout, because that of 244212b listens on every interface."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as one,
+        socket.create_server(("127.0.0.1", 0)) as two,
+    ):
+        port, health = one.getsockname()[1], two.getsockname()[1]
+    settings = {"LOG_DIR": log_dir, "BROKER_PORT": port, "HEALTH_CHECK_PORT": health}
+    environment = {key: str(value) for key, value in settings.items()} | {
+        "ENABLE_EXPORTER": "false"
+    }
+    program = [sys.executable, "-c", "from cursus.cli.main import run; run()"]
+    serve = [*program, "serve", "--host", "127.0.0.1", "--log-level", "error"]
+    with subprocess.Popen(serve, cwd=ROOT, env=environment, stdout=subprocess.DEVNULL) as broker:
+        try:
+            for _ in range(1200):
+                with socket.socket() as probe:
+                    if broker.poll() is not None or not probe.connect_ex(("127.0.0.1", port)):
+                        break
+                time.sleep(0.05)
+            yield f"127.0.0.1:{port}"
+        finally:
+            broker.kill()
 
 
 def _collect_keys(value: Any, path: str, found: dict[str, set[str]]) -> None:

@@ -1,9 +1,15 @@
 """Everything that a release offered to programs is still there."""
 
+import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from record_interface import Installed, accepts_calls, read
+
+import inspect_db
+from inspect_db import queries_catalogue
+from inspect_db.cli import build
 
 HERE = Path(__file__).parent
 RECORDS = {path.parent.name: read(path) for path in sorted(HERE.glob("*/interface.txt"))}
@@ -18,7 +24,37 @@ def installed(tmp_path_factory):
 def test_nothing_that_was_released_is_gone(installed, release):
     assert len(RECORDS[release]) > 100
     broken = list(installed.broken(RECORDS[release]))
+    if release == "8a1d6e4":
+        for line in (HERE / release / "withdrawn.txt").read_text("utf-8").splitlines():
+            if line and not line.startswith("#"):
+                assert any(re.match(rf"{line}\b", item) for item in broken), f"still there: {line}"
+                broken = [item for item in broken if not re.match(rf"{line}\b", item)]
     assert not broken, "\n".join(broken)
+
+
+def broken_in(installed, subject):
+    return list(installed.broken({subject: RECORDS["244212b"][subject]}))
+
+
+def test_a_removed_option_is_noticed(installed, monkeypatch):
+    others = [one for one in build.command.params if "--hash" not in one.opts]
+    monkeypatch.setattr(build.command, "params", others)
+    subject = "command inspect-db build"
+    assert broken_in(installed, subject) == [f"{subject} lacks --hash"]
+
+
+def test_a_removed_column_is_noticed(installed, monkeypatch):
+    queries = queries_catalogue.named_queries()
+    query = queries["backup_offsets"]
+    shorter = replace(query, sql=query.sql.replace("max(committed_now) as committed_now,", ""))
+    monkeypatch.setitem(queries, query.name, shorter)
+    subject = "query backup_offsets"
+    assert broken_in(installed, subject) == [f"{subject} lacks committed_now"]
+
+
+def test_a_removed_function_is_noticed(installed, monkeypatch):
+    monkeypatch.delattr(inspect_db, "build")
+    assert broken_in(installed, "module inspect_db") == ["module inspect_db lacks build"]
 
 
 @pytest.mark.parametrize(

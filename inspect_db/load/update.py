@@ -34,6 +34,7 @@ from cursus.replay.survey.survey import Survey
 from inspect_db.database import (
     SCHEMA_VERSION,
     DatabaseFileError,
+    database_version,
     empty_database,
     open_database,
 )
@@ -126,10 +127,12 @@ def check(target: str, log_dir: str, options: BuildOptions) -> None:
     """
     if not os.path.exists(target) or not os.path.getsize(target):
         raise NotUpdatable("there is no database yet")
+    if database_version(target) != SCHEMA_VERSION:  # opening it would first convert a copy
+        raise NotUpdatable("the database is of another version")
     try:
         connection = open_database(target)
     except DatabaseFileError:
-        raise NotUpdatable("the database is of another version") from None
+        raise NotUpdatable("the database cannot be read") from None
     try:
         row = connection.execute(
             "select schema_version, tool_version, log_dir, records, payload_bytes, hashed, "

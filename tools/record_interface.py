@@ -184,7 +184,7 @@ class Installed:
         found: dict[str, set[str]] = defaultdict(set)
         for name, arguments in commands.items():
             _collect_keys(json.loads(_inspect_db(name, *arguments, "--json")), name, found)
-        for name, document in asyncio.run(self._pages()).items():
+        for name, document in self.pages.items():
             _collect_keys(document, f"/{name}", found)
         if _exists(PROGRAMS["cursus"]):
             for name, text in self._client_output():
@@ -201,6 +201,11 @@ class Installed:
                 out, _ = _printed(main, [*words, "--broker", address])
                 if "--json" in line:
                     yield " ".join(word for word in words[:2] if word[1:].isalpha()), out
+
+    @cached_property
+    def pages(self) -> dict[str, Any]:
+        """The JSON document of one page of each kind."""
+        return asyncio.run(self._pages())
 
     async def _pages(self) -> dict[str, Any]:
         from inspect_db import serving

@@ -26,7 +26,8 @@ def command(as_json: bool) -> None:
 
     found = named_queries().values()
     if as_json:
-        write_json([query.json() for query in found])
+        # ``scans`` is what release 8a1d6e4 had in place of ``needs``.
+        write_json([query.json() | {"scans": bool(query.needs)} for query in found])
         return
     for occasion, queries in groupby(found, key=lambda query: query.occasion):
         click.echo(f"{occasion[0].upper()}{occasion[1:]}\n")

@@ -26,6 +26,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from cursus import __version__
 from cursus.formats.display import safe_text
 from inspect_db import verdict
+from inspect_db.compat.page_keys import add_old_keys
 from inspect_db.datasette import databases, drawing, releases
 from inspect_db.datasette.addresses import addresses_in, decode
 from inspect_db.datasette.show import FILTERS, finalize
@@ -101,6 +102,7 @@ class Page:
         if document is None:
             raise _Absent("nothing in the database has this URL")
         if self.json:
+            add_old_keys(self.rows, template.removesuffix(".html"), document)
             return json_answer(document)
         return html_answer(
             self.datasette, template, at=self.addresses, doc=document, twin=self._twin(), **more

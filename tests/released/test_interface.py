@@ -2,6 +2,8 @@
 
 import re
 from dataclasses import replace
+from functools import reduce
+from operator import getitem
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,29 @@ def test_nothing_that_was_released_is_gone(installed, release):
                 assert any(re.match(rf"{line}\b", item) for item in broken), f"still there: {line}"
                 broken = [item for item in broken if not re.match(rf"{line}\b", item)]
     assert not broken, "\n".join(broken)
+
+
+@pytest.mark.parametrize(
+    ("page", "steps", "printed_by_8a1d6e4"),
+    [
+        ("group", ["committed", 0], {"lag": 63, "outside_by": 0}),
+        (
+            "group",
+            ["epochs", 0, "revisions", 0],
+            {"previous_revision": 15, "log_offset": 71, "timestamp": "2026-09-08T11:47:10.457064Z"},
+        ),
+        (
+            "group",
+            ["epochs", 0, "revisions", 0, "items", 0],
+            {"item_offset": 444, "previous_offset": 429},
+        ),
+        ("partition", [], {"record_count": 618, "segment_count": 4, "damaged": 1}),
+        ("partition", ["segments", 1], {"expected_next": 336, "record_count": 170}),
+    ],
+)
+def test_old_json_keys_have_their_old_values(installed, page, steps, printed_by_8a1d6e4):
+    found = reduce(getitem, steps, installed.pages[page])
+    assert {key: found[key] for key in printed_by_8a1d6e4} == printed_by_8a1d6e4
 
 
 def broken_in(installed, subject):

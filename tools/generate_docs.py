@@ -162,7 +162,7 @@ def broker_page() -> str:
     """The page with the settings, commands and metrics of the broker."""
     from cursus.server.metrics import METRICS
     from cursus.server.registry import COMMANDS
-    from cursus.server.settings import SETTINGS, VARIABLES_WITHOUT_EFFECT, WITHOUT_EFFECT
+    from cursus.settings.table import SETTINGS, VARIABLES_WITHOUT_EFFECT, WITHOUT_EFFECT
 
     lines = [
         "# Broker reference\n",

@@ -27,9 +27,9 @@ from cursus.client import Client, Consumer, NotAccepted, OutcomeUnknown, Produce
 from cursus.client.address import Address
 from cursus.client.link import Link as ClientLink
 from cursus.server.clients import Clients as Server
-from cursus.server.config import load
 from cursus.server.connection import Connection
 from cursus.server.services import Services
+from cursus.settings.load import load
 from cursus.storage.door import Done, Job
 from simulation.ledger import law
 from simulation.network import Link

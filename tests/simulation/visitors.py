@@ -18,9 +18,9 @@ from typing import Any
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.server.clients import Clients as Server
-from cursus.server.config import load
 from cursus.server.connection import Connection
 from cursus.server.services import Services
+from cursus.settings.load import load
 from cursus.storage.errors import StoreError
 from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch
 from cursus.wire.command import CommandPayload

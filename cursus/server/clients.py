@@ -28,6 +28,11 @@ _OTHERS: Final = {
     "starts with 47 45 54 20": " (an HTTP request; /live and /ready have a port of their own)",
     "starts with 50 4f 53 54": " (an HTTP request; /live and /ready have a port of their own)",
     "starts with 16 03": " (a TLS handshake, but use_tls is off)",
+    # A frame of Wire v1 begins with its length.
+    "frame starts with 00": (
+        " (probably an old client that speaks Wire v1, such as cursus-client 0.1.1;"
+        " see docs/coming-from-cursus-client.md)"
+    ),
 }
 #: Time limit in seconds for sending the last answers to clients during a shutdown.
 FAREWELL_SECONDS: Final = 2.0

@@ -18,10 +18,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from cursus.wire.tls import TlsLayer
+
 log = logging.getLogger(__name__)
 
 _FIRST_PAUSE: Final = 0.005
 _LONGEST_PAUSE: Final = 1.0
+_HANDSHAKE_SECONDS: Final = 30.0
 _BACKLOG: Final = 1024
 _LAST_PORT: Final = 65535
 
@@ -114,12 +117,12 @@ class Listener:
             with suppress(OSError):
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             context = self._security()
-            await self._loop.connect_accepted_socket(
-                lambda: protocol,
-                client,
-                ssl=context,
-                ssl_handshake_timeout=30 if context is not None else None,
-            )
+            if context is None:
+                await self._loop.connect_accepted_socket(lambda: protocol, client)
+            else:
+                layer = TlsLayer(protocol, context)
+                await self._loop.connect_accepted_socket(lambda: layer, client)
+                await layer.handshake(_HANDSHAKE_SECONDS)
         except (OSError, asyncio.CancelledError) as error:
             # The connection failed before the protocol object took it over, so this code must
             # release the client's place.

@@ -72,10 +72,6 @@ class Security:
             log.warning("failed login from %s", session.peer)
         return _DELAYS[min(count, len(_DELAYS) - 1)]
 
-    def forgive(self) -> None:
-        """Forget all failed logins."""
-        self._failures.clear()
-
     def admit(
         self,
         session: Session,

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Self
 
+from cursus.compatibility import old_fields
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.table import DEFAULTS, corrected
 from cursus.storage.log_settings import LogSettings
@@ -30,6 +31,7 @@ class UpkeepSettings:
         return cls(**{name: corrected(name, settings[name]) for name in known})
 
 
+@old_fields(background="upkeep")
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The settings of the storage. ``topic_defaults`` contains the defaults for new topics."""

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Any, Final, Self
 
+from cursus.compatibility import old_fields
 from cursus.settings.table import DEFAULTS, SETTINGS, checked_policy, corrected
 from cursus.settings.table import dirty_ratio as dirty_ratio
 
@@ -17,6 +18,12 @@ DELETE: Final = "delete"
 COMPACT: Final = "compact"
 
 
+@old_fields(
+    linger_ms=None,
+    disk_flush_batch_size=None,
+    disk_flush_interval_ms=None,
+    disk_write_timeout_ms=None,
+)
 @dataclass(frozen=True, slots=True)
 class LogSettings:
     """The settings of a partition log. Sizes are in bytes. A limit of 0 or less means no limit.

@@ -137,6 +137,7 @@ def test_a_default_limit_counts(tmp_path):
     assert "topic_capacity_exceeded" in {item["code"] for item in said["findings"]}
     said = foreseen(log_dir)
     assert said["verdict"] == "starts_clean"
+    assert "default_capacity_exceeded" in {item["code"] for item in said["findings"]}
 
 
 def test_no_time_limit_keeps_old_segments(tmp_path):

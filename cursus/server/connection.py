@@ -105,8 +105,7 @@ class Connection(asyncio.BufferedProtocol):
         """Called when the client has connected."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        # Pause as soon as data is left unsent. With high=0, TLS would pause on an empty buffer.
-        transport.set_write_buffer_limits(high=1, low=0)
+        transport.set_write_buffer_limits(high=0)
         peer = transport.get_extra_info("peername")
         self.session.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "?"
         self._clients.joined(self)
@@ -130,8 +129,7 @@ class Connection(asyncio.BufferedProtocol):
             return False
         self.session.left()
         self._advance()
-        # asyncio cannot keep a half-closed TLS connection open.
-        return self._transport is not None and not self._transport.get_extra_info("sslcontext")
+        return self._transport is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Called when the client has disconnected.

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
-from server.running import RunningBroker
+from support.broker_process import BrokerProcess
 
 from client.help import run
 from cursus.client import (
@@ -23,9 +22,9 @@ from cursus.client import (
 )
 
 
-def test_topics_are_created_changed_and_deleted(tmp_path: Path) -> None:
+def test_topics_are_created_changed_and_deleted(served: BrokerProcess) -> None:
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             made = await client.create_topic("bills", 3, retention_hours=24, read_acl=["a", "b"])
             assert (made.partitions, made.retention_hours, made.read_acl) == (3, 24, ("a", "b"))
             changed = await client.create_topic("bills", 5)
@@ -42,27 +41,25 @@ def test_topics_are_created_changed_and_deleted(tmp_path: Path) -> None:
             with pytest.raises(NotFound, match="topic not found"):
                 await client.topic("bills")
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_what_the_broker_would_misread_is_not_sent(tmp_path: Path) -> None:
+def test_what_the_broker_would_misread_is_not_sent(served: BrokerProcess) -> None:
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             with pytest.raises(InvalidRequest) as error:
                 await client.register_group("my group", "bills")
             assert error.value.code == "invalid_field_value"
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
 @pytest.mark.parametrize("compression", ["none", "gzip", "snappy", "lz4"])
-def test_records_come_back_as_they_were_sent(tmp_path: Path, compression: str) -> None:
+def test_records_come_back_as_they_were_sent(served: BrokerProcess, compression: str) -> None:
     values = [bytes([n]) * (n % 7) for n in range(256)] + [b"", b"\0", "ü".encode(), b"\xff\r\n"]
 
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}", compression=compression) as client:
+        async with Client(served.address, tls=served.tls, compression=compression) as client:
             await client.create_topic("t", 2)
             async with Producer(client) as producer:
                 sent = [await producer.put("t", v, key=v, partition=0) for v in values]
@@ -85,13 +82,12 @@ def test_records_come_back_as_they_were_sent(tmp_path: Path, compression: str) -
                 b'{"a":1}',
             )
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_records_of_a_key_stay_in_order_in_one_partition(tmp_path: Path) -> None:
+def test_records_of_a_key_stay_in_order_in_one_partition(served: BrokerProcess) -> None:
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 4)
             async with Producer(client, batch_records=7) as producer:
                 for n in range(400):
@@ -104,13 +100,12 @@ def test_records_of_a_key_stay_in_order_in_one_partition(tmp_path: Path) -> None
             assert by_key == {f"k{k}".encode(): list(range(k, 400, 5)) for k in range(5)}
             assert len({(r.key, r.partition) for r in found}) == 5
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_a_group_goes_on_after_its_last_commit(tmp_path: Path) -> None:
+def test_a_group_goes_on_after_its_last_commit(served: BrokerProcess) -> None:
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
             async with Producer(client) as producer:
                 for n in range(10):
@@ -136,15 +131,14 @@ def test_a_group_goes_on_after_its_last_commit(tmp_path: Path) -> None:
                 assert (await consumer.get(60)).offset == 8
             assert await client.committed("g", "t", 0) == 8
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_members_share_the_partitions_and_take_over(tmp_path: Path) -> None:
+def test_members_share_the_partitions_and_take_over(served: BrokerProcess) -> None:
     changes: list[tuple[list[int], list[int]]] = []
 
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 4)
             one = Consumer(
                 client,
@@ -169,13 +163,12 @@ def test_members_share_the_partitions_and_take_over(tmp_path: Path) -> None:
             assert (await client.group("g")).member_count == 0
             assert [len(lost) - len(won) for lost, won in changes] == [-4, 2, -2]
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_reading_alone_leaves_nothing_at_the_broker(tmp_path: Path) -> None:
+def test_reading_alone_leaves_nothing_at_the_broker(served: BrokerProcess) -> None:
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
             async with Producer(client) as producer:
                 for n in range(5):
@@ -188,15 +181,14 @@ def test_reading_alone_leaves_nothing_at_the_broker(tmp_path: Path) -> None:
                     await consumer.get(0.05)
             assert await client.groups() == before
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_a_new_group_that_begins_at_the_end_skips_nothing_later(tmp_path: Path) -> None:
+def test_a_new_group_that_begins_at_the_end_skips_nothing_later(served: BrokerProcess) -> None:
     """Its first position is committed, so a restart without a record does not begin anew."""
 
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
             async with Producer(client) as producer:
                 await producer.send("t", "old")
@@ -206,13 +198,12 @@ def test_a_new_group_that_begins_at_the_end_skips_nothing_later(tmp_path: Path) 
                 async with Consumer(client, "t", group="g", start="latest") as consumer:
                     assert (await consumer.get(60)).value == b"new"
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_closing_ends_who_waits(tmp_path: Path) -> None:
+def test_closing_ends_who_waits(served: BrokerProcess) -> None:
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
 
             async def iterate(consumer: Consumer) -> int:
@@ -231,16 +222,15 @@ def test_closing_ends_who_waits(tmp_path: Path) -> None:
                         with pytest.raises(ClientClosed):
                             await waiting
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
 
 
-def test_a_batch_never_has_more_records_than_it_may(tmp_path: Path) -> None:
+def test_a_batch_never_has_more_records_than_it_may(served: BrokerProcess) -> None:
     """Also when records of all sizes come, with keys and without, and the buffer is small."""
     sizes: list[int] = []
 
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
             async with Producer(client, batch_records=7, buffer_bytes=5000) as producer:
                 producer.on_answer = lambda _t, _p, count, _e: sizes.append(count)
@@ -251,38 +241,36 @@ def test_a_batch_never_has_more_records_than_it_may(tmp_path: Path) -> None:
                 found = [(int(record.value), record.key) async for record in consumer]
         assert found == [(n, b"k" if n % 3 else b"") for n in range(500)]
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
     assert sum(sizes) == 500
     assert max(sizes) == 7
 
 
-def test_keys_count_in_the_size_of_a_batch(tmp_path: Path) -> None:
+def test_keys_count_in_the_size_of_a_batch(served: BrokerProcess) -> None:
     """Otherwise a batch of short values with long keys exceeds every limit."""
     sizes: list[int] = []
 
     async def main() -> None:
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
             async with Producer(client, batch_bytes=200_000) as producer:
                 producer.on_answer = lambda _t, _p, count, _e: sizes.append(count)
                 for _ in range(20):
                     await producer.put("t", "value", key="k" * 60_000)
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
     assert sum(sizes) == 20
     assert max(sizes) == 3
 
 
-def test_a_record_has_its_receipt_although_the_callback_fails(tmp_path: Path) -> None:
+def test_a_record_has_its_receipt_although_the_callback_fails(served: BrokerProcess) -> None:
     async def main() -> None:
         def fails(*_answer: object) -> None:
             raise RuntimeError("a bug of the application")
 
         # The event loop reports the bug. This test is about the record.
         asyncio.get_running_loop().set_exception_handler(lambda _loop, _context: None)
-        async with Client(f"127.0.0.1:{broker.port}") as client:
+        async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
             producer = Producer(client)
             producer.on_answer = fails
@@ -294,5 +282,24 @@ def test_a_record_has_its_receipt_although_the_callback_fails(tmp_path: Path) ->
             with suppress(RuntimeError):
                 await producer.close()
 
-    with RunningBroker(tmp_path / "logs") as broker:
-        run(main())
+    run(main())
+
+
+@pytest.mark.parametrize(("count", "size"), [(2000, 100), (2, 8 << 20)])
+def test_records_with_acks_0_arrive_although_the_client_leaves_at_once(
+    served: BrokerProcess, count: int, size: int
+) -> None:
+    async def main() -> None:
+        async with Client(served.address, tls=served.tls) as client:
+            await client.create_topic("t", 1)
+            async with Producer(client, acks="0", idempotent=False, batch_records=5) as producer:
+                for _ in range(count):
+                    await producer.put("t", bytes(size))
+        async with (
+            Client(served.address, tls=served.tls) as client,
+            Consumer(client, "t") as consumer,
+        ):
+            for _ in range(count):
+                assert len((await consumer.get(20)).value) == size
+
+    run(main())

@@ -13,6 +13,7 @@ from pathlib import Path
 import google_crc32c
 import pytest
 from support.batches import batch
+from support.transports import Transport
 
 from cursus.broker.machine import this_machine
 from cursus.storage.durable import Durable, Operation
@@ -25,9 +26,11 @@ from server.running import RefusedError, RunningBroker, wait_for
 
 
 @pytest.fixture
-def broker(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[RunningBroker]:
+def broker(
+    tmp_path: Path, transport: Transport, caplog: pytest.LogCaptureFixture
+) -> Iterator[RunningBroker]:
     """A broker with the topic ``orders``. It must not log an error."""
-    with RunningBroker(tmp_path / "logs") as found:
+    with RunningBroker(tmp_path / "logs", transport=transport) as found:
         with found.client() as client:
             client.ask("CREATE", topic="orders", partitions=1)
         wait_for(lambda: not len(found.serving.clients))
@@ -35,9 +38,13 @@ def broker(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Running
     assert not [record for record in caplog.get_records("call") if record.levelname == "ERROR"]
 
 
-def test_a_malformed_batch_without_a_login_is_refused_and_frees_its_memory(tmp_path: Path) -> None:
+def test_a_malformed_batch_without_a_login_is_refused_and_frees_its_memory(
+    tmp_path: Path, transport: Transport
+) -> None:
     with (
-        RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users="a:t:admin") as broker,
+        RunningBroker(
+            tmp_path / "logs", transport=transport, enable_sasl="true", sasl_users="a:t:admin"
+        ) as broker,
         broker.client() as client,
     ):
         client.send(Command.PUBLISH, BATCH_START + b"\xff" * 10_000)
@@ -64,7 +71,7 @@ def test_a_client_can_close_its_side_before_it_reads_a_large_answer(broker: Runn
     with broker.client() as client:
         client.ask("PUBLISH", topic="orders", producerId="p", message="x" * (12 << 20))
         client.begin("CONSUME", topic="orders", partition=0, offset=0, member="m")
-        client.socket.shutdown(socket.SHUT_WR)
+        socket.socket.shutdown(client.socket, socket.SHUT_WR)  # SSLSocket would stop decrypting
         assert len(decode_batch(client.reply()).records) == 1
         with pytest.raises(EOFError):
             client.reply()
@@ -91,10 +98,14 @@ def look(broker: RunningBroker, seconds: float) -> None:
 
 @pytest.mark.parametrize(("seconds", "connections"), [(1, 2), (61, 1)])
 def test_a_frame_has_its_own_time_after_an_idle_period(
-    seconds: int, connections: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    seconds: int,
+    connections: int,
+    tmp_path: Path,
+    transport: Transport,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("cursus.server.clients.LOOK_SECONDS", 3600)
-    with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
+    with RunningBroker(tmp_path / "logs", transport=transport) as broker, broker.client() as client:
         look(broker, 100)
         header, _ = client.wire.request(Command.PUBLISH, batch(bytes(10_000)))[1]
         client.socket.sendall(header)
@@ -105,7 +116,7 @@ def test_a_frame_has_its_own_time_after_an_idle_period(
 
 
 def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, transport: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cursus.server.commands.publish._LOOKS", 600)
     fsync = threading.Event()
@@ -116,7 +127,9 @@ def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
 
     machine = this_machine(Durable(hold_the_record))
     with (
-        RunningBroker(tmp_path / "logs", machine, publish_reply_timeout_ms=0) as broker,
+        RunningBroker(
+            tmp_path / "logs", machine, transport=transport, publish_reply_timeout_ms=0
+        ) as broker,
         broker.client() as client,
         broker.client() as admin,
     ):

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.transports import Transport
 
 from cursus.server.commands.consume import take_room
 from cursus.wire.batch import decode_batch
@@ -19,9 +20,11 @@ PLACE = {"topic": "orders", "partition": 0, "group": "g"}
 
 
 @pytest.fixture
-def broker(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[RunningBroker]:
+def broker(
+    tmp_path: Path, transport: Transport, caplog: pytest.LogCaptureFixture
+) -> Iterator[RunningBroker]:
     """A broker with one record. After the test, it must hold nothing for any client."""
-    with RunningBroker(tmp_path / "logs", max_stream_connections=2) as found:
+    with RunningBroker(tmp_path / "logs", transport=transport, max_stream_connections=2) as found:
         with found.client() as client:
             client.ask("CREATE", topic="orders", partitions=1)
             client.ask("PUBLISH", topic="orders", producerId="p", message="first")

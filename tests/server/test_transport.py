@@ -10,16 +10,20 @@ from pathlib import Path
 
 import pytest
 from support.batches import batch
+from support.broker_process import BrokerProcess
+from support.transports import Transport
 
 from cursus.wire.batch import decode_batch
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.frame import Command, Kind, Status, encode_frame
-from server.running import Client, RunningBroker, wait_for
+from server.running import RunningBroker, wait_for
 
 
-def test_clients_that_announce_much_and_send_nothing_stop_nobody(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs") as broker:
+def test_clients_that_announce_much_and_send_nothing_stop_nobody(
+    tmp_path: Path, transport: Transport
+) -> None:
+    with RunningBroker(tmp_path / "logs", transport=transport) as broker:
         header = bytearray(encode_frame(Kind.REQUEST, Command.PUBLISH, Status.NONE, 1, b"x")[0])
         header[20:28] = struct.pack(">II", 64 << 20, 64 << 20)
         silent = [broker.client() for _ in range(60)]
@@ -36,8 +40,12 @@ def test_clients_that_announce_much_and_send_nothing_stop_nobody(tmp_path: Path)
         wait_for(lambda: (admission.bytes, admission.requests) == (0, 0))
 
 
-def test_who_does_not_read_is_dropped_and_others_go_on(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs", client_request_timeout_ms=2000) as broker:
+def test_who_does_not_read_is_dropped_and_others_go_on(
+    tmp_path: Path, transport: Transport
+) -> None:
+    with RunningBroker(
+        tmp_path / "logs", transport=transport, client_request_timeout_ms=2000
+    ) as broker:
         with broker.client() as client:
             client.ask("CREATE", topic="orders", partitions=1)
             for _ in range(2):
@@ -53,8 +61,8 @@ def test_who_does_not_read_is_dropped_and_others_go_on(tmp_path: Path) -> None:
         wait_for(lambda: broker.serving.services.responses.bytes == 0)
 
 
-def test_a_long_poll_ends_with_its_client(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs") as broker:
+def test_a_long_poll_ends_with_its_client(tmp_path: Path, transport: Transport) -> None:
+    with RunningBroker(tmp_path / "logs", transport=transport) as broker:
         with broker.client() as client:
             client.ask("CREATE", topic="orders", partitions=1)
         fields = {"topic": "orders", "partition": "0", "offset": "0", "member": "m"}
@@ -72,10 +80,12 @@ def test_a_long_poll_ends_with_its_client(tmp_path: Path) -> None:
         assert record.payload == b"at last"
 
 
-def test_a_long_poll_ends_in_time_with_an_empty_batch(tmp_path: Path) -> None:
+def test_a_long_poll_ends_in_time_with_an_empty_batch(tmp_path: Path, transport: Transport) -> None:
     """docs/spec/broker.md, section 8.4: at the deadline of the request there is no error."""
     with (
-        RunningBroker(tmp_path / "logs", client_request_timeout_ms=500) as broker,
+        RunningBroker(
+            tmp_path / "logs", transport=transport, client_request_timeout_ms=500
+        ) as broker,
         broker.client() as client,
     ):
         client.ask("CREATE", topic="orders", partitions=1)
@@ -84,8 +94,8 @@ def test_a_long_poll_ends_in_time_with_an_empty_batch(tmp_path: Path) -> None:
         assert not decode_batch(client.reply()).records
 
 
-def test_a_shutdown_answers_who_waits(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs") as broker:
+def test_a_shutdown_answers_who_waits(tmp_path: Path, transport: Transport) -> None:
+    with RunningBroker(tmp_path / "logs", transport=transport) as broker:
         client, stream = broker.client(), broker.client()
         client.ask("CREATE", topic="orders", partitions=1)
         fields = {"topic": "orders", "partition": "0"}
@@ -100,23 +110,32 @@ def test_a_shutdown_answers_who_waits(tmp_path: Path) -> None:
     assert stream.reply() == b"STREAM_CONTROL type=CLOSE reason=stopped offset=0"
 
 
-def test_other_protocols_are_named_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with RunningBroker(tmp_path / "logs") as broker:
+@pytest.mark.parametrize(
+    ("sent", "named"),
+    [
+        (b"GET / HTTP/1.1\r\nHost: broker\r\nAccept: */*\r\n\r\n", "an HTTP request"),
+        (b"\0\0\0\x26\0\x05adminCREATE topic=bills partitions=4", "cursus-client 0.1.1"),
+    ],
+    ids=["HTTP", "Wire v1"],
+)
+def test_other_protocols_are_named_once(
+    sent: bytes, named: str, tmp_path: Path, transport: Transport, caplog: pytest.LogCaptureFixture
+) -> None:
+    with RunningBroker(tmp_path / "logs", transport=transport) as broker:
         for _ in range(3):
-            with socket.create_connection(("127.0.0.1", broker.port)) as browser:
-                browser.sendall(b"GET / HTTP/1.1\r\nHost: broker\r\nAccept: */*\r\n\r\n")
-                assert browser.recv(100) == b""
+            with transport.connect(broker.port) as other:
+                other.sendall(sent)
+                assert other.recv(100) == b""
     lines = [record.getMessage() for record in caplog.records if "closed the" in record.message]
     assert len(lines) == 1
-    assert "an HTTP request" in lines[0]
+    assert named in lines[0]
 
 
 @pytest.mark.parametrize("compression", Compression)
-def test_large_batches_arrive_in_every_compression(compression: int, tmp_path: Path) -> None:
+def test_large_batches_arrive_in_every_compression(compression: int, served: BrokerProcess) -> None:
     payloads = [b"%d" % number * (number % 90) for number in range(3000)]
     with (
-        RunningBroker(tmp_path / "logs") as broker,
-        broker.client(compression=Compression(compression)) as client,
+        served.client(compression=Compression(compression)) as client,
     ):
         client.ask("CREATE", topic="orders", partitions=1)
         client.send(Command.PUBLISH, batch(*payloads))
@@ -125,8 +144,8 @@ def test_large_batches_arrive_in_every_compression(compression: int, tmp_path: P
         assert [record.payload for record in decode_batch(found).records] == payloads
 
 
-def test_no_answer_is_ever_sent_for_acks_0(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
+def test_no_answer_is_ever_sent_for_acks_0(served: BrokerProcess) -> None:
+    with served.client() as client:
         client.ask("CREATE", topic="orders", partitions=1)
         for partition in (0, 5):  # there is no partition 5, and nobody says so
             client.send(Command.PUBLISH, batch(b"x", acks="0", partition=partition))
@@ -135,8 +154,8 @@ def test_no_answer_is_ever_sent_for_acks_0(tmp_path: Path) -> None:
         assert client.ask("LIST").startswith(b"OK"), "the next answer is that of the next request"
 
 
-def test_many_publishes_wait_together_and_are_answered_in_order(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
+def test_many_publishes_wait_together_and_are_answered_in_order(served: BrokerProcess) -> None:
+    with served.client() as client:
         client.ask("CREATE", topic="orders", partitions=4)
         for number in range(200):
             client.send(Command.PUBLISH, batch(b"%d" % number, partition=number % 4))
@@ -144,19 +163,19 @@ def test_many_publishes_wait_together_and_are_answered_in_order(tmp_path: Path) 
         assert offsets == [number // 4 for number in range(200)]
 
 
-def test_further_clients_wait_for_a_place(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs", max_client_connections=2) as broker:
+def test_further_clients_wait_for_a_place(tmp_path: Path, transport: Transport) -> None:
+    with RunningBroker(tmp_path / "logs", transport=transport, max_client_connections=2) as broker:
         first, second = broker.client(), broker.client()
         with pytest.raises(TimeoutError):
-            Client(broker.port, timeout=0.3)
+            broker.client(timeout=0.3)
         first.close()
         with broker.client() as third:
             third.ask("LIST")
         second.close()
 
 
-def test_records_without_an_answer_are_written_all_the_same(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
+def test_records_without_an_answer_are_written_all_the_same(served: BrokerProcess) -> None:
+    with served.client() as client:
         client.ask("CREATE", topic="orders", partitions=1)
         for _ in range(40):
             client.send(Command.PUBLISH, batch(*[b"x"] * 1000, acks="0"))
@@ -165,9 +184,11 @@ def test_records_without_an_answer_are_written_all_the_same(tmp_path: Path) -> N
         assert words["offsets"].endswith("hwm=40001")
 
 
-def test_what_waits_for_its_turn_is_answered_in_order_before_a_violation(tmp_path: Path) -> None:
+def test_what_waits_for_its_turn_is_answered_in_order_before_a_violation(
+    served: BrokerProcess,
+) -> None:
     """A METADATA may not overtake a PUBLISH that is waiting for the disk."""
-    with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
+    with served.client() as client:
         client.ask("CREATE", topic="orders", partitions=1)
         metadata = CommandPayload({"topic": "orders"})
         for _ in range(2):

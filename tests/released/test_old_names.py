@@ -92,6 +92,18 @@ def test_without_background_work_the_caller_does_it(tmp_path):
         assert storage.inner.groups.committed("g", "t", 0) == 2
 
 
+def test_settings_accept_their_old_keywords():
+    from cursus.broker.background import BackgroundSettings
+
+    from cursus.broker.runtime import Settings
+    from cursus.storage.log_settings import LogSettings
+
+    log = LogSettings(linger_ms=5, log_retention_hours=3)
+    settings = Settings(log, background=BackgroundSettings(producer_state_ttl_ms=7))
+    assert settings.background is settings.upkeep
+    assert (settings.upkeep.producer_state_ttl_ms, settings.log.log_retention_hours) == (7, 3)
+
+
 def test_the_start_is_still_a_coroutine(tmp_path):
     with asyncio.Runner() as runner:
         runtime = runner.run(Runtime.start(str(tmp_path)))

@@ -34,7 +34,7 @@ def test_build_open_and_ask(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "given"), [("lag", {}), ("unread", {"topic": "orders"}), ("offsets_at", {})]
+    ("name", "given"), [("no_such", {}), ("unread", {"topic": "orders"}), ("offsets_at", {})]
 )
 def test_what_cannot_be_asked_is_told(name: str, given: dict[str, str]) -> None:
     with inspect_db.open(str(help_.built(NAME))) as database, pytest.raises(Failure):

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cursus.server.config import load
 from cursus.server.process import Process
 from cursus.server.tls import Certificate
+from cursus.settings.load import load
 from server.running import free_port
 
 

@@ -21,9 +21,9 @@ from support.transports import TCP, Transport
 from cursus.broker.machine import Machine, this_machine
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
-from cursus.server.config import load
 from cursus.server.serving import Serving, storage_settings
 from cursus.server.tls import Certificate
+from cursus.settings.load import load
 from cursus.storage.durable import Durable, Operation
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression

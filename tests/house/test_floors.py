@@ -37,6 +37,8 @@ ALLOWED["cursus.broker"] = ALLOWED["cursus.storage"] | {"cursus.evidence", "curs
 ALLOWED["cursus.server"] = ALLOWED["cursus.broker"] | {"cursus.broker"}
 ALLOWED["cursus.cli"] = ALLOWED["cursus.server"] | {"cursus.server", "cursus.client", "cursus"}
 ALLOWED["cursus.client"] = {"cursus.findings", "cursus.layout", "cursus.wire", "cursus.formats"}
+ALLOWED["cursus.restore"] = ALLOWED["cursus.client"] | {"cursus.client"}
+ALLOWED["cursus.cli"] |= {"cursus.restore"}
 #: The names of the official client: a thin layer over ours, loaded when it is used.
 OFFICIAL = {
     f"cursus.{name}"

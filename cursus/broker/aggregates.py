@@ -8,6 +8,10 @@ from the log. It is written with the checkpoints and when the partition closes.
 If an event skips a version of its key, the log has a gap. The table is then dropped, and commands
 on these aggregates fail with an error that names the gap.
 
+A snapshot is stale if the log does not have its version, for example because the end of the log was
+lost. Readers do not get it. It would look valid again when new events reach its version, so it is
+withdrawn before the next event of its key: an empty snapshot of version 0 supersedes it.
+
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 62.
 """
 
@@ -21,6 +25,7 @@ from functools import partial
 from typing import Final
 
 from cursus.formats.record import Record
+from cursus.formats.record_frames import RecordFrames
 from cursus.storage.aggregate_files import (
     MAX_KEY_BYTES,
     MAX_PAYLOAD_BYTES,
@@ -31,7 +36,10 @@ from cursus.storage.aggregate_files import (
 from cursus.storage.door import unaffected
 from cursus.storage.durable import FileSystem
 from cursus.storage.errors import StoreError
+from cursus.storage.log_reading import Extent
 from cursus.storage.partition_log import PartitionLog
+from cursus.storage.raw_reading import read_at
+from cursus.storage.segment_files import PartitionPaths
 
 _PAGE: Final = 1 << 20
 
@@ -93,8 +101,17 @@ class EventTable:
         known = self._offsets.get(key)
         if known is None:
             return []
-        found = known[max(first_version - self._bases[key], 0) :]
-        return [offset for offset in found if offset < end]
+        first = min(max(first_version - self._bases[key], 0), len(known))
+        return known[first : bisect_left(known, end)].tolist()
+
+    def end_of(self, key: bytes) -> int:
+        """Return the offset after the last event of a key, or 0 if the key is unknown."""
+        known = self._offsets.get(key)
+        return known[-1] + 1 if known is not None else 0
+
+    def may_begin_anywhere(self, key: bytes) -> bool:
+        """Can the next event of this key have any version?"""
+        return bool(self._log_start) and key not in self._offsets
 
 
 class PartitionAggregates:
@@ -110,10 +127,34 @@ class PartitionAggregates:
         #: Events that the index file does not contain yet.
         self._unwritten: list[Event] = []
         self._snapshots: dict[bytes, Saved] = {}
+        self._saving = asyncio.Lock()
+        #: Keys whose last snapshot is stale.
+        self._stale: set[bytes] = set()
+        #: The error about a missing version in the log, or ``None`` if none was found.
+        self.gap: StoreError | None = None
+
+    @property
+    def is_ready(self) -> bool:
+        """Does the table exist?"""
+        return self._table is not None
+
+    def is_ready_for(self, keys: Iterable[bytes]) -> bool:
+        """Can events of these keys be checked and added now? A log with a gap accepts any."""
+        return self.gap is not None or (self.is_ready and self._stale.isdisjoint(keys))
+
+    async def try_to_load(self) -> None:
+        """Call :meth:`ready`, but report a missing version only in :attr:`gap`."""
+        try:
+            await self.ready()
+        except StoreError as error:
+            if error is not self.gap:
+                raise
 
     async def ready(self) -> None:
         """Build the table if it does not exist. Raises :class:`StoreError`."""
         while self._table is None:
+            if self.gap is not None:
+                raise self.gap.with_traceback(None)
             if self._loading is None:
                 self._loading = asyncio.get_running_loop().create_task(self._load())
             await unaffected(self._loading)
@@ -133,13 +174,24 @@ class PartitionAggregates:
                 found += [event for event in _events(page) if table.add(event)]
                 at = page[-1].offset + 1
             self._snapshots = await log.alone(partial(self._files.load, found))
+            self._stale = {
+                key
+                for key, saved in self._snapshots.items()
+                if key and saved.version > table.version(key)
+            }
             self._unwritten = [event for event in self._since if table.add(event)]
             self._table = table
+        except StoreError as error:
+            if error.code == "stream_index_gap":
+                self.gap = error  # remembered, so that later requests do not read the log again
+            raise
         finally:
             self._loading = None
 
     def _held(self) -> EventTable:
-        assert self._table is not None, "ready() comes first"
+        if self._table is None:  # the table was dropped after the caller had waited for it
+            text = "the index of the aggregates is being rebuilt; send the request again"
+            raise StoreError("aggregate_write_failed", text, path=self._files.shown)
         return self._table
 
     # -- events ----------------------------------------------------------------------------
@@ -175,6 +227,33 @@ class PartitionAggregates:
         if not 0 < len(key) <= MAX_KEY_BYTES:
             raise StoreError("aggregate_key_invalid", path=self._files.shown)
 
+    def first_skipping(self, events: Iterable[tuple[bytes, int]]) -> tuple[int, int] | None:
+        """Find the first of these (key, version) pairs that would leave a gap in the log.
+
+        Returns the version of its aggregate and its own version, or ``None`` if there is none.
+        """
+        if self.gap is not None:
+            return None
+        table, reached = self._held(), dict[bytes, int]()
+        for key, version in events:
+            current = reached.get(key) or table.version(key)
+            if version > current + 1 and (current or not table.may_begin_anywhere(key)):
+                return current, version
+            reached[key] = max(current, version)
+        return None
+
+    def knows(self, key: bytes) -> bool:
+        """Does the key have an event, even one that is not on disk yet?"""
+        return self.end_of(key) > 0
+
+    def next_version(self, key: bytes) -> int:
+        """Return the version that the next event of a key must have."""
+        return self._held().version(key) + 1
+
+    def end_of(self, key: bytes) -> int:
+        """Return the offset after the last accepted event of a key, or 0 if it has none."""
+        return self._held().end_of(key)
+
     def version(self, key: bytes) -> int:
         """Return the durable version of a key, or 0 if the key is unknown."""
         return self._held().version(key, self._log.hwm)
@@ -183,22 +262,69 @@ class PartitionAggregates:
         """Return the log offsets of a key's durable events, starting at ``first_version``."""
         return self._held().offsets(key, first_version, self._log.hwm)
 
+    async def read(
+        self, saved: Saved | None, offsets: Sequence[int], max_bytes: int
+    ) -> tuple[bytes, list[RecordFrames]]:
+        """Read the payload of a snapshot and the events at ``offsets`` in one file job.
+
+        The result has only the first events if all of them would exceed ``max_bytes``. Raises
+        :class:`StoreError` and ``OSError``.
+        """
+        if saved is None and not offsets:
+            return b"", []
+
+        def job(
+            fs: FileSystem, paths: PartitionPaths, extent: Extent, _offset: int, end: int
+        ) -> tuple[bytes, list[RecordFrames]]:
+            payload = self._files.read_snapshot(saved) if saved is not None else b""
+            return payload, read_at(fs, paths, extent, offsets, end, max_bytes=max_bytes)
+
+        return await self._log.look(job, offsets[0] if offsets else self._log.hwm)
+
     # -- snapshots -------------------------------------------------------------------------
 
     async def save_snapshot(self, key: bytes, version: int, payload: bytes) -> None:
         """Save the state of an aggregate at a version, and return when this state is on disk."""
-        if version > self.version(key):
-            raise StoreError("snapshot_version_exceeds_stream", path=self._files.shown)
+        if version > (current := self.version(key)):
+            code = "snapshot_version_exceeds_stream"
+            raise StoreError(code, path=self._files.shown, version=version, current=current)
         if not payload or len(payload) > MAX_PAYLOAD_BYTES or len(key) > MAX_KEY_BYTES:
             raise StoreError("aggregate_snapshot_invalid", path=self._files.shown)
-        job = partial(self._files.save_snapshot, key, version, payload)
-        self._snapshots[key] = await self._log.alone(job)
+        await self._store(key, version, payload)
+
+    async def _store(self, key: bytes, version: int, payload: bytes) -> None:
+        async def stored() -> None:
+            async with self._saving:
+                if payload or key in self._stale:  # a new snapshot needs no withdrawal
+                    job = partial(self._files.save_snapshot, key, version, payload)
+                    self._snapshots[key] = await self._log.alone(job)
+                    self._stale.discard(key)
+
+        # The table must match the file even if the client disconnects.
+        await unaffected(asyncio.get_running_loop().create_task(stored()))
+
+    def has_stale_snapshot(self, key: bytes) -> bool:
+        """Must :meth:`withdraw_snapshots` be called before the next event of this key?"""
+        return key in self._stale
+
+    async def withdraw_snapshots(self, keys: Iterable[bytes]) -> None:
+        """Supersede the stale snapshots of these keys durably. Raises :class:`StoreError`."""
+        for key in keys:
+            if key in self._stale:
+                await self._store(key, 0, b"")
+
+    def usable_snapshot(self, key: bytes) -> Saved | None:
+        """Return the version and the place of the latest snapshot, unless it is stale."""
+        saved = self._snapshots.get(key)
+        if saved is None or key in self._stale or not (saved.version or saved.length):
+            return None
+        return saved
 
     async def snapshot(self, key: bytes) -> tuple[int, bytes] | None:
         """Return the version and payload of the latest snapshot of a key, or ``None``."""
-        saved = self._snapshots.get(key)
-        if saved is None or (key and saved.version > self.version(key)):
-            return None  # the log has no such version, so the snapshot is from another log
+        saved = self.usable_snapshot(key)
+        if saved is None:
+            return None
         return saved.version, await self._log.beside(partial(self._files.read_snapshot, saved))
 
     # -- the index file --------------------------------------------------------------------

@@ -178,6 +178,13 @@ class Partition:
     async def append_event(self, record: Record) -> Accepted:
         """Add an event whose ``aggregate_version`` is the next version of its key."""
         await self.events.ready()
+        if record.aggregate_version == self.events.next_version(record.key):
+            await self.events.withdraw_snapshots([record.key])
+            await self.events.ready()
+        return self.accept_event(record)
+
+    def accept_event(self, record: Record) -> Accepted:
+        """Add an event to a partition whose aggregates are ready for its key."""
         self.events.check(record.key, record.aggregate_version)
         accepted = self.accept([record])
         if not accepted.offsets:

@@ -7,7 +7,7 @@ A handler checks its request and returns one of these results immediately::
     NO_ANSWER        no answer, for a PUBLISH with acks 0
     AfterDisk        an answer that is sent when the added records are on disk
     Streaming        a stream that takes over the connection
-    a coroutine      an answer that takes more time
+    a coroutine      an answer that takes more time; it can also return ``TwoFrames``
 
 Frequent commands therefore need neither a task nor a coroutine.
 """
@@ -21,7 +21,7 @@ from typing import Any, Final, Literal, Protocol, TypeAlias
 
 import msgspec
 
-from cursus.broker.partition import Accepted
+from cursus.storage.log_queue import Told
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.frame import Payload
 
@@ -50,6 +50,20 @@ NO_ANSWER: Final = _NoAnswer.NO_ANSWER
 Answer: TypeAlias = Payload | ErrorReply | Literal[_NoAnswer.NO_ANSWER]
 
 
+class TwoFrames(msgspec.Struct, frozen=True):
+    """The answer to READ_STREAM: a description, and then a batch."""
+
+    head: bytes
+    batch: Payload
+
+
+class Pending(Protocol):
+    """Records or a transaction state that may not be on disk yet."""
+
+    def when_durable(self, told: Told) -> None:
+        """Call ``told(None)`` when the data is on disk, or ``told(error)`` after a failure."""
+
+
 class AfterDisk(msgspec.Struct, frozen=True):
     """An answer that is sent when the added records are on disk.
 
@@ -57,7 +71,7 @@ class AfterDisk(msgspec.Struct, frozen=True):
     under which the result of a PUBLISH is counted.
     """
 
-    accepted: Accepted
+    accepted: Pending
     answer: Answer
     failed: Callable[[BaseException], ErrorReply]
     acks: str = ""
@@ -87,7 +101,7 @@ class Streaming:
     release: Callable[[], None]
 
 
-Outcome: TypeAlias = Answer | AfterDisk | Coroutine[Any, Any, Answer | AfterDisk]
+Outcome: TypeAlias = Answer | AfterDisk | Coroutine[Any, Any, Answer | TwoFrames | AfterDisk]
 
 
 def ok(**fields: object) -> bytes:

@@ -4,11 +4,10 @@
 
     receive -> header -> room for the payload -> request -> outcome -> answer
 
-The connection handles one request at a time. ``PUBLISH`` is the exception: while one ``PUBLISH``
-is waiting for the disk, the connection can handle the next one. A client can therefore send many
-``PUBLISH`` commands without waiting. If the client does not read its answers, the connection stops
-reading requests. :meth:`Connection.look` runs at intervals and closes connections that exceed a
-time limit.
+The connection handles one request at a time. Commands that add records are the exception: while one
+is waiting for the disk, the connection can handle the next one. A client can therefore send many of
+them without waiting. If the client does not read its answers, the connection stops reading
+requests. :meth:`Connection.look` runs at intervals and closes connections that exceed a time limit.
 
 Source: docs/spec/wire-v2.md, sections 1 and 2.2; docs/spec/README.md, decisions 69, 76, 87.
 """
@@ -23,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Streaming
+from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Streaming, TwoFrames
 from cursus.server.clients import Clients
 from cursus.server.dispatch import DISCOVERY, failure, handle, has_acks_0, is_silent
 from cursus.server.session import Session
@@ -46,6 +45,8 @@ MOST_WAITING: Final = 64
 FRAME_SECONDS: Final = 60.0
 #: Commands that change nothing if they are cancelled.
 _WITHOUT_EFFECT: Final = frozenset({Command.CONSUME, Command.PUBLISH})
+#: Commands that can be handled while earlier requests wait for the disk.
+_PIPELINED: Final = frozenset({Command.PUBLISH, Command.TXN_PUBLISH, Command.APPEND_STREAM})
 #: Answers of this size in bytes or more are compressed in a thread, and sent without joining their
 #: parts.
 _LARGE: Final = 1 << 16
@@ -254,12 +255,8 @@ class Connection(asyncio.BufferedProtocol):
         return True
 
     def _may_follow(self, command: Command) -> bool:
-        """Can a command be handled while earlier requests wait for the disk? Only PUBLISH can."""
-        return (
-            command == Command.PUBLISH
-            and self._slots[-1].on_disk
-            and len(self._slots) < MOST_WAITING
-        )
+        """Can a command be handled while earlier requests wait for the disk?"""
+        return command in _PIPELINED and self._slots[-1].on_disk and len(self._slots) < MOST_WAITING
 
     def _begin(self, request: Request) -> None:
         slot = _Slot(request, self._loop.time(), self._size)
@@ -286,12 +283,16 @@ class Connection(asyncio.BufferedProtocol):
                 self._finish(slot)
 
     async def _compressed(
-        self, request: Request, outcome: Coroutine[Any, Any, Answer | AfterDisk]
+        self, request: Request, outcome: Coroutine[Any, Any, Answer | TwoFrames | AfterDisk]
     ) -> Answer | AfterDisk | Frame:
         """Wait for the answer of a handler. A thread compresses large answers."""
         answer = await outcome
         if isinstance(answer, bytes | np.ndarray):
             return await self._frame(request, answer)
+        if isinstance(answer, TwoFrames):
+            head = await self._frame(request, answer.head)
+            header, batch = (await self._frame(request, answer.batch)).pieces
+            return Frame((b"".join((*head.pieces, header)), batch))
         return answer
 
     async def _frame(self, request: Request, answer: Payload) -> Frame:

@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Final, Literal
 
 from cursus.server.calls import Handler
-from cursus.server.commands import consume, groups, misc, publish, stream, topics
+from cursus.server.commands import consume, events, groups, misc, publish, stream, topics
 from cursus.wire.frame import Command
 
 #: Whether a command takes arguments. If a command takes none, the broker refuses a request with
@@ -169,9 +169,9 @@ _ENTRIES: Final = (
     Entry(
         Command.REGISTER_GROUP,
         groups.register,
-        "Create a group on a topic.",
+        "Create a group on a topic. A group on a pattern needs partition_count.",
         _GROUP,
-        "topic group",
+        "topic group [partition_count]",
     ),
     Entry(
         Command.GROUP_STATUS,
@@ -243,35 +243,35 @@ _ENTRIES: Final = (
     ),
     Entry(
         Command.APPEND_STREAM,
-        misc.not_available,
+        events.append,
         "Add an event to an aggregate.",
         _WRITE,
         "topic key version [event_type] [schema_version] [metadata] message",
     ),
     Entry(
         Command.READ_STREAM,
-        misc.not_available,
-        "Read the events of an aggregate.",
+        events.read,
+        "Read the newest usable snapshot of an aggregate and the events after it.",
         _READ,
-        "topic key [from_version]",
+        "topic key [from_version] [snapshot] [max_events]",
     ),
     Entry(
         Command.SAVE_SNAPSHOT,
-        misc.not_available,
+        events.save_snapshot,
         "Store a snapshot of an aggregate.",
         _WRITE,
         "topic key version message",
     ),
     Entry(
         Command.READ_SNAPSHOT,
-        misc.not_available,
+        events.read_snapshot,
         "Read the newest snapshot of an aggregate.",
         _READ,
         "topic key",
     ),
     Entry(
         Command.STREAM_VERSION,
-        misc.not_available,
+        events.stream_version,
         "Ask for the version of an aggregate.",
         _READ,
         "topic key",

@@ -8,7 +8,8 @@ Source: docs/spec/segments.md, sections 5 and 11.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -17,6 +18,7 @@ from cursus.formats.record import MIN_RECORD_BYTES
 from cursus.formats.record_frames import RecordFrames, frames_in, window
 from cursus.formats.text_column import UInt64s
 from cursus.storage.durable import FileSystem
+from cursus.storage.errors import ReadError
 from cursus.storage.log_reading import Extent, opened, read
 from cursus.storage.segment_files import PartitionPaths
 from cursus.storage.segment_reader import SegmentView, locate
@@ -25,6 +27,11 @@ from cursus.storage.segment_reader import SegmentView, locate
 _BEFORE: Final = 8192
 #: Number of bytes in a frame before its offset field, not counting the topic name.
 _BEFORE_OFFSET: Final = 14
+#: If two wanted records are at most this many offsets apart, one read returns both.
+_NEAR: Final = 256
+#: The assumed size of a record before one was read, and the largest read, in bytes.
+_USUAL_RECORD: Final = 256
+_PAGE: Final = 1 << 20
 
 
 class _Careful(Exception):
@@ -62,6 +69,50 @@ def read_raw(
         frames = read(fs, paths, extent, offset, end, max_records=max_records, max_bytes=max_bytes)
         return [frames_in(b"".join(frame.data for frame in frames))] if frames else []
     return found
+
+
+def read_at(
+    fs: FileSystem,
+    paths: PartitionPaths,
+    extent: Extent,
+    offsets: Sequence[int],
+    end: int,
+    *,
+    max_bytes: int,
+) -> list[RecordFrames]:
+    """Read the frames with the ascending ``offsets``, which are all below ``end``.
+
+    Stops before the frame that would exceed ``max_bytes``, unless it is the first one. Raises
+    :class:`ReadError` if the log has no record at one of the offsets.
+    """
+    wanted = np.array(offsets, np.uint64)
+    stops = [*(np.flatnonzero(np.diff(wanted) > _NEAR) + 1).tolist(), len(offsets)]
+    pieces: list[memoryview] = []
+    at, room, record_bytes = 0, max_bytes, _USUAL_RECORD
+    while at < len(offsets) and room >= 0:
+        first, stop = offsets[at], offsets[stops[bisect_right(stops, at)] - 1] + 1
+        size = min((stop - first) * record_bytes * 2, _PAGE)
+        runs = read_raw(
+            fs, paths, extent, first, min(stop, end), max_records=stop - first, max_bytes=size
+        )
+        if not runs or runs[0].last_offset != first + len(runs[0]) - 1:
+            text = f"the log has no record at offset {first}"
+            raise ReadError("record_offset_not_contiguous", text)
+        run = runs[0]
+        record_bytes = len(run.data) // len(run)
+        reached = bisect_left(offsets, first + len(run), at)
+        rows = (wanted[at:reached] - np.uint64(first)).astype(np.int64)
+        starts, ends = run.start[rows], run.start[rows + 1]
+        sizes = np.cumsum(ends - starts)
+        fit = max(int(np.searchsorted(sizes, room, "right")), 0 if pieces else 1)
+        data = run.data.data
+        if len(rows) == len(run) == fit:
+            pieces.append(data)
+        else:  # copied, so that the other records do not stay in memory
+            spans = zip(starts[:fit].tolist(), ends[:fit].tolist(), strict=True)
+            pieces.append(memoryview(b"".join(data[start:stop] for start, stop in spans)))
+        at, room = reached, room - int(sizes[-1])
+    return [frames_in(b"".join(pieces))] if pieces else []
 
 
 def _run(

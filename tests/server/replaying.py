@@ -55,6 +55,24 @@ def decoded(frame: bytes) -> dict[str, Any]:
     return found
 
 
+def _as_decided(reply: dict[str, Any]) -> dict[str, Any]:
+    """Turn a recorded error of READ_STREAM into an error frame (decision 83)."""
+    text = reply.get("text")
+    if reply["command"] != Command.READ_STREAM or not text or text["status"] != "ERROR":
+        return reply
+    fields = as_text(text["error"].encode())
+    code = fields.pop("")
+    error = {
+        "code": code,
+        "error_class": {"invalid_from_version": 1, "topic_not_found": 7}[code],
+        "retryable": False,
+        "message": "",
+        "fields": fields,
+    }
+    head = {name: value for name, value in reply.items() if name != "text"}
+    return head | {"status": Status.ERROR, "error": error}
+
+
 def compare(wanted: Any, found: Any, how: Mapping[str, Any], path: str = "reply") -> None:
     """Raise ``AssertionError`` at the first place where a reply differs."""
     if isinstance(wanted, list):
@@ -162,7 +180,7 @@ class Session:
         if send:
             peer.socket.sendall(self._request(send))
         how = step.get("compare", {})
-        wanted = [decoded(bytes.fromhex(reply)) for reply in replies]
+        wanted = [_as_decided(decoded(bytes.fromhex(reply))) for reply in replies]
         if how.get("stream"):
             self._stream(peer, step, wanted)
             return

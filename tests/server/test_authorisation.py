@@ -160,7 +160,13 @@ def test_the_policy_of_a_topic_counts_in_every_command(broker: RunningBroker) ->
         client.ask("AUTH", principal="topic.read|group", token="token")
         assert client.values("LIST")["topics"] == "__consumer_offsets,shared"
         place = {"topic": "closed", "partition": 0, "group": "g", "member": "m", "offset": 0}
-        for command in ("DESCRIBE", "METADATA", "LIST_OFFSETS", "CONSUME", "STREAM", "JOIN_GROUP"):
+        assert client.values("METADATA", topic="closed")["partitions"] == "4"
+        assert len(json.loads(client.ask("DESCRIBE", topic="closed"))["partitions"]) == 4
+        place["key"] = "k"
+        for command in (
+            *("LIST_OFFSETS", "CONSUME", "STREAM", "JOIN_GROUP"),
+            *("READ_STREAM", "STREAM_VERSION", "READ_SNAPSHOT"),
+        ):
             with pytest.raises(RefusedError, match="NOT_AUTHORIZED_FOR_TOPIC"):
                 client.ask(command, **place)
         place["topic"] = "shared"

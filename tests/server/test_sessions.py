@@ -14,7 +14,6 @@ from server.running import RunningBroker
 NOT_YET = {"transcripts/stream.jsonl": {17, 18, 19, 20, 21, 22}}
 LATER = {
     "transcripts/transactions.jsonl",
-    "transcripts/events.jsonl",
     "clients/transaction.jsonl",
 }
 

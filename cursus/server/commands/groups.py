@@ -85,10 +85,32 @@ def _shown(call: Call, group: GroupState, member: Member, **more: object) -> byt
 
 
 async def register(call: Call) -> bytes:
-    """Create a group on a topic."""
+    """Create a group on a topic, or on a pattern if the request has ``partition_count``."""
     topic, group = call.need("topic"), call.need("group")
-    await _registered(call, topic, group)
+    if call.get("partition_count") and ("*" in topic or "?" in topic):
+        await _register_pattern(call, topic, group)
+    else:
+        await _registered(call, topic, group)
     return ok(group=group, topic=topic, registered=True)
+
+
+async def _register_pattern(call: Call, pattern: str, group: str) -> None:
+    """Register a group on a pattern. Each later request checks the policy of its own topic."""
+    storage = call.services.storage
+    count, most = (
+        unsigned(call.get("partition_count")),
+        call.services.config.max_partitions_per_topic,
+    )
+    if not count or count > most:
+        text = f"partition_count must be a number from 1 to {most}"
+        raise refuse("register_group_failed", reason=text)
+    if len(pattern) > MAX_PATTERN:
+        text = f"the pattern has more than {MAX_PATTERN} characters"
+        raise refuse("register_group_failed", reason=text)
+    try:
+        await storage.lifecycle.register_group(group, pattern, count)
+    except (StoreError, FormatError) as error:
+        raise refuse("register_group_failed", reason=error.message) from error
 
 
 async def _registered(call: Call, topic: str, group: str) -> GroupState:

@@ -10,18 +10,26 @@ docs/spec/README.md, decisions 54, 55, 60, 78 and 86.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
 from cursus import layout
-from cursus.broker.partition import Accepted
+from cursus.broker.partition import Accepted, Partition
 from cursus.findings import FormatError
 from cursus.formats.canonical_json import quote
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import Record
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Outcome, RefusalError, refuse
+from cursus.server.answers import (
+    NO_ANSWER,
+    AfterDisk,
+    Answer,
+    Outcome,
+    RefusalError,
+    TwoFrames,
+    refuse,
+)
 from cursus.server.calls import Call
 from cursus.server.services import Services, require_access
 from cursus.server.session import Session
@@ -137,7 +145,7 @@ def publish_batch(services: Services, session: Session, data: bytes) -> Outcome:
 
 async def _publish_large(
     services: Services, session: Session, data: bytes, start: tuple[BatchHead, int, int]
-) -> Answer | AfterDisk:
+) -> Answer | TwoFrames | AfterDisk:
     batch = await services.beside(partial(_read, data, start))
     outcome = add_batch(services, session, start[0], batch)
     return await outcome if isinstance(outcome, Coroutine) else outcome
@@ -180,9 +188,38 @@ def add_batch(
         _check_acks(services, definition, acks, head.idempotent)
         _check_replicas(services, definition, acks)
         _check_records(batch)
+        if definition.event_sourcing and (events := _events(batch)):
+            partition = services.storage.topics.partition(topic, head.partition)
+            if not partition.events.is_ready_for(key for key, _ in events):
+                again = partial(add_batch, services, session, head, batch)
+                return _when_ready(partition, events, acks, again)
+            if skipping := partition.events.first_skipping(events):
+                raise refuse("version_conflict", current=skipping[0], expected=skipping[1])
         return _added(services, definition, head.partition, batch, acks, head.idempotent)
 
     return _with_topic(services, session, topic, add)
+
+
+def _events(batch: PublishedBatch | Sequence[Record]) -> list[tuple[bytes, int]]:
+    """Return the key and the version of each event in a batch."""
+    records = batch.records() if isinstance(batch, PublishedBatch) else batch
+    return [(r.key, r.aggregate_version) for r in records if r.key and r.aggregate_version]
+
+
+async def _when_ready(
+    partition: Partition,
+    events: Sequence[tuple[bytes, int]],
+    acks: str,
+    again: Callable[[], Outcome],
+) -> Answer | TwoFrames | AfterDisk:
+    """Prepare the aggregates of a partition for these events, and then check the batch again."""
+    try:
+        await partition.events.try_to_load()
+        await partition.events.withdraw_snapshots(key for key, _ in events)
+    except (StoreError, OSError) as error:
+        return _failure(acks, error)
+    outcome = again()
+    return await outcome if isinstance(outcome, Coroutine) else outcome
 
 
 def _check_records(batch: PublishedBatch | Sequence[Record]) -> None:
@@ -228,15 +265,15 @@ def _with_topic(services: Services, session: Session, topic: str, add: Any) -> O
 
 async def _with_late_topic(
     services: Services, session: Session, topic: str, add: Any
-) -> Answer | AfterDisk:
+) -> Answer | TwoFrames | AfterDisk:
     for _ in range(_LOOKS):
         await asyncio.sleep(_BETWEEN_LOOKS)
         definition = services.storage.topics.definitions.get(topic)
         if definition is not None:
             services.refuse_if_ending(topic)
             require_access(definition, session, "write")
-            outcome: Answer | AfterDisk = add(definition)
-            return outcome
+            outcome: Outcome = add(definition)
+            return await outcome if isinstance(outcome, Coroutine) else outcome
     raise refuse("topic_not_found", topic=topic)
 
 

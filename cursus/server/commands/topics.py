@@ -295,9 +295,12 @@ def list_topics(call: Call) -> bytes:
 
 
 def describe(call: Call) -> bytes:
-    """Return a topic with its partitions, as JSON."""
+    """Return a topic with its partitions, as JSON.
+
+    The policy of a topic guards its records, not its definition (docs/spec/README.md, decision 92).
+    """
     name = _topic(call)
-    definition = call.services.readable(name, call.session)
+    definition = call.services.definition(name)
     partitions = [
         {"id": n, "leader": "", "replicas": None, "isr": None, "leo": log.next, "hwm": log.hwm}
         for n, log in enumerate(call.services.logs(definition))
@@ -315,7 +318,7 @@ def describe(call: Call) -> bytes:
 def metadata(call: Call) -> bytes:
     """Return the partitions of a topic, each with the address of its broker."""
     name = call.need("topic")
-    definition = call.services.readable(name, call.session)
+    definition = call.services.definition(name)
     host, port = call.services.address
     count = definition.partitions
     return ok(

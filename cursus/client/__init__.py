@@ -1,15 +1,18 @@
-"""A client for a running broker: :class:`Client`, :class:`Producer` and :class:`Consumer`.
+"""A client for a running broker.
 
-They use asyncio. :mod:`cursus.client.sync` has the same classes for programs without asyncio.
+:class:`Client`, :class:`Producer`, :class:`Consumer`, :class:`Transaction` and :class:`EventStore`
+use asyncio. :mod:`cursus.client.sync` has the same classes for programs without asyncio.
 """
 
 from cursus.client.answers import (
     Assignment,
     Deleted,
+    Description,
     GroupMember,
     GroupStatus,
     PartitionOffsets,
     TopicDefinition,
+    TransactionStatus,
     Truncated,
 )
 from cursus.client.batches import Extras, Record
@@ -30,12 +33,18 @@ from cursus.client.errors import (
     OutcomeUnknown,
     PermissionDenied,
     RecordsLost,
+    TransactionAborted,
     Unavailable,
+    VersionConflict,
 )
+from cursus.client.events import AggregateSnapshot, Appended, EventStore, History
 from cursus.client.lane import Delivery, Receipt
 from cursus.client.producer import Producer
+from cursus.client.transaction import Transaction
 
 __all__ = [
+    "AggregateSnapshot",
+    "Appended",
     "Assignment",
     "AuthenticationFailed",
     "BrokerFailed",
@@ -48,10 +57,13 @@ __all__ = [
     "CursusError",
     "Deleted",
     "Delivery",
+    "Description",
+    "EventStore",
     "Extras",
     "Fenced",
     "GroupMember",
     "GroupStatus",
+    "History",
     "InvalidRequest",
     "NotAccepted",
     "NotFound",
@@ -64,6 +76,10 @@ __all__ = [
     "Record",
     "RecordsLost",
     "TopicDefinition",
+    "Transaction",
+    "TransactionAborted",
+    "TransactionStatus",
     "Truncated",
     "Unavailable",
+    "VersionConflict",
 ]

@@ -19,6 +19,7 @@ from cursus.client.errors import (
     NotFound,
     Unavailable,
 )
+from cursus.formats import topic_manifest
 
 _Value = TypeVar("_Value")
 _FIELD: Final = re.compile(r"([A-Za-z_]+)=(\[[^\]]*\]|\S*)")
@@ -42,6 +43,21 @@ class TopicDefinition(msgspec.Struct, frozen=True):
     write_acl: tuple[str, ...] = ()
     retention_hours: int = 0
     retention_bytes: int = 0
+
+
+class PartitionEnd(msgspec.Struct, frozen=True):
+    """The log end offset and the high watermark of a partition."""
+
+    id: int
+    leo: int
+    hwm: int
+
+
+class Description(msgspec.Struct, frozen=True):
+    """The entry of a topic in the broker's manifest, and the ends of its partitions."""
+
+    definition: topic_manifest.TopicDefinition
+    partitions: tuple[PartitionEnd, ...]
 
 
 class Deleted(msgspec.Struct, frozen=True):
@@ -108,6 +124,19 @@ class Assignment(msgspec.Struct, frozen=True):
     member: str
     generation: int
     partitions: tuple[int, ...]
+
+
+class TransactionStatus(msgspec.Struct, frozen=True):
+    """The latest transaction of an ID, and the number of its records and offsets.
+
+    ``state`` is ``open``, ``committing``, ``committed`` or ``aborted``. An ID that has a new epoch
+    but has not begun a transaction is also ``aborted``.
+    """
+
+    transactional_id: str
+    state: str
+    messages: int = 0
+    offsets: int = 0
 
 
 def fields(answer: bytes) -> Mapping[str, str]:

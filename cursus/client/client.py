@@ -23,31 +23,28 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from random import Random, SystemRandom
 from types import TracebackType
-from typing import Final, Protocol, Self
+from typing import Final, Self
 
 from cursus.client import answers
 from cursus.client.address import Address, Dial, connect, dial, parse_address
 from cursus.client.answers import (
     Deleted,
+    Description,
     GroupStatus,
     PartitionOffsets,
     TopicDefinition,
+    TransactionStatus,
     Truncated,
 )
 from cursus.client.backoff import Backoff
-from cursus.client.errors import (
-    ClientClosed,
-    ConnectionFailed,
-    CursusError,
-    NotFound,
-    OutcomeUnknown,
-    unsendable,
-)
+from cursus.client.calls import Attempts, closed
+from cursus.client.calls import Part as Part
+from cursus.client.calls import Shared as Shared
+from cursus.client.calls import sendable as sendable
+from cursus.client.errors import CursusError, NotFound, OutcomeUnknown
 from cursus.client.link import READS, Link
-from cursus.wire.arguments import command_payload
-from cursus.wire.command import CommandPayload
+from cursus.client.transaction import Source, Transaction
 from cursus.wire.compression import Compression
-from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
 #: Commands that can safely be sent twice.
@@ -58,72 +55,8 @@ REPEATABLE: Final = READS | {
     Command.JOIN_GROUP,
     Command.COMMIT_OFFSET,
     Command.BATCH_COMMIT,
+    Command.SAVE_SNAPSHOT,
 }
-#: Some brokers close a connection that has been idle for a minute. If the client sends a request at
-#: that moment, it cannot find out whether the broker executed the request. So the client opens a
-#: new connection if the old one has been idle for this many seconds.
-_IDLE_SECONDS: Final = 45.0
-_GRACE_SECONDS: Final = 0.1
-
-
-class Part(Protocol):
-    """A producer or consumer. :meth:`Client.close` closes all open producers and consumers."""
-
-    async def close(self) -> object:
-        """Close the producer or consumer."""
-
-
-class Shared:
-    """A connection that is opened on first use, and reopened if it was lost."""
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._link: Link | None = None
-        self._connecting: asyncio.Task[Link] | None = None
-
-    async def link(self, deadline: float) -> Link:
-        """Return the open connection.
-
-        Raises :class:`ConnectionFailed` or ``AuthenticationFailed``.
-        """
-        link = self._link
-        if link is not None and link.usable:
-            idle = asyncio.get_running_loop().time() - link.last_answer
-            if link.busy or idle < _IDLE_SECONDS:
-                return link
-            link.abort()
-        if self._connecting is None:
-            self._connecting = asyncio.ensure_future(self._client.connect(deadline))
-            self._connecting.add_done_callback(self._connected)
-        task = self._connecting
-        try:
-            # The connection attempt has the same deadline, and its error is more precise than a
-            # timeout. So wait a little longer for that error.
-            async with asyncio.timeout_at(deadline + _GRACE_SECONDS):
-                return await asyncio.shield(task)
-        except TimeoutError as error:
-            host = str(self._client.address)
-            raise ConnectionFailed("no connection in time", code="no_answer", host=host) from error
-        except asyncio.CancelledError:
-            current = asyncio.current_task()
-            if task.cancelled() and not (current and current.cancelling()):
-                raise _closed() from None
-            raise
-
-    def _connected(self, task: asyncio.Task[Link]) -> None:
-        self._connecting = None
-        if not task.cancelled() and task.exception() is None:
-            self._link = task.result()
-
-    async def close(self) -> None:
-        """Close the connection."""
-        if self._connecting is not None:
-            self._connecting.cancel()
-            await asyncio.wait([self._connecting])
-        if self._link is not None:
-            self._link.abort()
-            await self._link.closed
-            self._link = None
 
 
 class Client:
@@ -159,8 +92,11 @@ class Client:
         #: Counters for metrics. Their names are the same as in the official client.
         self.counters: Counter[str] = Counter()
         self.backoff = Backoff(_now, random=self.random)
+        #: Connections that no transaction is using.
+        self.spare: list[Shared] = []
         self._dial = dial
-        self._shared = Shared(self)
+        #: The connection for all requests that need none of their own.
+        self.shared = Shared(self)
         self._links: set[Link] = set()
         self._parts: set[Part] = set()
         self._closed = False
@@ -184,11 +120,12 @@ class Client:
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections, and the producers and consumers that are still open."""
+        """Close all connections, and the producers, consumers and transactions that are open."""
         self._closed = True
         for part in list(self._parts):
             await part.close()
-        await self._shared.close()
+        for shared in (self.shared, *self.spare):
+            await shared.close()
         for link in list(self._links):
             link.abort()
             await link.closed
@@ -199,14 +136,10 @@ class Client:
 
     # -- connections -----------------------------------------------------------------------
 
-    def _deadline(self, timeout: float | None) -> float:
-        seconds = self.timeout if timeout is None else timeout
-        return asyncio.get_running_loop().time() + seconds
-
     async def connect(self, deadline: float) -> Link:
         """Open a separate connection. :meth:`close` also closes this connection."""
         if self._closed:
-            raise _closed()
+            raise closed()
         link = await connect(self.address, deadline, self._dial)
         self._links.add(link)
         link.closed.add_done_callback(lambda _: self._links.discard(link))
@@ -234,23 +167,19 @@ class Client:
 
         Raises a :class:`CursusError`.
         """
-        deadline = self._deadline(timeout)
         payload = sendable(command, fields)
-        loop = asyncio.get_running_loop()
+        attempts = Attempts(self, timeout)
         while True:
             try:
-                link = await (shared or self._shared).link(deadline)
-                answer = await link.ask(command, payload, deadline)
-                self.backoff.served()
-                return answer
+                return await (shared or self.shared).ask(command, payload, attempts.deadline)
             except CursusError as error:
-                lost = isinstance(error, OutcomeUnknown) and command in REPEATABLE
-                if not (error.passing or lost):
+                if isinstance(error, OutcomeUnknown) and command not in REPEATABLE:
                     raise
-                pause = self.backoff.wait(error)
-                if loop.time() + pause >= deadline:
-                    raise
-            await asyncio.sleep(pause)
+                if await attempts.again(error):
+                    continue
+                if attempts.lost is not None and error.passing and command not in READS:
+                    raise attempts.lost from error
+                raise
 
     # -- topics ----------------------------------------------------------------------------
 
@@ -317,6 +246,14 @@ class Client:
             await self.ask(Command.METADATA, {"topic": topic}, timeout=timeout)
         )
 
+    async def describe(self, topic: str, *, timeout: float | None = None) -> Description:
+        """Return all settings of a topic, and the ends of its partitions.
+
+        This also works if the topic's policy does not allow the principal to read its records.
+        """
+        answer = await self.ask(Command.DESCRIBE, {"topic": topic}, timeout=timeout)
+        return answers.document(answer, Description)
+
     async def offsets(self, topic: str, *, timeout: float | None = None) -> list[PartitionOffsets]:
         """Return the offsets of each partition of a topic."""
         answer = await self.ask(Command.LIST_OFFSETS, {"topic": topic}, timeout=timeout)
@@ -324,9 +261,17 @@ class Client:
 
     # -- groups ----------------------------------------------------------------------------
 
-    async def register_group(self, group: str, topic: str, *, timeout: float | None = None) -> None:
-        """Create a consumer group on a topic."""
-        await self.ask(Command.REGISTER_GROUP, {"topic": topic, "group": group}, timeout=timeout)
+    async def register_group(
+        self,
+        group: str,
+        topic: str,
+        *,
+        partition_count: int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Create a consumer group on a topic, or on a pattern with ``partition_count``."""
+        given = {"topic": topic, "group": group, "partition_count": partition_count}
+        await self.ask(Command.REGISTER_GROUP, given, timeout=timeout)
 
     async def groups(self, *, timeout: float | None = None) -> tuple[str, ...]:
         """Return the names of all consumer groups."""
@@ -350,30 +295,31 @@ class Client:
         answer = await self.ask(Command.FETCH_OFFSET, given, timeout=timeout)
         return int(answers.fields(answer)["offset"])
 
+    # -- transactions ----------------------------------------------------------------------
+
+    def transaction(self, transactional_id: str, *, consumer: Source | None = None) -> Transaction:
+        """Return a transaction for ``async with``. See :class:`Transaction`."""
+        return Transaction(self, transactional_id, consumer=consumer)
+
+    async def transaction_status(
+        self, transactional_id: str, *, timeout: float | None = None
+    ) -> TransactionStatus:
+        """Return the state of the latest transaction of an ID. Raises :class:`NotFound`."""
+        given = {"transactional_id": transactional_id}
+        answer = await self.ask(Command.TXN_STATUS, given, timeout=timeout)
+        return answers.converted(answers.fields(answer), TransactionStatus)
+
+    async def fence(self, transactional_id: str, *, timeout: float | None = None) -> None:
+        """Abort the open transaction of an ID, if there is one, and fence its producer.
+
+        If the broker has already decided to commit the transaction, wait for the commit.
+        """
+        transaction = self.transaction(transactional_id)
+        try:
+            await transaction.initialise(timeout=timeout)
+        finally:
+            await transaction.close()
+
 
 def _now() -> float:
     return asyncio.get_running_loop().time()
-
-
-def _closed() -> ClientClosed:
-    return ClientClosed("the client is closed", code="client_closed")
-
-
-def sendable(command: Command, fields: Mapping[str, object]) -> CommandPayload:
-    """Encode the fields of a command. Fields that are ``None`` are left out.
-
-    Raises :class:`cursus.client.errors.InvalidRequest` if a value cannot be encoded.
-    """
-    given = {name: _text(value) for name, value in fields.items() if value is not None}
-    try:
-        return command_payload(command, given)
-    except WireError as error:
-        raise unsendable(error) from error
-
-
-def _text(value: object) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, list | tuple | set | frozenset):
-        return ",".join(map(str, value))
-    return str(value)

@@ -23,7 +23,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Final, Literal, NamedTuple, Self
 
-from cursus.client.answers import PartitionOffsets
+from cursus.client.answers import Assignment, PartitionOffsets
 from cursus.client.batches import Record
 from cursus.client.client import Client
 from cursus.client.errors import (
@@ -35,10 +35,12 @@ from cursus.client.errors import (
     NotAccepted,
     NotFound,
     OutcomeUnknown,
+    TransactionAborted,
 )
 from cursus.client.fetching import Fetcher, Reset
 from cursus.client.membership import Membership
 from cursus.client.subscription import Page, Reading
+from cursus.client.transaction import Progress
 
 log = logging.getLogger("cursus.client")
 
@@ -128,6 +130,8 @@ class Consumer:
         self._error: BaseException | None = None
         self._committer: asyncio.Task[None] | None = None
         self._started = self._closed = False
+        #: Has the application received uncommitted records of a partition that is now revoked?
+        self._overtaken = False
 
     # -- life ------------------------------------------------------------------------------
 
@@ -180,7 +184,7 @@ class Consumer:
         if self._membership is not None:
             await self._membership.stop()  # so that no new partitions are assigned
         await self._cancel([*self._fetchers.values(), *filter(None, [self._committer])])
-        left = self._due() if self._commit_every is not None else {}
+        left = self._due()
         try:
             if left and timeout:
                 async with asyncio.timeout_at(deadline):
@@ -249,7 +253,9 @@ class Consumer:
         revoked = [partition for partition in self._readings if partition not in partitions]
         await self._cancel([self._fetchers.pop(partition) for partition in revoked])
         for partition in revoked:
-            self._readings.pop(partition).drop()
+            lost = self._readings.pop(partition)
+            lost.drop()
+            self._overtaken |= lost is self._current or lost.position > lost.committed
         assert self.group is not None
         gained = [partition for partition in partitions if partition not in self._readings]
         ends: dict[int, int] = {}
@@ -360,6 +366,13 @@ class Consumer:
             await self._news.wait()
         return None
 
+    @property
+    def assignment(self) -> Assignment:
+        """The member ID, the generation and the partitions that the group has assigned."""
+        if self._membership is None:
+            raise ClientClosed("a consumer without a group has no assignment", code="no_group")
+        return self._membership.assignment
+
     def status(self) -> Mapping[int, PartitionStatus]:
         """Return the progress in each partition."""
         now = asyncio.get_running_loop().time()
@@ -398,7 +411,13 @@ class Consumer:
         """Commit the offsets of processed records in the background."""
         self._wanted.set()
 
+    def stop_committing(self) -> None:
+        """Commit no more offsets automatically, as with ``commit=None``."""
+        self._commit_every = None
+
     def _due(self) -> dict[int, int]:
+        if self._commit_every is None:
+            return {}
         return {
             partition: reading.processed
             for partition, reading in self._readings.items()
@@ -465,3 +484,56 @@ class Consumer:
                 )
             except (NotAccepted, OutcomeUnknown) as error:
                 log.warning("offsets %s were not committed, and will be later: %s", due, error)
+
+    # -- calls from a transaction ----------------------------------------------------------
+
+    def require_transactional(self) -> None:
+        """Raise ``ValueError`` unless transactions can commit the offsets of this consumer."""
+        if self._membership is None or self._commit_every is not None:
+            raise ValueError("the consumer of a transaction needs a group and commit=None")
+
+    async def progress(self) -> Progress:
+        """Return the offsets after the records that the application has received.
+
+        Raises :class:`TransactionAborted` if another transaction may contain the same records. The
+        broker accepts the offsets only in the generation that was current before this check. So no
+        other member can commit them between the check and the commit.
+        """
+        assert self.group is not None
+        assignment = self.assignment
+        readings = [item for item in self._readings.values() if item.position > item.committed]
+        offsets = {item.partition: item.position for item in readings}
+        overtaken = self._overtaken
+        for reading in readings:
+            committed = await self.client.committed(self.group, self.topic, reading.partition)
+            overtaken |= committed != reading.committed
+            reading.committed = committed
+        if overtaken:
+            text = f"group {self.group} has moved on since the records of {self.topic} were read"
+            raise TransactionAborted(text, code="group_changed", host=str(self.client.address))
+        return Progress(self.topic, self.group, assignment.member, assignment.generation, offsets)
+
+    def advance(self, progress: Progress) -> None:
+        """Note that a transaction has committed these offsets."""
+        for partition, offset in progress.offsets.items():
+            if (reading := self._readings.get(partition)) is not None:
+                reading.committed = max(reading.committed, offset)
+
+    async def rewind(self) -> None:
+        """Deliver the uncommitted records again, because their transaction did not commit."""
+        if self._closed:
+            return
+        self._records, self._current, self._overtaken = iter(()), None, False
+        # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
+        replaced = []
+        for partition, task in list(self._fetchers.items()):
+            reading = self._readings[partition]
+            reading.drop()
+            replaced.append(task)
+            self._read(partition, reading.committed, reading.end)
+        await self._cancel(replaced)
+
+    def rejoin(self) -> None:
+        """Get the current assignment in the background, because the broker refused the old one."""
+        assert self._membership is not None
+        self._membership.rejoin()

@@ -9,6 +9,8 @@
             InvalidRequest, PermissionDenied, NotFound, Conflict, Fenced, Unavailable,
             BrokerFailed          the broker has refused the request
             CommitFenced          another member owns the partitions now
+            VersionConflict       the aggregate has another version
+            TransactionAborted    the transaction has no effect, and can be repeated
         OutcomeUnknown            the request was sent, but no complete answer arrived
         RecordsLost               some records of a producer were not acknowledged
         ClientClosed              the client, producer or consumer is closed
@@ -23,7 +25,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from cursus.wire.error_codes import ErrorClass
 from cursus.wire.error_reply import ErrorReply
@@ -116,6 +118,27 @@ class Conflict(NotAccepted):
     """The request conflicts with the current state of the broker."""
 
 
+class VersionConflict(Conflict):
+    """The event was not appended, because its version is not the next one of the aggregate."""
+
+    @property
+    def current(self) -> int:
+        """The version of the aggregate's last event, or 0 if the aggregate has no events."""
+        return int(self.fields["current"])
+
+    @property
+    def version(self) -> int:
+        """The version of the refused event."""
+        return int(self.fields["expected"])
+
+
+class TransactionAborted(NotAccepted):
+    """The transaction has ended without effect. The same work can succeed in a new transaction.
+
+    For example, the transaction took too long, or the consumer's group has changed.
+    """
+
+
 class Fenced(NotAccepted):
     """Another producer or group member has replaced this one."""
 
@@ -162,6 +185,7 @@ class ClientClosed(CursusError):
     """The client, producer or consumer is closed."""
 
 
+_Error = TypeVar("_Error", bound=CursusError)
 _BY_CLASS: Final[Mapping[ErrorClass, type[NotAccepted]]] = {
     ErrorClass.VALIDATION: InvalidRequest,
     ErrorClass.AUTHORIZATION: PermissionDenied,
@@ -181,6 +205,8 @@ def refused(reply: ErrorReply, host: str) -> CursusError:
     kind: type[CursusError] = _BY_CLASS[reply.error_class]
     if reply.code in _LOGIN:
         kind = AuthenticationFailed
+    elif reply.code == "version_conflict":
+        kind = VersionConflict
     elif reply.fields.get("outcome") == "unknown":
         kind = OutcomeUnknown
     words = [reply.code.replace("_", " ")]
@@ -189,6 +215,14 @@ def refused(reply: ErrorReply, host: str) -> CursusError:
         words.append(reply.message)
     fields = {name: value for name, value in reply.fields.items() if name not in _SECRET}
     return kind(" ".join(words), code=reply.code, fields=fields, host=host)
+
+
+def recast(error: CursusError, kind: type[_Error], message: str = "") -> _Error:
+    """Return an exception of another class, with ``error`` as its cause."""
+    text = f"{message}: {error.message}" if message else error.message
+    found = kind(text, code=error.code, fields=error.fields, host=error.host)
+    found.__cause__ = error
+    return found
 
 
 def unsendable(error: WireError) -> InvalidRequest:

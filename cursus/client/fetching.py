@@ -20,7 +20,8 @@ from typing import Final, Literal, Protocol
 
 from cursus.client import answers
 from cursus.client.batches import Fetched
-from cursus.client.client import Client, Shared, sendable
+from cursus.client.calls import Shared, sendable
+from cursus.client.client import Client
 from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailable
 from cursus.client.link import Link
 from cursus.client.subscription import Reading

@@ -16,6 +16,8 @@ import asyncio
 from collections import deque
 from typing import Final
 
+import msgspec
+
 from cursus.client.errors import (
     ConnectionFailed,
     CursusError,
@@ -53,20 +55,37 @@ READS: Final = frozenset(
         Command.STREAM_VERSION,
     }
 )
+#: Separates the two frames in the answer to ``READ_STREAM``. The first frame is JSON, so it cannot
+#: contain this byte.
+SEPARATOR: Final = b"\0"
 _FIRST_BYTES: Final = 16
 _LARGE: Final = 1 << 16
+
+
+class _Status(msgspec.Struct):
+    status: str = ""
+
+
+def _batch_follows(frame: bytes) -> bool:
+    """Does a second frame follow? The original broker reports errors as JSON in the first frame."""
+    try:
+        return msgspec.json.decode(frame, type=_Status).status == "OK"
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return False
 
 
 class _Unanswered:
     """A request that is waiting for its answer."""
 
-    __slots__ = ("answer", "answered", "command", "sent")
+    __slots__ = ("answer", "answered", "command", "head", "sent")
 
     def __init__(self, command: Command, answer: asyncio.Future[bytes], answered: bool) -> None:
         self.command = command
         self.answer = answer
         self.answered = answered
         self.sent = False
+        #: The first of the two frames that answer ``READ_STREAM``.
+        self.head = b""
 
 
 class Link(asyncio.BufferedProtocol):
@@ -185,9 +204,10 @@ class Link(asyncio.BufferedProtocol):
         ``deadline`` is a time on the event loop's clock. Raises a :class:`CursusError`. If no
         answer arrives in time, the link closes the connection.
         """
-        return await self._until(self.send(command, payload, answered), deadline)
+        return await self.until(self.send(command, payload, answered), deadline)
 
-    async def _until(self, answer: asyncio.Future[bytes], deadline: float) -> bytes:
+    async def until(self, answer: asyncio.Future[bytes], deadline: float) -> bytes:
+        """Wait for an answer from :meth:`send`, in the same way as :meth:`ask`."""
         timer = self._loop.call_at(deadline, self._expire, answer)
         try:
             return await answer
@@ -235,18 +255,24 @@ class Link(asyncio.BufferedProtocol):
     def _take(self, reply: Reply) -> None:
         self.last_answer = self._loop.time()
         if self._unanswered:
-            self._settle(self._unanswered.popleft().answer, reply)
+            request = self._unanswered[0]
+            first = request.command == Command.READ_STREAM and not request.head
+            if first and isinstance(reply.payload, bytes) and _batch_follows(reply.payload):
+                request.head = reply.payload + SEPARATOR
+                return
+            self._unanswered.popleft()
+            self._settle(request.answer, reply, request.head)
         elif self._transport is not None:  # a stream frame that nobody has requested yet
             self._early.append(reply)
             self._transport.pause_reading()
 
-    def _settle(self, answer: asyncio.Future[bytes], reply: Reply) -> None:
+    def _settle(self, answer: asyncio.Future[bytes], reply: Reply, head: bytes = b"") -> None:
         if answer.done():
             return
         if isinstance(reply.payload, ErrorReply):
             answer.set_exception(refused(reply.payload, self.host))
         else:
-            answer.set_result(reply.payload)
+            answer.set_result(head + reply.payload)
 
     async def more(self, deadline: float) -> bytes:
         """Return the next frame of a stream. The answer to ``STREAM`` was the first frame.
@@ -263,7 +289,7 @@ class Link(asyncio.BufferedProtocol):
             raise self._lost(False, Command.STREAM)
         else:
             self._unanswered.append(_Unanswered(Command.STREAM, answer, True))
-        return await self._until(answer, deadline)
+        return await self.until(answer, deadline)
 
     async def probe(self, seconds: float) -> None:
         """Send an empty line, which makes an HTTP server answer.

@@ -16,7 +16,8 @@ from typing import Final
 
 from cursus.client import answers
 from cursus.client.answers import Assignment
-from cursus.client.client import Client, Shared
+from cursus.client.calls import Shared
+from cursus.client.client import Client
 from cursus.client.errors import CursusError, Fenced, OutcomeUnknown
 from cursus.wire.arguments import format_offsets
 from cursus.wire.frame import Command

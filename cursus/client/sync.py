@@ -39,7 +39,9 @@ from typing import (
 
 from cursus.client import client as core
 from cursus.client import consumer as consuming
+from cursus.client import events
 from cursus.client import producer as producing
+from cursus.client import transaction as transacting
 from cursus.client.batches import Record
 from cursus.client.errors import ClientClosed
 
@@ -99,6 +101,11 @@ class Portal:
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
+
+    @property
+    def is_current(self) -> bool:
+        """Is the caller running in the thread of the loop?"""
+        return threading.current_thread() is self._thread
 
     def begin(self, work: Coroutine[Any, Any, _Result]) -> Future[_Result]:
         """Start a coroutine in the loop. Raises :class:`ClientClosed` if the loop is closed."""
@@ -187,11 +194,20 @@ class Client:
     truncate_topic = _waits(core.Client.truncate_topic)
     topics = _waits(core.Client.topics)
     topic = _waits(core.Client.topic)
+    describe = _waits(core.Client.describe)
     offsets = _waits(core.Client.offsets)
     register_group = _waits(core.Client.register_group)
     groups = _waits(core.Client.groups)
     group = _waits(core.Client.group)
     committed = _waits(core.Client.committed)
+    transaction_status = _waits(core.Client.transaction_status)
+    fence = _waits(core.Client.fence)
+
+    def transaction(
+        self, transactional_id: str, *, consumer: Consumer | None = None
+    ) -> Transaction:
+        """Return a transaction for ``with``. See :class:`cursus.client.Transaction`."""
+        return Transaction(self, transactional_id, consumer=consumer)
 
 
 class Producer:
@@ -324,3 +340,52 @@ class Consumer:
     get = _waits(consuming.Consumer.get)
     get_many = _waits(consuming.Consumer.get_many)
     commit = _waits(consuming.Consumer.commit)
+
+
+class Transaction:
+    """A transaction for programs without asyncio; see :class:`cursus.client.Transaction`."""
+
+    def __init__(
+        self, client: Client, transactional_id: str, *, consumer: Consumer | None = None
+    ) -> None:
+        if consumer is not None and consumer.portal is not client.portal:
+            raise ValueError("a transaction and its consumer need the same client")
+        self.portal = client.portal
+        source = None if consumer is None else consumer.inner
+        self.inner = client.inner.transaction(transactional_id, consumer=source)
+
+    def __enter__(self) -> Self:
+        self.begin()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.portal.call(self.inner.__aexit__(kind, error, trace))
+
+    initialise = _waits(transacting.Transaction.initialise)
+    begin = _waits(transacting.Transaction.begin)
+    put = _waits(transacting.Transaction.put)
+    send = _waits(transacting.Transaction.send)
+    send_offsets = _waits(transacting.Transaction.send_offsets)
+    flush = _waits(transacting.Transaction.flush)
+    commit = _waits(transacting.Transaction.commit)
+    abort = _waits(transacting.Transaction.abort)
+    close = _waits(transacting.Transaction.close)
+
+
+class EventStore:
+    """The event store for programs without asyncio; see :class:`cursus.client.EventStore`."""
+
+    def __init__(self, client: Client, topic: str) -> None:
+        self.portal = client.portal
+        self.inner = events.EventStore(client.inner, topic)
+
+    append = _waits(events.EventStore.append)
+    read = _waits(events.EventStore.read)
+    version = _waits(events.EventStore.version)
+    save_snapshot = _waits(events.EventStore.save_snapshot)
+    snapshot = _waits(events.EventStore.snapshot)

@@ -1,13 +1,17 @@
-"""A runner for asyncio tests, and a proxy that breaks connections."""
+"""A runner for asyncio tests, and a proxy and a dialler that break connections."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Self
 
 from support.broker_process import BrokerProcess as BrokerProcess
+
+from cursus.client.address import Address, dial
+from cursus.client.link import Link
+from cursus.wire.frame import Command
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
@@ -115,3 +119,59 @@ class Proxy:
                 if allowed is not None and allowed < len(data):
                     return
                 passed += len(data)
+
+
+Meanwhile = Callable[[], Awaitable[object]]
+
+
+class Faults:
+    """Breaks a client's connection at a chosen command. Pass :meth:`dial` to the client.
+
+    ``meanwhile`` runs before the client gets its next connection.
+    """
+
+    def __init__(self) -> None:
+        self.planned: list[tuple[Command, bool, Meanwhile | None]] = []
+        self._meanwhile: Meanwhile | None = None
+
+    def lose_request(self, command: Command, meanwhile: Meanwhile | None = None) -> None:
+        """The client sends the next such request, but it never arrives."""
+        self.planned.append((command, False, meanwhile))
+
+    def lose_answer(self, command: Command, meanwhile: Meanwhile | None = None) -> None:
+        """The broker executes the next such request, but its answer never arrives."""
+        self.planned.append((command, True, meanwhile))
+
+    def _due(self, command: Command, executed: bool) -> bool:
+        if not self.planned or self.planned[0][:2] != (command, executed):
+            return False
+        self._meanwhile = self.planned.pop(0)[2]
+        return True
+
+    async def dial(self, address: Address, make_link: Callable[[], Link], seconds: float) -> None:
+        """Connect in the usual way, with a link that loses what is planned."""
+        meanwhile, self._meanwhile = self._meanwhile, None
+        if meanwhile is not None:
+            await meanwhile()
+
+        def faulty_link() -> Link:
+            link = make_link()
+            take, encode = link._take, link._wire.request
+
+            def request(command: Command, payload: Any) -> Any:
+                number, pieces = encode(command, payload)
+                if not self._due(command, False):
+                    return number, pieces
+                asyncio.get_running_loop().call_soon(link.abort)
+                return number, (b"", b"")
+
+            def receive(reply: Any) -> None:
+                if self._due(reply.command, True):
+                    link.abort()
+                elif link.usable:
+                    take(reply)
+
+            link._take, link._wire.request = receive, request
+            return link
+
+        await dial(address, faulty_link, seconds)

@@ -1,0 +1,175 @@
+"""What all calls to a broker have in common: the connection, the fields and the attempts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final, Protocol
+
+from cursus.client.address import Address
+from cursus.client.backoff import Backoff
+from cursus.client.errors import (
+    ClientClosed,
+    ConnectionFailed,
+    CursusError,
+    OutcomeUnknown,
+    unsendable,
+)
+from cursus.client.link import Link
+from cursus.wire.arguments import command_payload
+from cursus.wire.command import CommandPayload
+from cursus.wire.errors import WireError
+from cursus.wire.frame import Command
+
+#: Some brokers close a connection that has been idle for a minute. If the client sends a request at
+#: that moment, it cannot find out whether the broker executed the request. So the client opens a
+#: new connection if the old one has been idle for this many seconds.
+_IDLE_SECONDS: Final = 45.0
+_GRACE_SECONDS: Final = 0.1
+
+
+class Part(Protocol):
+    """A producer, consumer or transaction. A client closes its open parts when it closes."""
+
+    async def close(self) -> object:
+        """Close the part."""
+
+
+class Caller(Protocol):
+    """The members of :class:`cursus.client.Client` that the modules below it use."""
+
+    address: Address
+    backoff: Backoff
+    timeout: float
+    #: Connections that no transaction is using.
+    spare: list[Shared]
+
+    async def connect(self, deadline: float) -> Link:
+        """Open a connection."""
+
+    def join(self, part: Part) -> None:
+        """Register an open part."""
+
+    def leave(self, part: Part) -> None:
+        """Remove a closed part."""
+
+
+class Shared:
+    """A connection that is opened on first use, and reopened if it was lost."""
+
+    def __init__(self, client: Caller) -> None:
+        self._client = client
+        self._link: Link | None = None
+        self._connecting: asyncio.Task[Link] | None = None
+
+    async def link(self, deadline: float) -> Link:
+        """Return the open connection.
+
+        Raises :class:`ConnectionFailed` or ``AuthenticationFailed``.
+        """
+        link = self._link
+        if link is not None and link.usable:
+            idle = asyncio.get_running_loop().time() - link.last_answer
+            if link.busy or idle < _IDLE_SECONDS:
+                return link
+            link.abort()
+        if self._connecting is None:
+            self._connecting = asyncio.ensure_future(self._client.connect(deadline))
+            self._connecting.add_done_callback(self._connected)
+        task = self._connecting
+        try:
+            # The connection attempt has the same deadline, and its error is more precise than a
+            # timeout. So wait a little longer for that error.
+            async with asyncio.timeout_at(deadline + _GRACE_SECONDS):
+                return await asyncio.shield(task)
+        except TimeoutError as error:
+            host = str(self._client.address)
+            raise ConnectionFailed("no connection in time", code="no_answer", host=host) from error
+        except asyncio.CancelledError:
+            current = asyncio.current_task()
+            if task.cancelled() and not (current and current.cancelling()):
+                raise closed() from None
+            raise
+
+    async def ask(self, command: Command, payload: CommandPayload, deadline: float) -> bytes:
+        """Send a request once, and return its answer. Raises a :class:`CursusError`."""
+        link = await self.link(deadline)
+        answer = await link.ask(command, payload, deadline)
+        self._client.backoff.served()
+        return answer
+
+    def _connected(self, task: asyncio.Task[Link]) -> None:
+        self._connecting = None
+        if not task.cancelled() and task.exception() is None:
+            self._link = task.result()
+
+    async def close(self) -> None:
+        """Close the connection."""
+        if self._connecting is not None:
+            self._connecting.cancel()
+            await asyncio.wait([self._connecting])
+        if self._link is not None:
+            self._link.abort()
+            await self._link.closed
+            self._link = None
+
+
+class Attempts:
+    """The attempts of one call, which has ``timeout`` seconds (default: those of the client).
+
+    ``lost`` is the error of an attempt that the broker may have executed, or ``None``.
+    """
+
+    def __init__(self, client: Caller, timeout: float | None) -> None:
+        self._backoff = client.backoff
+        self._loop = asyncio.get_running_loop()
+        self.deadline = self._loop.time() + (client.timeout if timeout is None else timeout)
+        self.lost: OutcomeUnknown | None = None
+
+    async def again(self, error: CursusError) -> bool:
+        """Wait before the next attempt. Return False if another attempt cannot succeed in time."""
+        if isinstance(error, OutcomeUnknown):
+            self.lost = error
+        elif not error.passing:
+            return False
+        pause = self._backoff.wait(error)
+        if self._loop.time() + pause >= self.deadline:
+            return False
+        await asyncio.sleep(pause)
+        return True
+
+    async def repeat(self, shared: Shared, command: Command, payload: CommandPayload) -> bytes:
+        """Send a request that is safe to repeat, until the broker answers or the time is over."""
+        while True:
+            try:
+                return await shared.ask(command, payload, self.deadline)
+            except CursusError as error:
+                if not await self.again(error):
+                    raise
+
+
+def closed() -> ClientClosed:
+    """Return the error for a call to a closed client."""
+    return ClientClosed("the client is closed", code="client_closed")
+
+
+def sendable(command: Command, fields: Mapping[str, object]) -> CommandPayload:
+    """Encode the fields of a command. Fields that are ``None`` are left out.
+
+    Raises :class:`cursus.client.errors.InvalidRequest` if a value cannot be encoded.
+    """
+    given = {name: _text(value) for name, value in fields.items() if value is not None}
+    try:
+        return command_payload(command, given)
+    except WireError as error:
+        raise unsendable(error) from error
+
+
+def _text(value: object) -> str:
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "surrogateescape")
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, list | tuple | set | frozenset):
+        return ",".join(map(str, value))
+    return str(value)

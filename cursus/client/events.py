@@ -1,0 +1,286 @@
+"""An event store: the events of each aggregate have the versions 1, 2, 3 and so on.
+
+::
+
+    store = EventStore(client, "accounts")
+    history = await store.read("alice")
+    await store.append("alice", b'{"cents":500}', version=history.version + 1)
+
+The broker accepts only the next version of an aggregate. So an append that is sent twice is stored
+once, and only one of two competing writers succeeds.
+
+Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from cursus.client import answers
+from cursus.client.batches import Fetched, Record
+from cursus.client.calls import Attempts, sendable
+from cursus.client.client import Client
+from cursus.client.errors import (
+    CursusError,
+    InvalidRequest,
+    OutcomeUnknown,
+    Unavailable,
+    VersionConflict,
+    recast,
+    refused,
+)
+from cursus.client.link import SEPARATOR
+from cursus.wire.command import CommandPayload
+from cursus.wire.error_reply import refusal
+from cursus.wire.errors import WireError
+from cursus.wire.frame import Command
+
+_SNAPSHOT: Final = b"OK snapshot="
+#: Maximum number of events in one answer.
+_PAGE: Final = 50_000
+#: The value, type, schema version and metadata of an event.
+_Content = tuple[bytes, str, int, bytes]
+
+
+class Appended(msgspec.Struct, frozen=True):
+    """The version of an appended event, and its position in the log."""
+
+    version: int
+    offset: int
+    partition: int
+
+
+class AggregateSnapshot(msgspec.Struct, frozen=True):
+    """The state of an aggregate after the event with this ``version``."""
+
+    version: int
+    value: bytes
+
+
+class History(msgspec.Struct, frozen=True):
+    """The newest usable snapshot of an aggregate, or ``None``, and the events after it.
+
+    The version of an event is its ``aggregate_version``.
+    """
+
+    snapshot: AggregateSnapshot | None
+    events: Sequence[Record]
+    #: The version of the aggregate. Its next event needs this version plus 1.
+    version: int
+
+
+class _Saved(msgspec.Struct, frozen=True):
+    version: int
+    payload: str
+
+    def snapshot(self) -> AggregateSnapshot:
+        return AggregateSnapshot(self.version, self.payload.encode())
+
+
+class _Head(msgspec.Struct, frozen=True):
+    error: str = ""
+    snapshot: _Saved | None = None
+    version: int | None = None
+
+
+class EventStore:
+    """The aggregates of a topic that was created with ``event_sourcing=True``.
+
+    Several tasks can use the same store. The protocol cannot carry a key or an event type that
+    contains whitespace, or a value that is empty or has whitespace at either end. The methods raise
+    :class:`InvalidRequest` for such values.
+    """
+
+    def __init__(self, client: Client, topic: str) -> None:
+        self.client = client
+        self.topic = topic
+
+    async def append(
+        self,
+        key: bytes | str,
+        value: bytes | str,
+        *,
+        version: int,
+        event_type: str = "",
+        schema_version: int = 1,
+        metadata: bytes | str = b"",
+        unique: bool = False,
+        timeout: float | None = None,
+    ) -> Appended:
+        """Append an event, and return when it is on the broker's disk.
+
+        ``version`` is the version of the new event, so it is 1 for the first event. Raises
+        :class:`VersionConflict` if this is not the next version of the aggregate.
+
+        If the answer is lost, the store sends the event again. If the version exists by then, the
+        store compares the stored event with this one. An equal event can also come from another
+        writer, so the store raises :class:`OutcomeUnknown`. Pass ``unique=True`` if no other writer
+        can send an equal event, for example because it contains an ID. The append then succeeds.
+        """
+        given = {
+            "topic": self.topic,
+            "key": key,
+            "version": version,
+            "event_type": event_type or None,
+            "schema_version": schema_version,
+            "metadata": metadata or None,
+            "message": value,
+        }
+        payload = sendable(Command.APPEND_STREAM, given)
+        attempts = Attempts(self.client, timeout)
+        content = (_bytes(value), event_type, schema_version or 1, _bytes(metadata))
+        while True:
+            try:
+                return await self._append(payload, content, unique, attempts)
+            except CursusError as error:
+                if error.code == "append_stream_failed" and _may_be_written(error.fields):
+                    raise recast(error, OutcomeUnknown) from error
+                if await attempts.again(error):
+                    continue
+                if attempts.lost is not None and attempts.lost is not error:
+                    raise attempts.lost from error
+                raise
+
+    async def _append(
+        self, payload: CommandPayload, content: _Content, unique: bool, attempts: Attempts
+    ) -> Appended:
+        """Make one attempt. Clears ``attempts.lost`` if no earlier attempt can have succeeded."""
+        try:
+            answer = await self.client.shared.ask(Command.APPEND_STREAM, payload, attempts.deadline)
+        except VersionConflict as conflict:
+            if attempts.lost is None:
+                raise
+            stored = await self._stored(payload.fields["key"], conflict, attempts)
+            if _content(stored) != content:
+                attempts.lost = None
+            elif unique:
+                return Appended(conflict.version, stored.offset, stored.partition)
+            raise
+        return answers.converted(answers.fields(answer), Appended)
+
+    async def _stored(self, key: str, conflict: VersionConflict, attempts: Attempts) -> Record:
+        """Return the stored event that has the refused version.
+
+        Raises ``conflict`` if this event cannot be read.
+        """
+        if conflict.current < conflict.version:
+            raise conflict  # the lost request may still arrive, after the missing versions
+        history = await self._page(key, conflict.version, False, 1, attempts)
+        if history.version < conflict.version:
+            text = f"version {conflict.version} is not on the broker's disk yet"
+            raise Unavailable(text, code="event_not_durable", host=conflict.host)
+        if not history.events or history.events[0].aggregate_version != conflict.version:
+            raise conflict  # retention has removed the event
+        return history.events[0]
+
+    async def read(
+        self,
+        key: bytes | str,
+        from_version: int = 1,
+        *,
+        snapshot: bool = True,
+        timeout: float | None = None,
+    ) -> History:
+        """Return the events of an aggregate, starting at ``from_version``.
+
+        If the newest snapshot has this version or a later one, return the snapshot and only the
+        events after it. ``snapshot=False`` ignores the snapshot. An unknown aggregate has no events
+        and the version 0. ``timeout`` applies to each part of a long history.
+        """
+        attempts = Attempts(self.client, timeout)
+        page = first = await self._page(key, from_version, snapshot, _PAGE, attempts)
+        events = list(first.events)
+        while page.events and (last := events[-1].aggregate_version) < first.version:
+            page = await self._page(key, last + 1, False, _PAGE, Attempts(self.client, timeout))
+            events += page.events
+        return History(
+            first.snapshot, events, events[-1].aggregate_version if events else first.version
+        )
+
+    async def _page(
+        self,
+        key: bytes | str,
+        from_version: int,
+        with_snapshot: bool,
+        most: int,
+        attempts: Attempts,
+    ) -> History:
+        """Return at most ``most`` events, and the current version of the aggregate.
+
+        The original broker ignores ``snapshot`` and ``max_events``, and does not send the version.
+        """
+        given = {
+            "topic": self.topic,
+            "key": key,
+            "from_version": from_version,
+            "snapshot": with_snapshot,
+            "max_events": most,
+        }
+        payload = sendable(Command.READ_STREAM, given)
+        answer = await attempts.repeat(self.client.shared, Command.READ_STREAM, payload)
+        first, separator, batch = answer.partition(SEPARATOR)
+        head = answers.document(first, _Head)
+        if not separator:
+            code, _, details = head.error.partition(" ")
+            if not code:
+                raise answers.unexpected(first.decode("utf-8", "replace"))
+            raise refused(refusal(code, reason=details), str(self.client.address))
+        try:
+            events = Fetched(batch, self.topic).records()
+        except WireError as error:
+            raise answers.unexpected(error.message) from error
+        snapshot = None if head.snapshot is None else head.snapshot.snapshot()
+        before = from_version - 1 if snapshot is None else snapshot.version
+        last = events[-1].aggregate_version if events else before
+        return History(snapshot, events, last if head.version is None else head.version)
+
+    async def version(self, key: bytes | str, *, timeout: float | None = None) -> int:
+        """Return the version of an aggregate's last event, or 0 if it has no events."""
+        given = {"topic": self.topic, "key": key}
+        answer = await self.client.ask(Command.STREAM_VERSION, given, timeout=timeout)
+        return answers.converted(answers.fields(answer), _Version).version
+
+    async def save_snapshot(
+        self, key: bytes | str, value: bytes | str, *, version: int, timeout: float | None = None
+    ) -> None:
+        """Save the state of an aggregate after the event with this ``version``.
+
+        It replaces the previous snapshot. Raises :class:`Conflict` if the event does not exist. The
+        protocol returns snapshots as JSON text, so ``value`` must be valid UTF-8.
+        """
+        try:
+            _bytes(value).decode()
+        except UnicodeError as error:
+            text = f"a snapshot must be valid UTF-8: {error}"
+            raise InvalidRequest(text, code="invalid_field_value") from error
+        given = {"topic": self.topic, "key": key, "version": version, "message": value}
+        await self.client.ask(Command.SAVE_SNAPSHOT, given, timeout=timeout)
+
+    async def snapshot(
+        self, key: bytes | str, *, timeout: float | None = None
+    ) -> AggregateSnapshot | None:
+        """Return the newest snapshot of an aggregate, or ``None``."""
+        given = {"topic": self.topic, "key": key}
+        answer = await self.client.ask(Command.READ_SNAPSHOT, given, timeout=timeout)
+        if answer == _SNAPSHOT + b"null":
+            return None
+        return answers.document(answer.removeprefix(_SNAPSHOT), _Saved).snapshot()
+
+
+class _Version(msgspec.Struct, frozen=True):
+    version: int
+
+
+def _may_be_written(fields: Mapping[str, str]) -> bool:
+    return fields.get("outcome") != "not_accepted"
+
+
+def _content(event: Record) -> _Content:
+    return event.value, event.event_type, event.schema_version or 1, event.metadata
+
+
+def _bytes(value: bytes | str) -> bytes:
+    return value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value

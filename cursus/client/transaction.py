@@ -1,0 +1,502 @@
+"""A transaction publishes records and commits offsets, completely or not at all.
+
+::
+
+    INIT_PRODUCER_ID    a new epoch, which fences earlier producers with the same ID
+    steps               BEGIN_TXN, TXN_PUBLISH and SEND_OFFSETS_TO_TXN, sent without waiting
+    END_TXN             commit or abort, after the broker has answered all steps
+
+If answers to steps are lost, the client cannot find out which steps the broker has executed. So it
+never repeats a step in the same epoch. It aborts the transaction, takes a new epoch and sends all
+steps again. It does this only if the new epoch directly follows the old one. Otherwise another
+producer has used the ID in between, and relies on the old transaction being aborted.
+
+``END_TXN`` can safely be repeated, because the broker remembers the result until the next epoch.
+
+Source: docs/spec/wire-v2.md, section 8.6; docs/spec/journal.md, section 3.1.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from types import TracebackType
+from typing import Final, Literal, NamedTuple, Protocol, Self
+
+import msgspec
+
+from cursus.client import answers
+from cursus.client.calls import Attempts, Caller, Shared, sendable
+from cursus.client.errors import (
+    BrokerFailed,
+    ClientClosed,
+    CursusError,
+    Fenced,
+    OutcomeUnknown,
+    TransactionAborted,
+    Unavailable,
+    recast,
+)
+from cursus.client.link import Link
+from cursus.wire.arguments import MAX_OFFSET_PAIRS, format_offsets
+from cursus.wire.command import CommandPayload
+from cursus.wire.frame import Command
+
+State = Literal["new", "open", "unknown", "committed", "aborted"]
+#: Maximum number of steps without an answer.
+_WINDOW: Final = 1024
+#: Time limit in seconds for an abort that the application has not asked for. If the abort fails,
+#: the transaction still never commits, and the broker aborts it later.
+_CLOSE_SECONDS: Final = 2.0
+
+
+class Progress(NamedTuple):
+    """The next offsets of a group member, by partition."""
+
+    topic: str
+    group: str
+    member: str
+    generation: int
+    offsets: Mapping[int, int]
+
+
+class Source(Protocol):
+    """The methods of :class:`cursus.client.Consumer` that a transaction calls."""
+
+    def require_transactional(self) -> None:
+        """Raise ``ValueError`` if the consumer commits by itself."""
+
+    async def progress(self) -> Progress:
+        """Return the offsets to commit."""
+
+    def advance(self, progress: Progress) -> None:
+        """Note that these offsets are committed."""
+
+    async def rewind(self) -> None:
+        """Deliver the uncommitted records again."""
+
+    def rejoin(self) -> None:
+        """Get the current assignment."""
+
+
+class _Session(msgspec.Struct, frozen=True):
+    producer: str = msgspec.field(name="producerId")
+    epoch: int
+
+
+class _Step(NamedTuple):
+    """A request without the producer and the epoch, which change if the step is sent again."""
+
+    command: Command
+    fields: Mapping[str, str]
+
+
+class Transaction:
+    """One transaction. Use it with ``async with``, or call :meth:`begin` and :meth:`commit`.
+
+    The ``async with`` block commits at its end, and aborts after an exception. A new transaction
+    with the same ID aborts this one, which then raises :class:`Fenced`.
+
+    With a ``consumer``, the commit includes the offsets of all records that the application has
+    received from this consumer. If the transaction does not commit, the consumer delivers these
+    records again.
+
+    ``state`` is ``new``, ``open``, ``committed``, ``aborted``, or ``unknown`` after a commit
+    without an answer. The client keeps all records in memory until the transaction ends.
+    """
+
+    def __init__(
+        self, client: Caller, transactional_id: str, *, consumer: Source | None = None
+    ) -> None:
+        if consumer is not None:
+            consumer.require_transactional()
+        self.transactional_id = transactional_id
+        self.producer_id = ""
+        self.epoch = 0
+        self.state: State = "new"
+        self._client = client
+        self._consumer = consumer
+        self._progress: Progress | None = None
+        self._lock = asyncio.Lock()
+        self._shared: Shared | None = None
+        self._steps: list[_Step] = []
+        #: Number of steps that were sent in this epoch, and their missing answers.
+        self._sent = 0
+        self._answers: deque[tuple[Link, asyncio.Future[bytes]]] = deque()
+        #: The reason why the transaction cannot commit.
+        self._failure: CursusError | None = None
+
+    async def __aenter__(self) -> Self:
+        await self.begin()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        try:
+            # If the block has caught the error of a call, the commit raises this error again.
+            if error is None and (self.state != "aborted" or self._failure is not None):
+                await self.commit()
+        finally:
+            await self.close()
+
+    # -- the beginning ---------------------------------------------------------------------
+
+    async def initialise(self, *, timeout: float | None = None) -> None:
+        """Get a new epoch, which fences earlier producers. :meth:`begin` does this if necessary."""
+        self._require("new")
+        self.producer_id, self.epoch = await self._new_epoch(Attempts(self._client, timeout))
+
+    async def _new_epoch(self, attempts: Attempts) -> tuple[str, int]:
+        payload = sendable(Command.INIT_PRODUCER_ID, {"transactional_id": self.transactional_id})
+        while True:
+            try:
+                answer = await self._connection().ask(
+                    Command.INIT_PRODUCER_ID, payload, attempts.deadline
+                )
+            except CursusError as error:
+                found = error
+                # A new epoch without a transaction has no effect on records or offsets.
+                if isinstance(error, OutcomeUnknown) or "committing" in _reason(error):
+                    found = recast(error, Unavailable)
+                if not await attempts.again(found):
+                    raise found from found.__cause__
+            else:
+                session = answers.converted(answers.fields(answer), _Session)
+                return session.producer, session.epoch
+
+    async def begin(self, *, timeout: float | None = None) -> None:
+        """Begin the transaction. Raises :class:`NotAccepted` or one of its subclasses."""
+        async with self._lock:
+            self._require("new")
+            attempts = Attempts(self._client, timeout)
+            try:
+                if not self.producer_id:
+                    self.producer_id, self.epoch = await self._new_epoch(attempts)
+                self.state = "open"
+                self._steps.append(_Step(Command.BEGIN_TXN, {}))
+                await self._deliver(0, attempts)
+            except BaseException:
+                await self._end("aborted")
+                raise
+
+    # -- steps -----------------------------------------------------------------------------
+
+    async def put(
+        self,
+        topic: str,
+        value: bytes | str,
+        *,
+        key: bytes | str = b"",
+        partition: int | None = None,
+    ) -> None:
+        """Add a record without waiting for the broker's answer.
+
+        If the broker refuses the record, a later call raises the error, and the transaction cannot
+        commit. The protocol cannot carry a key that contains whitespace, or a value that is empty
+        or has whitespace at either end. This method raises :class:`InvalidRequest` for them. The
+        broker also refuses keys and values that are not valid UTF-8.
+        """
+        async with self._lock:
+            self._add_record(topic, value, key, partition)
+            await self._deliver(_WINDOW, Attempts(self._client, None))
+
+    async def send(
+        self,
+        topic: str,
+        value: bytes | str,
+        *,
+        key: bytes | str = b"",
+        partition: int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Do the same as :meth:`put`, but wait until the broker has accepted the record."""
+        async with self._lock:
+            self._add_record(topic, value, key, partition)
+            await self._deliver(0, Attempts(self._client, timeout))
+
+    def _add_record(
+        self, topic: str, value: bytes | str, key: bytes | str, partition: int | None
+    ) -> None:
+        given = {
+            "topic": topic,
+            "partition": partition,
+            "seqNum": len(self._steps),
+            "key": key or None,
+            "message": value,
+        }
+        self._add(Command.TXN_PUBLISH, given)
+
+    async def send_offsets(
+        self,
+        topic: str,
+        group: str,
+        member: str,
+        generation: int,
+        offsets: Mapping[int, int],
+        *,
+        timeout: float | None = None,
+    ) -> None:
+        """Add the next offsets of a group member. ``consumer`` does this automatically.
+
+        Raises :class:`TransactionAborted` if the member does not own the partitions.
+        """
+        async with self._lock:
+            self._add_offsets(Progress(topic, group, member, generation, offsets))
+            await self._deliver(0, Attempts(self._client, timeout))
+
+    def _add_offsets(self, progress: Progress) -> None:
+        pairs = sorted(progress.offsets.items())
+        for start in range(0, len(pairs), MAX_OFFSET_PAIRS):
+            part = format_offsets(dict(pairs[start : start + MAX_OFFSET_PAIRS]))
+            self._add(Command.SEND_OFFSETS_TO_TXN, {**progress._asdict(), "offsets": part})
+
+    def _add(self, command: Command, fields: Mapping[str, object]) -> None:
+        self._require("open")
+        self._steps.append(_Step(command, sendable(command, fields).fields))
+
+    async def flush(self, *, timeout: float | None = None) -> None:
+        """Wait until the broker has accepted all records. They are still not visible."""
+        async with self._lock:
+            self._require("open")
+            await self._deliver(0, Attempts(self._client, timeout))
+
+    async def _deliver(self, unanswered: int, attempts: Attempts) -> None:
+        """Send the new steps, and wait until at most ``unanswered`` answers are missing."""
+        try:
+            while True:
+                try:
+                    return await self._exchange(unanswered, attempts.deadline)
+                except CursusError as error:
+                    if not await attempts.again(error):
+                        raise
+                await self._start_over(attempts)
+        except CursusError as error:
+            self._failure = self._explained(error)
+            raise self._failure from self._failure.__cause__
+        except BaseException:
+            # A cancelled request may or may not have been sent.
+            self._failure = self._aborted("a call was cancelled", "call_cancelled")
+            raise
+
+    async def _exchange(self, unanswered: int, deadline: float) -> None:
+        waiting = self._answers
+        while True:
+            unsent = self._sent < len(self._steps)
+            most = _WINDOW - 1 if unsent else unanswered
+            if waiting and (len(waiting) > most or waiting[0][1].done()):
+                link, answer = waiting.popleft()
+                await link.until(answer, deadline)
+                self._client.backoff.served()
+            elif unsent:
+                link = await self._connection().link(deadline)
+                command, fields = self._steps[self._sent]
+                waiting.append((link, link.send(command, self._payload(fields))))
+                self._sent += 1
+            else:
+                return
+
+    async def _start_over(self, attempts: Attempts) -> None:
+        """Replace the transaction at the broker with an empty one. See the module's docstring."""
+        self._forget_answers()
+        await self._ask_to_abort(attempts)
+        _, epoch = await self._new_epoch(attempts)
+        if epoch != self.epoch + 1:
+            text = "answers were lost, and another producer may have used the ID since then"
+            raise self._aborted(text, "transaction_interrupted")
+        self.epoch, self._sent = epoch, 0
+
+    def _forget_answers(self) -> None:
+        while self._answers:
+            answer = self._answers.pop()[1]
+            if not (answer.cancel() or answer.cancelled()):
+                answer.exception()  # otherwise asyncio logs the error
+
+    # -- the end ---------------------------------------------------------------------------
+
+    async def commit(self, *, timeout: float | None = None) -> None:
+        """Commit, and return when the records and offsets are durable and visible.
+
+        Raises :class:`OutcomeUnknown` if the broker may have committed the transaction. You can
+        then call this method again. After every other error, the transaction has no effect.
+        """
+        async with self._lock:
+            if self.state == "committed":
+                return
+            attempts = Attempts(self._client, timeout)
+            try:
+                if self.state != "unknown":
+                    await self._prepare(attempts)
+                await self._decide(attempts)
+            except BaseException:
+                if self.state == "open":
+                    await self._give_up()
+                raise
+
+    async def _prepare(self, attempts: Attempts) -> None:
+        self._require("open")
+        if self._consumer is not None:
+            try:
+                self._progress = await self._consumer.progress()
+            except CursusError as error:
+                self._failure = self._explained(error)
+                raise self._failure from self._failure.__cause__
+            self._add_offsets(self._progress)
+        await self._deliver(0, attempts)
+
+    async def _decide(self, attempts: Attempts) -> None:
+        doubt = self.state == "unknown"
+        self.state = "unknown"  # also if this call is cancelled
+        while True:
+            try:
+                payload = self._payload({"result": "commit"})
+                await self._connection().ask(Command.END_TXN, payload, attempts.deadline)
+                return await self._end("committed")
+            except CursusError as error:
+                refusal = error
+            doubt |= _may_be_decided(refusal)
+            # A commit that the broker refuses before its decision would be refused again.
+            if refusal.fields.get("state") == "open" or not await attempts.again(refusal):
+                break
+        if doubt and refusal.code != "transaction_aborted":
+            # Only a successful abort proves that no earlier attempt has committed, or will commit.
+            try:
+                await self._ask_to_abort(attempts)
+            except CursusError as error:
+                if error.code == "transaction_already_committed":
+                    return await self._end("committed")
+                text = f"transaction {self.transactional_id} may have been committed"
+                raise recast(refusal, OutcomeUnknown, text) from refusal
+        self.state = "open"
+        self._failure = self._explained(refusal)
+        raise self._failure from self._failure.__cause__
+
+    async def abort(self, *, timeout: float | None = None) -> None:
+        """Discard the records and offsets.
+
+        If the broker cannot be reached, this method raises an error, but the transaction still
+        never commits. After a commit without an answer, it raises :class:`Conflict` if the broker
+        has committed, and :class:`OutcomeUnknown` if the result is still unknown.
+        """
+        async with self._lock:
+            self._failure = None  # the application knows that nothing will be committed
+            if self.state in {"new", "aborted"}:
+                return await self._end("aborted")
+            doubt = self.state == "unknown"
+            if not doubt:
+                self._require("open")
+            self._forget_answers()
+            try:
+                await self._ask_to_abort(Attempts(self._client, timeout))
+            except CursusError as error:
+                if error.code == "transaction_already_committed":
+                    await self._end("committed")
+                    raise
+                if doubt:
+                    raise recast(error, OutcomeUnknown) from error
+                if error.code != "transaction_not_found":  # a new epoch has aborted it already
+                    raise
+            finally:
+                if not doubt:
+                    await self._end("aborted")
+            if doubt:
+                await self._end("aborted")
+
+    async def close(self) -> None:
+        """Abort the transaction if it is open, and release its connection. Raises no error."""
+        async with self._lock:
+            if self.state == "open":
+                await self._give_up()
+            else:
+                await self._end(self.state)
+
+    async def _give_up(self) -> None:
+        self._forget_answers()
+        try:
+            with suppress(CursusError):
+                seconds = min(_CLOSE_SECONDS, self._client.timeout)
+                await self._ask_to_abort(Attempts(self._client, seconds))
+        finally:
+            await self._end("aborted")
+
+    async def _end(self, state: State) -> None:
+        """Release the connection, and tell the consumer the result."""
+        self.state = state
+        self._forget_answers()
+        self._steps.clear()
+        if self._shared is not None:
+            self._client.spare.append(self._shared)
+            self._shared = None
+            self._client.leave(self)
+        consumer, self._consumer = self._consumer, None
+        if consumer is None:
+            return
+        if state == "committed" and self._progress is not None:
+            consumer.advance(self._progress)
+        else:
+            # If the broker has committed after all, the next transaction finds the new offsets.
+            await consumer.rewind()
+
+    # -- requests and errors ---------------------------------------------------------------
+
+    def _connection(self) -> Shared:
+        """Return a separate connection, because a commit delays the requests behind it."""
+        if self._shared is None:
+            spare = self._client.spare
+            self._shared = spare.pop() if spare else Shared(self._client)
+            self._client.join(self)
+        return self._shared
+
+    def _payload(self, fields: Mapping[str, str]) -> CommandPayload:
+        owner = {"producerId": self.producer_id, "epoch": str(self.epoch)}
+        return CommandPayload({"transactional_id": self.transactional_id, **owner, **fields})
+
+    async def _ask_to_abort(self, attempts: Attempts) -> None:
+        payload = self._payload({"result": "abort"})
+        await attempts.repeat(self._connection(), Command.END_TXN, payload)
+
+    def _require(self, state: State) -> None:
+        if self._failure is not None:
+            raise self._failure
+        if self.state != state:
+            text = f"transaction {self.transactional_id} is {self.state}, not {state}"
+            raise ClientClosed(text, code=f"transaction_not_{state}")
+
+    def _aborted(self, reason: str, code: str) -> TransactionAborted:
+        text = f"transaction {self.transactional_id} was aborted: {reason}"
+        return TransactionAborted(text, code=code, host=str(self._client.address))
+
+    def _explained(self, error: CursusError) -> CursusError:
+        """Return the exception for an error that has ended the transaction before its commit.
+
+        The broker has no codes for a fenced producer and an aborted transaction in most commands.
+        It names them in the field ``reason``.
+        """
+        reason = _reason(error)
+        if error.code in {"producer_fenced", "stale_producer_epoch"} or "producer fenced" in reason:
+            text = f"another producer has taken over the ID {self.transactional_id}"
+            return recast(error, Fenced, text)
+        regrouped = isinstance(error, Fenced) or error.fields.get("state") == "open"
+        if regrouped and self._consumer is not None:
+            self._consumer.rejoin()
+        ended = error.code == "transaction_aborted" or reason.endswith(" is aborted")
+        if regrouped or ended or isinstance(error, OutcomeUnknown | Unavailable):
+            text = f"transaction {self.transactional_id} was aborted"
+            return recast(error, TransactionAborted, text)
+        return error
+
+
+def _reason(error: CursusError) -> str:
+    return error.fields.get("reason", "")
+
+
+def _may_be_decided(error: CursusError) -> bool:
+    """Can the broker have decided to commit, although the request has failed?"""
+    if error.fields.get("state") == "open" or error.fields.get("outcome") == "not_accepted":
+        return False
+    return isinstance(error, OutcomeUnknown | Unavailable | BrokerFailed)

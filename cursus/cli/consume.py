@@ -90,7 +90,9 @@ async def start_offsets(client: Client, topic: str, start: str) -> Mapping[int, 
 )
 @click.option("--jsonl", is_flag=True, help="Print one JSON object per line, with the exact bytes.")
 @click.option("--format", "template", help=r"Output format, such as '{offset} {key} {value}\n'.")
-@click.option("--uncommitted", is_flag=True, help="Include records of open transactions.")
+@click.option(
+    "--uncommitted", is_flag=True, help="Include records of unfinished and aborted transactions."
+)
 @target_options
 def consume(
     topic: str,

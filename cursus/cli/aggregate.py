@@ -1,0 +1,238 @@
+"""``cursus aggregate``: append and read the events and snapshots of aggregates."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cursus.cli.completion import topic_names
+from cursus.cli.output import json_option, say, show, table, write
+from cursus.cli.target import REFUSED, Target, run, target_options
+
+if TYPE_CHECKING:
+    from cursus.client import Client, History
+
+_VERSION = click.IntRange(1, 2**64 - 1)
+
+
+@click.group()
+def aggregate() -> None:
+    """Append and read the events and snapshots of aggregates.
+
+    An aggregate is a key of a topic that was created with --event-sourcing true. Its events have
+    the versions 1, 2, 3 and so on.
+    """
+
+
+def _topic_and_key(command: Callable[..., Any]) -> Callable[..., Any]:
+    return click.argument("topic", shell_complete=topic_names)(click.argument("key")(command))
+
+
+def _value(given: str) -> bytes:
+    """Return the bytes of an argument. ``-`` stands for stdin without its last line break."""
+    if given != "-":
+        return os.fsencode(given)
+    from cursus.wire.frame import MAX_PAYLOAD_BYTES
+
+    found = sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1)
+    if len(found) > MAX_PAYLOAD_BYTES:
+        raise click.ClickException(f"the input has more than {MAX_PAYLOAD_BYTES:,} bytes")
+    return found.removesuffix(b"\n").removesuffix(b"\r")
+
+
+@aggregate.command()
+@_topic_and_key
+@click.argument("value")
+@click.option(
+    "--version",
+    type=_VERSION,
+    metavar="N",
+    help="Version of the new event. Default: the next version.",
+)
+@click.option("--type", "event_type", default="", help="Type of the event.")
+@click.option(
+    "--schema-version",
+    type=click.IntRange(1, 2**32 - 1),
+    default=1,
+    metavar="N",
+    help="Version of the event's schema. Default: 1.",
+)
+@click.option("--metadata", default="", help="Text to store with the event.")
+@target_options
+@json_option
+def append(
+    topic: str,
+    key: str,
+    value: str,
+    version: int | None,
+    event_type: str,
+    schema_version: int,
+    metadata: str,
+    target: Target,
+    as_json: bool,
+) -> None:
+    """Append one event to an aggregate. With - as VALUE, read it from stdin.
+
+    If another writer has appended this version first, the command appends nothing and exits with 1.
+
+    \b
+        cursus aggregate append accounts alice '{"cents":500}' --type Opened --version 1
+    """
+    data = _value(value)
+
+    async def work(client: Client) -> int:
+        from cursus.client import EventStore, VersionConflict
+
+        store = EventStore(client, topic)
+        try:
+            appended = await store.append(
+                key,
+                data,
+                version=version or await store.version(key) + 1,
+                event_type=event_type,
+                schema_version=schema_version,
+                metadata=metadata,
+            )
+        except VersionConflict as error:
+            say(
+                f"error: version conflict: {key} has version {error.current}, "
+                f"so its next version is {error.current + 1}, not {error.version}"
+            )
+            return REFUSED
+        show(appended, as_json)
+        return 0
+
+    run(target, work)
+
+
+@aggregate.command()
+@_topic_and_key
+@click.option(
+    "--from", "first", type=_VERSION, default=1, metavar="N", help="First version. Default: 1."
+)
+@click.option("--no-snapshot", is_flag=True, help="Ignore the snapshot, and print all events.")
+@target_options
+@json_option
+def read(
+    topic: str, key: str, first: int, no_snapshot: bool, target: Target, as_json: bool
+) -> None:
+    """Print the newest usable snapshot of an aggregate, and the events after it.
+
+    \b
+        cursus aggregate read accounts alice
+    """
+
+    async def work(client: Client) -> None:
+        from cursus.client import EventStore
+
+        history = await EventStore(client, topic).read(key, first, snapshot=not no_snapshot)
+        if as_json:
+            show(_document(history), True)
+        elif rows := _rows(history):
+            table(["version", "kind", "type", "value"], rows)
+        else:
+            say(f"{key} has no events" + (f" from version {first} on" if first > 1 else ""))
+
+    run(target, work)
+
+
+def _document(history: History) -> dict[str, object]:
+    from cursus.formats.record_lines import data
+
+    saved = history.snapshot
+    snapshot = None if saved is None else {"version": saved.version, "value": data(saved.value)}
+    events = [
+        {
+            "version": event.aggregate_version,
+            "partition": event.partition,
+            "offset": event.offset,
+            "event_type": data(event.event_type.encode("utf-8", "surrogateescape")),
+            "schema_version": event.schema_version,
+            "metadata": data(event.metadata),
+            "value": data(event.value),
+        }
+        for event in history.events
+    ]
+    return {"snapshot": snapshot, "events": events}
+
+
+def _rows(history: History) -> list[list[object]]:
+    """Return one row for each line. Values are escaped, because they can contain line breaks."""
+    from cursus.formats.display import safe_text
+
+    def text(value: bytes) -> str:
+        return safe_text(value.decode("utf-8", "surrogateescape"))
+
+    rows: list[list[object]] = []
+    if history.snapshot is not None:
+        rows.append([history.snapshot.version, "snapshot", "", text(history.snapshot.value)])
+    for event in history.events:
+        kind = safe_text(event.event_type)
+        rows.append([event.aggregate_version, "event", kind, text(event.value)])
+    return rows
+
+
+@aggregate.command()
+@_topic_and_key
+@target_options
+def version(topic: str, key: str, target: Target) -> None:
+    """Print the version of an aggregate's last event, or 0 if it has no events.
+
+    \b
+        cursus aggregate version accounts alice
+    """
+
+    async def work(client: Client) -> None:
+        from cursus.client import EventStore
+
+        show(await EventStore(client, topic).version(key), False)
+
+    run(target, work)
+
+
+@aggregate.command()
+@_topic_and_key
+@click.argument("value", required=False)
+@click.option(
+    "--version", type=_VERSION, metavar="N", help="With VALUE: the last event that it includes."
+)
+@target_options
+@json_option
+def snapshot(
+    topic: str, key: str, value: str | None, version: int | None, target: Target, as_json: bool
+) -> None:
+    """Print the newest snapshot of an aggregate, or replace it with VALUE.
+
+    With - as VALUE, read it from stdin. If there is no snapshot to print, exit with 1.
+
+    \b
+        cursus aggregate snapshot accounts alice '{"cents":500}' --version 1
+        cursus aggregate snapshot accounts alice --json
+    """
+    if (value is None) != (version is None):
+        raise click.UsageError("to save a snapshot, give both VALUE and --version")
+    data = None if value is None else _value(value)
+
+    async def work(client: Client) -> int:
+        from cursus.client import EventStore
+
+        store = EventStore(client, topic)
+        if data is not None and version is not None:
+            await store.save_snapshot(key, data, version=version)
+            return 0
+        found = await store.snapshot(key)
+        if found is None:
+            say(f"error: {key} has no snapshot")
+            return REFUSED
+        if as_json:
+            show({"version": found.version, "value": found.value.decode()}, True)
+        else:
+            say(f"version {found.version}")
+            write(found.value + b"\n")
+        return 0
+
+    run(target, work)

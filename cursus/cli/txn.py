@@ -1,0 +1,65 @@
+"""``cursus txn``: show and abort transactions."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from cursus.cli.output import json_option, say, show
+from cursus.cli.target import REFUSED, Target, run, target_options
+
+if TYPE_CHECKING:
+    from cursus.client import Client
+
+
+@click.group()
+def txn() -> None:
+    """Show and abort transactions."""
+
+
+@txn.command()
+@click.argument("transactional_id", metavar="ID")
+@target_options
+@json_option
+def status(transactional_id: str, target: Target, as_json: bool) -> None:
+    """Print the state of the latest transaction of an ID.
+
+    The state is open, committing, committed or aborted.
+
+    \b
+        cursus txn status transfer-17
+    """
+
+    async def work(client: Client) -> None:
+        show(await client.transaction_status(transactional_id), as_json)
+
+    run(target, work)
+
+
+@txn.command()
+@click.argument("transactional_id", metavar="ID")
+@target_options
+def abort(transactional_id: str, target: Target) -> None:
+    """Abort the open transaction of an ID, and fence its producer.
+
+    The broker discards the records and offsets of the transaction. If the producer commits while
+    this command runs, the commit can still succeed. A transaction that is not open is not changed.
+
+    \b
+        cursus txn abort transfer-17
+    """
+
+    async def work(client: Client) -> int:
+        state = (await client.transaction_status(transactional_id)).state
+        if state == "open":
+            await client.fence(transactional_id)
+            say(f"the producer of {transactional_id} is fenced, and can no longer commit")
+        elif state == "aborted":
+            say(f"{transactional_id} has no open transaction; nothing was changed")
+        else:
+            say(f"error: transaction {transactional_id} is {state}, so it cannot be aborted")
+            return REFUSED
+        return 0
+
+    run(target, work)

@@ -60,6 +60,7 @@ _NAMES = {
         "StreamData",
         "StreamEvent",
         "TopicCleanupPolicy",
+        "TransactionalOffsetMetadata",
     ),
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names}

@@ -6,12 +6,12 @@ from types import TracebackType
 from typing import Final, Self
 
 from cursus import client
-from cursus.client import CursusError, Record
+from cursus.client import Assignment, CursusError, Record
 from cursus.client.sync import ConsumerOptions
 from cursus.config import ConsumerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected
-from cursus.errors import ProtocolError, official
-from cursus.types import Message, message_of
+from cursus.errors import ConnectionError, ProtocolError, official
+from cursus.types import Message, TransactionalOffsetMetadata, message_of
 
 DEFAULT_GROUP: Final = "default-group"
 
@@ -48,6 +48,23 @@ def message(record: Record) -> Message:
         raise ProtocolError(text, code="not_text") from error
 
 
+def offset_metadata(
+    consumer: client.Consumer | None, assignment: Assignment | None
+) -> TransactionalOffsetMetadata:
+    """Stop the automatic commits of a consumer, and describe its membership.
+
+    ``assignment`` was current when the last record was received. With a later generation, the
+    broker would accept offsets of records that another member has processed in between.
+    """
+    if consumer is None or consumer.group is None:
+        raise ConnectionError("the consumer has not joined its group", code="not_started")
+    consumer.stop_committing()
+    found = assignment or consumer.assignment
+    return TransactionalOffsetMetadata(
+        consumer.topic, consumer.group, found.member, found.generation
+    )
+
+
 class AsyncConsumer:
     """Reads text records from one topic as a member of a group."""
 
@@ -57,6 +74,7 @@ class AsyncConsumer:
         self._client: client.Client | None = None
         self._consumer: client.Consumer | None = None
         self._since_commit = 0
+        self._assignment: Assignment | None = None
 
     async def start(self) -> None:
         """Connect and join the group."""
@@ -76,6 +94,14 @@ class AsyncConsumer:
             await self._consumer.close()
             await self._client.close()
 
+    def transactional_offset_metadata(self) -> TransactionalOffsetMetadata:
+        """Return the group membership under which the last record was received.
+
+        From this call on, the consumer commits no offsets itself. Otherwise it would commit the
+        records of aborted transactions.
+        """
+        return offset_metadata(self._consumer, self._assignment)
+
     def __aiter__(self) -> Self:
         return self
 
@@ -85,6 +111,7 @@ class AsyncConsumer:
             raise StopAsyncIteration
         try:
             record = await anext(consumer)
+            self._assignment = consumer.assignment
             self._since_commit += 1
             if self._config.immediate_commit or self._since_commit > self._config.commit_batch_size:
                 self._since_commit = 1

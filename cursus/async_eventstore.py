@@ -2,15 +2,48 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Self
 
+from cursus.client import AggregateSnapshot, Client, EventStore, History
 from cursus.config import ConnectionConfig, connection_options
-from cursus.transaction import unsupported
-from cursus.types import AppendResult, Event, Snapshot, StreamData
+from cursus.connecting import CALL_SECONDS, connected, official_errors
+from cursus.errors import ProtocolError
+from cursus.types import AppendResult, Event, Snapshot, StreamData, StreamEvent
+
+
+def snapshot_of(found: AggregateSnapshot | None) -> Snapshot | None:
+    """Convert a snapshot to text."""
+    return None if found is None else Snapshot(found.version, found.value.decode())
+
+
+def stream_data(history: History) -> StreamData:
+    """Convert a history to text. Raises :class:`ProtocolError` if an event is not text."""
+    events = []
+    for event in history.events:
+        try:
+            payload, metadata = event.value.decode(), event.metadata.decode()
+        except UnicodeDecodeError as error:
+            text = f"the event at offset {event.offset} of partition {event.partition} is not text"
+            raise ProtocolError(text, code="not_text") from error
+        events.append(
+            StreamEvent(
+                event.aggregate_version,
+                event.offset,
+                payload,
+                event.event_type,
+                event.schema_version,
+                metadata,
+            )
+        )
+    return StreamData(snapshot_of(history.snapshot), events)
 
 
 class AsyncEventStore:
-    """Stores the events of aggregates. Each event of an aggregate has a version number."""
+    """Stores the events of aggregates. Each event of an aggregate has a version number.
+
+    The store connects on first use. The broker does not store ``producer_id`` with an event.
+    """
 
     def __init__(
         self,
@@ -24,36 +57,77 @@ class AsyncEventStore:
         principal: str | None = None,
         auth_token: str | None = None,
     ) -> None:
-        connection_options(
+        self._topic = topic
+        options = connection_options(
             ConnectionConfig(compression_type, tls_cert_path, tls_key_path, principal, auth_token)
         )
+        self._arguments = ([addr] if isinstance(addr, str) else addr, options, CALL_SECONDS)
+        self._lock = asyncio.Lock()
+        self._client: Client | None = None
+
+    async def _connected(self) -> Client:
+        async with self._lock:
+            if self._client is None:
+                self._client = await connected(*self._arguments)
+            return self._client
+
+    async def _store(self) -> EventStore:
+        return EventStore(await self._connected(), self._topic)
 
     async def create_topic(self, partitions: int) -> None:
         """Create the topic for the events."""
-        unsupported("event stores")
+        with official_errors(refusals=False):
+            client = await self._connected()
+            await client.create_topic(self._topic, partitions, event_sourcing=True)
 
     async def append(self, key: str, expected_version: int, event: Event) -> AppendResult:
-        """Append an event with the version ``expected_version`` to an aggregate."""
-        unsupported("event stores")
+        """Append an event with the version ``expected_version`` to an aggregate.
+
+        If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
+        ``version_conflict`` in its text.
+        """
+        with official_errors(refusals=False):
+            store = await self._store()
+            found = await store.append(
+                key,
+                event.payload,
+                version=expected_version,
+                event_type=event.type,
+                schema_version=event.schema_version,
+                metadata=event.metadata,
+            )
+            return AppendResult(found.version, found.offset, found.partition)
 
     async def read_stream(self, key: str, from_version: int = 0) -> StreamData:
-        """Return the events of an aggregate."""
-        unsupported("event stores")
+        """Return the newest usable snapshot of an aggregate, and the events after it."""
+        with official_errors(refusals=False):
+            store = await self._store()
+            return stream_data(await store.read(key, max(from_version, 1)))
 
     async def save_snapshot(self, key: str, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""
-        unsupported("event stores")
+        with official_errors(refusals=False):
+            store = await self._store()
+            await store.save_snapshot(key, payload, version=version)
 
     async def read_snapshot(self, key: str) -> Snapshot | None:
         """Return the newest snapshot of an aggregate."""
-        unsupported("event stores")
+        with official_errors(refusals=False):
+            store = await self._store()
+            return snapshot_of(await store.snapshot(key))
 
     async def stream_version(self, key: str) -> int:
         """Return the version of the last event of an aggregate."""
-        unsupported("event stores")
+        with official_errors(refusals=False):
+            store = await self._store()
+            return await store.version(key)
 
     async def close(self) -> None:
         """Close the event store."""
+        async with self._lock:
+            client, self._client = self._client, None
+            if client is not None:
+                await client.close()
 
     async def __aenter__(self) -> Self:
         return self

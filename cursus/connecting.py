@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
 
-from cursus.client import Client, ConnectionFailed, sync
+from cursus.client import Client, ConnectionFailed, CursusError, sync
 from cursus.client.sync import ClientOptions
 from cursus.config import LOCAL
 from cursus.errors import official
+
+#: The time limit in seconds for calls of classes that have no setting for it.
+CALL_SECONDS: Final = 10.0
 
 
 def attempt_seconds(max_retries: int, backoff_ms: int = 100, max_backoff_ms: int = 10000) -> float:
@@ -50,3 +57,51 @@ def connected_sync(
         except ConnectionFailed as error:
             if not addresses:
                 raise official(error) from error
+
+
+@contextmanager
+def official_errors(*, refusals: bool = True) -> Iterator[None]:
+    """Convert the errors of the block with :func:`cursus.errors.official`."""
+    try:
+        yield
+    except CursusError as error:
+        found = official(error, refusals=refusals)
+        if found is error:
+            raise
+        raise found from error
+
+
+class Connection:
+    """A client that connects on first use, and again after :meth:`close`.
+
+    Programs for the official client often do not close their objects. So the client is also closed
+    when this object is no longer used.
+    """
+
+    def __init__(self, brokers: Sequence[str] | None, options: ClientOptions, seconds: float):
+        self._arguments = (brokers, options, seconds)
+        self._lock = threading.Lock()
+        self._client: sync.Client | None = None
+        self._close: Callable[[], object] = lambda: None
+
+    def client(self) -> sync.Client:
+        """Return the connected client. Raises :class:`cursus.errors.ConnectionError`."""
+        with self._lock:
+            if self._client is None:
+                self._client = connected_sync(*self._arguments)
+                self._close = weakref.finalize(self, _close, self._client)
+            return self._client
+
+    def close(self) -> None:
+        """Close the client, if it is connected."""
+        with self._lock:
+            self._client = None
+            self._close()
+
+
+def _close(client: sync.Client) -> None:
+    if client.portal.is_current:
+        # The garbage collector runs in any thread, and a thread cannot wait for itself.
+        threading.Thread(target=client.close, daemon=True).start()
+    else:
+        client.close()

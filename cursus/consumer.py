@@ -6,13 +6,13 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Self
 
-from cursus.async_consumer import consumer_options, message
-from cursus.client import CursusError, sync
+from cursus.async_consumer import consumer_options, message, offset_metadata
+from cursus.client import Assignment, CursusError, sync
 from cursus.config import ConsumerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected_sync
 from cursus.errors import official
 from cursus.metrics import ClientMetrics
-from cursus.types import Message
+from cursus.types import Message, TransactionalOffsetMetadata
 
 
 class Consumer:
@@ -31,6 +31,7 @@ class Consumer:
         )
         self._client: sync.Client | None = None
         self._consumer: sync.Consumer | None = None
+        self._assignment: Assignment | None = None
         self._closed = False
 
     def _joined(self) -> sync.Consumer:
@@ -49,6 +50,7 @@ class Consumer:
             consumer = self._consumer or self._joined()
             since_commit = 0
             for record in consumer:
+                self._assignment = consumer.inner.assignment
                 since_commit += 1
                 if self._config.immediate_commit or since_commit > self._config.commit_batch_size:
                     since_commit = 1
@@ -64,6 +66,15 @@ class Consumer:
         """Call ``handler`` with each record until the consumer is closed."""
         for found in self:
             handler(found)
+
+    def transactional_offset_metadata(self) -> TransactionalOffsetMetadata:
+        """Return the group membership under which the last record was received.
+
+        From this call on, the consumer commits no offsets itself. Otherwise it would commit the
+        records of aborted transactions.
+        """
+        consumer = None if self._consumer is None else self._consumer.inner
+        return offset_metadata(consumer, self._assignment)
 
     def close(self) -> None:
         """Commit the offsets, leave the group and end the iteration.

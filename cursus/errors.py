@@ -130,6 +130,11 @@ def official(error: CursusError, *, refusals: bool = True) -> CursusError:
     )
     if login or error.code in {"not_a_broker", "bad_answer"}:
         found = ProtocolError(str(error), code=error.code, fields=error.fields, host=error.host)
+    elif isinstance(error, client.TransactionAborted) and refusals:
+        kind, _ = classify(error.code)
+        found = BrokerError(
+            error.code, kind.name.lower(), False, error.message, error.fields, response=str(error)
+        )
     elif isinstance(error, client.ConnectionFailed | client.OutcomeUnknown) or not refusals:
         text = f"{error.code}: {error}"
         found = ConnectionError(text, code=error.code, fields=error.fields)

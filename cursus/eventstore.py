@@ -1,22 +1,23 @@
-"""An event store with the API of the official client.
-
-The broker does not support event stores yet. Programs can create an :class:`EventStore`, but all
-its methods except ``close`` raise :class:`cursus.errors.BrokerError`.
-"""
+"""An event store with the API of the official client."""
 
 from __future__ import annotations
 
 from typing import Self
 
+from cursus.async_eventstore import snapshot_of, stream_data
+from cursus.client import sync
 from cursus.config import ConnectionConfig, connection_options
-from cursus.transaction import unsupported
+from cursus.connecting import CALL_SECONDS, Connection, official_errors
 from cursus.types import AppendResult, Event, Snapshot, StreamData, StreamEvent
 
 __all__ = ["AppendResult", "Event", "EventStore", "Snapshot", "StreamData", "StreamEvent"]
 
 
 class EventStore:
-    """Stores the events of aggregates. Each event of an aggregate has a version number."""
+    """Stores the events of aggregates. Each event of an aggregate has a version number.
+
+    The store connects on first use. The broker does not store ``producer_id`` with an event.
+    """
 
     def __init__(
         self,
@@ -30,36 +31,62 @@ class EventStore:
         principal: str | None = None,
         auth_token: str | None = None,
     ) -> None:
-        connection_options(
+        self._topic = topic
+        options = connection_options(
             ConnectionConfig(compression_type, tls_cert_path, tls_key_path, principal, auth_token)
         )
+        brokers = [addr] if isinstance(addr, str) else addr
+        self._connection = Connection(brokers, options, CALL_SECONDS)
+
+    def _store(self) -> sync.EventStore:
+        return sync.EventStore(self._connection.client(), self._topic)
 
     def create_topic(self, partitions: int) -> None:
         """Create the topic for the events."""
-        unsupported("event stores")
+        with official_errors(refusals=False):
+            client = self._connection.client()
+            client.create_topic(self._topic, partitions, event_sourcing=True)
 
     def append(self, key: str, expected_version: int, event: Event) -> AppendResult:
-        """Append an event with the version ``expected_version`` to an aggregate."""
-        unsupported("event stores")
+        """Append an event with the version ``expected_version`` to an aggregate.
+
+        If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
+        ``version_conflict`` in its text.
+        """
+        with official_errors(refusals=False):
+            found = self._store().append(
+                key,
+                event.payload,
+                version=expected_version,
+                event_type=event.type,
+                schema_version=event.schema_version,
+                metadata=event.metadata,
+            )
+            return AppendResult(found.version, found.offset, found.partition)
 
     def read_stream(self, key: str, from_version: int = 0) -> StreamData:
-        """Return the events of an aggregate."""
-        unsupported("event stores")
+        """Return the newest usable snapshot of an aggregate, and the events after it."""
+        with official_errors(refusals=False):
+            return stream_data(self._store().read(key, max(from_version, 1)))
 
     def save_snapshot(self, key: str, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""
-        unsupported("event stores")
+        with official_errors(refusals=False):
+            self._store().save_snapshot(key, payload, version=version)
 
     def read_snapshot(self, key: str) -> Snapshot | None:
         """Return the newest snapshot of an aggregate."""
-        unsupported("event stores")
+        with official_errors(refusals=False):
+            return snapshot_of(self._store().snapshot(key))
 
     def stream_version(self, key: str) -> int:
         """Return the version of the last event of an aggregate."""
-        unsupported("event stores")
+        with official_errors(refusals=False):
+            return self._store().version(key)
 
     def close(self) -> None:
         """Close the event store."""
+        self._connection.close()
 
     def __enter__(self) -> Self:
         return self

@@ -1,29 +1,33 @@
-"""Transactions with the API of the official client.
-
-The broker does not support transactions yet. Programs can create a :class:`TransactionalProducer`,
-but all its methods raise :class:`cursus.errors.BrokerError`.
-"""
+"""Transactions with the API of the official client."""
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
-from typing import NoReturn, Self
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NoReturn, Self
 
+from cursus.client import Fenced, sync
 from cursus.config import ConnectionConfig, connection_options
-from cursus.errors import BrokerError
+from cursus.connecting import Connection, official_errors
+from cursus.errors import BrokerError, ProducerFencedError, ValidationError
 from cursus.types import ProducerSession, TransactionStatus
 
 __all__ = ["ProducerSession", "TransactionStatus", "TransactionalProducer", "unsupported"]
 
 
 def unsupported(what: str) -> NoReturn:
-    """Raise an error about a feature that the broker does not support yet."""
+    """Raise an error about a missing feature. It exists because programs may import it."""
     text = f"this version of the Cursus broker does not support {what} yet"
     raise BrokerError("unsupported", "validation", False, text)
 
 
 class TransactionalProducer:
-    """Publishes records and commits offsets in one atomic transaction."""
+    """Publishes records and commits offsets in one atomic transaction.
+
+    Each transaction gets a new epoch automatically. A producer that was fenced stays fenced until
+    the program calls :meth:`init_producer_id`. Every call repeats its requests for at most
+    ``timeout_ms``, so ``max_retries`` and ``backoff_ms`` have no effect.
+    """
 
     def __init__(
         self,
@@ -42,46 +46,107 @@ class TransactionalProducer:
         self.transactional_id = transactional_id
         self.producer_id = ""
         self.epoch = 0
-        connection_options(
+        options = connection_options(
             ConnectionConfig(compression_type, tls_cert_path, tls_key_path, principal, auth_token)
         )
+        self._connection = Connection(brokers, options, timeout_ms / 1000)
+        self._transaction: sync.Transaction | None = None
+        self._fenced: ProducerFencedError | None = None
+
+    @contextmanager
+    def _call(self) -> Iterator[None]:
+        """Convert the errors of a call, and keep the producer ID and the epoch up to date."""
+        with official_errors():
+            try:
+                yield
+            except Fenced as error:
+                self._fenced = ProducerFencedError(
+                    error.code, "fencing", False, error.message, error.fields, response=str(error)
+                )
+                raise self._fenced from error
+            finally:
+                if self._transaction is not None and self._transaction.inner.producer_id:
+                    inner = self._transaction.inner
+                    self.producer_id, self.epoch = inner.producer_id, inner.epoch
+
+    def _renewed(self) -> sync.Transaction:
+        if self._transaction is not None:
+            self._transaction.close()
+        self._transaction = self._connection.client().transaction(self.transactional_id)
+        return self._transaction
+
+    def _current(self) -> sync.Transaction:
+        if self._transaction is None:
+            text = "there is no transaction; call begin_transaction() first"
+            raise ValidationError("transaction_not_open", "validation", False, text)
+        return self._transaction
 
     def init_producer_id(self) -> ProducerSession:
         """Get a new epoch, so that the broker refuses earlier producers with the same ID."""
-        unsupported("transactions")
+        with self._call():
+            self._renewed().initialise()
+        self._fenced = None
+        return ProducerSession(self.transactional_id, self.producer_id, self.epoch)
 
     def begin_transaction(self) -> None:
         """Begin a transaction."""
-        unsupported("transactions")
+        if self._fenced is not None:
+            raise self._fenced
+        with self._call():
+            transaction = self._transaction
+            # An open transaction refuses to begin again, so its records are not lost silently.
+            if transaction is None or transaction.inner.state not in {"new", "open"}:
+                transaction = self._renewed()
+            transaction.begin()
 
     def publish(self, topic: str, message: str, *, partition: int = -1, key: str = "") -> None:
-        """Add a record to the transaction."""
-        unsupported("transactions")
+        """Add a record to the transaction. After a refusal, the transaction cannot commit."""
+        with self._call():
+            chosen = None if partition < 0 else partition
+            self._current().send(topic, message, key=key, partition=chosen)
 
     def send_offsets_to_transaction(
         self, topic: str, group: str, member: str, generation: int, offsets: dict[int, int]
     ) -> None:
         """Add the offsets of a consumer group to the transaction."""
-        unsupported("transactions")
+        with self._call():
+            self._current().send_offsets(topic, group, member, generation, offsets)
 
     def commit_transaction(self) -> None:
-        """Commit the transaction, which makes its records visible."""
-        unsupported("transactions")
+        """Commit the transaction, which makes its records visible.
+
+        After a :class:`cursus.errors.ConnectionError`, call this method again to get the result.
+        """
+        with self._call():
+            self._current().commit()
 
     def abort_transaction(self) -> None:
         """Abort the transaction and discard its records."""
-        unsupported("transactions")
+        with self._call():
+            self._current().abort()
 
-    def transaction(self) -> AbstractContextManager[Self]:
+    @contextmanager
+    def transaction(self) -> Iterator[Self]:
         """Return a context manager that runs its block in a transaction."""
-        unsupported("transactions")
+        with self:
+            yield self
 
     def status(self) -> TransactionStatus:
         """Return the state of the last transaction."""
-        unsupported("transactions")
+        with official_errors():
+            found = self._connection.client().transaction_status(self.transactional_id)
+        return TransactionStatus(found.transactional_id, found.state, found.messages, found.offsets)
+
+    def close(self) -> None:
+        """Abort the open transaction, if there is one, and close the connection."""
+        self._transaction = None
+        self._connection.close()
 
     def __enter__(self) -> Self:
-        unsupported("transactions")
+        self.begin_transaction()
+        return self
 
-    def __exit__(self, *_exception: object) -> None:
-        """Do nothing, because ``__enter__`` always raises an error."""
+    def __exit__(self, *_exception: Any) -> None:
+        if self._transaction is not None:
+            with self._call():
+                self._transaction.__exit__(*_exception)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
 from cursus.client.batches import Record
 
@@ -185,6 +186,15 @@ class TransactionStatus:
     state: str
     messages: int
     offsets: int
+
+
+class TransactionalOffsetMetadata(NamedTuple):
+    """The first four arguments of ``TransactionalProducer.send_offsets_to_transaction``."""
+
+    topic: str
+    group: str
+    member: str
+    generation: int
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,8 @@ COMMANDS: Final = {
     "consume": "Print the records of a topic.",
     "group": "List, describe and register consumer groups.",
     "offset": "Print or change the committed offsets of a group.",
+    "aggregate": "Append and read events and snapshots of aggregates.",
+    "txn": "Show and abort transactions.",
     "ping": "Check whether clients can connect to a broker.",
     "perf": "Measure the speed of a broker.",
     "completion": "Print the completion script for a shell.",

@@ -21,6 +21,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from cursus.formats import typed_json
 from cursus.formats.topic_manifest import TopicDefinition
 
 FILE_NAME: Final = "salvage.json"
@@ -51,7 +52,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     ``unread_bytes`` is the number of bytes that do not belong to a complete record, and
     ``undecoded`` counts the records of a later release that were not saved. ``skipped`` lists
     segments that are not regular files, such as symbolic links. ``problems`` has all other reasons
-    why data may be missing, including those that concern the whole directory.
+    why data may be missing, including those that concern the whole directory. ``sha256`` and
+    ``snapshots_sha256`` are the digests of ``file`` and ``snapshots_file``.
     """
 
     topic: str
@@ -74,6 +76,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     snapshots: int = 0
     snapshots_file: str | None = None
     problems: tuple[str, ...] = ()
+    sha256: str | None = None
+    snapshots_sha256: str | None = None
 
     @property
     def lost(self) -> tuple[Gap, ...]:
@@ -98,11 +102,13 @@ class SavedGroup(msgspec.Struct, frozen=True):
     """A consumer group. ``topic`` can be a pattern.
 
     ``offsets`` has the next offset to read, by topic and partition, after decided commits.
+    ``partitions`` is the number of partitions that the group reads, or 0 if it is unknown.
     """
 
     group: str
     topic: str
     offsets: dict[str, dict[int, int]]
+    partitions: int = 0
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -133,7 +139,4 @@ def encode(report: Report) -> bytes:
 
 def decode(data: bytes) -> Report:
     """Decode the file. Raises ``ValueError``."""
-    try:
-        return msgspec.convert(json.loads(data), Report, str_keys=True)
-    except (ValueError, RecursionError, msgspec.MsgspecError) as error:
-        raise ValueError(f"not the report of a salvage: {error}") from None
+    return typed_json.decode(data, Report, "the report of a salvage")

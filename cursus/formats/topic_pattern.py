@@ -6,6 +6,11 @@ Source: docs/spec/consumer-metadata.md, section 4.
 from __future__ import annotations
 
 
+def is_pattern(text: str) -> bool:
+    """Does ``text`` have a wildcard? The name of a topic never has one."""
+    return "*" in text or "?" in text
+
+
 def topic_matches(pattern: str, topic: str) -> bool:
     """Check whether ``topic`` matches the topic name or pattern of a group.
 
@@ -17,7 +22,7 @@ def topic_matches(pattern: str, topic: str) -> bool:
     """
     if pattern == topic:
         return True
-    if "*" not in pattern and "?" not in pattern:
+    if not is_pattern(pattern):
         return False
     # Wildcards do not match newlines, so the lines are compared one by one.
     patterns, lines = pattern.split("\n"), topic.split("\n")

@@ -10,6 +10,7 @@ import msgspec
 from cursus import layout
 from cursus.formats import canonical_json
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
+from cursus.formats.topic_pattern import is_pattern
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
 from cursus.replay.survey.survey import survey
 
@@ -56,6 +57,8 @@ def _topics(evidence: Evidence, doubts: list[str]) -> Iterator[ExpectedTopic]:
         by_name = stored.pop(name, None)
         policy = item.get("policy")
         given = {"topic": name, **item, **(policy if isinstance(policy, dict) else {})}
+        if given.get("min_in_sync_replicas", 0) is None:
+            del given["min_in_sync_replicas"]
         known = {name: given[name] for name in ExpectedTopic.__struct_fields__ if name in given}
         try:
             yield msgspec.convert(known, ExpectedTopic)
@@ -96,7 +99,7 @@ def _topics_by_name(evidence: Evidence) -> tuple[ExpectedTopic, ...]:
 
 def _groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
     """The groups in the records of the internal topic. Deleted groups and offsets are omitted."""
-    found: dict[str, tuple[tuple[int, int], str | None]] = {}
+    found: dict[str, tuple[tuple[int, int], str | None, object]] = {}
 
     def visit(batch: RecordBatch) -> None:
         for item in batch:
@@ -112,12 +115,13 @@ def _groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
                 continue
             order = (epoch if isinstance(epoch, int) else 0, _RANK.get(kind, 0))
             if group not in found or order >= found[group][0]:
-                found[group] = order, topic
+                found[group] = order, topic, document.get("partition_count")
 
     for partition in survey(evidence).partitions:
         if partition.internal:
             for segment in partition.segments:
                 evidence.scan(segment.ref, visit)
-    for group, (_, topic) in sorted(found.items()):
+    for group, (_, topic, count) in sorted(found.items()):
         if topic is not None:
-            yield ExpectedGroup(group, topic)
+            known = count if is_pattern(topic) and isinstance(count, int) else msgspec.UNSET
+            yield ExpectedGroup(group, topic, known)

@@ -1,4 +1,4 @@
-"""Save every readable record as a line that ``cursus produce --jsonl`` can send again.
+"""Save every readable record as a line that ``cursus restore`` can send again.
 
 A salvage holds what a recovered broker would serve, and also records that no broker reads: those
 after a damaged part of a file, in deleted segments and in older formats. It is complete only if

@@ -50,7 +50,12 @@ def doubt_about_offsets(plan: Plan) -> str | None:
 def replayed_groups(plan: Plan) -> list[SavedGroup]:
     """The groups, with the offsets that they have after a broker has finished its commits."""
     groups = {
-        name: SavedGroup(name, item.topic, {key: dict(at) for key, at in item.offsets.items()})
+        name: SavedGroup(
+            name,
+            item.topic,
+            {key: dict(at) for key, at in item.offsets.items()},
+            item.partition_count,
+        )
         for name, item in sorted(plan.consumers.groups.items())
     }
     for state in plan.journal.transactions.values():
@@ -65,11 +70,11 @@ def replayed_groups(plan: Plan) -> list[SavedGroup]:
 
 def readable_groups(plan: Plan) -> list[SavedGroup]:
     """The groups without offsets, also from unversioned records and from records after damage."""
-    topics = {group: topic for group, topic, _ in plan.consumers.historical}
+    topics = {group: (topic, 0) for group, topic, _ in plan.consumers.historical}
     records = [row.decoded for row in plan.consumers.rows if row.decoded is not None]
     for record in sorted(records, key=lambda record: record.epoch):
         if record.type == REGISTRATION:
-            topics[record.group] = record.topic
+            topics[record.group] = record.topic, record.partition_count
         elif record.type == TOMBSTONE:
             topics.pop(record.group, None)
-    return [SavedGroup(group, topic, {}) for group, topic in sorted(topics.items())]
+    return [SavedGroup(name, topic, {}, count) for name, (topic, count) in sorted(topics.items())]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
@@ -50,15 +50,22 @@ def file_name(topic: str, partition: int) -> str:
     return f"{topic}-{partition}.jsonl"
 
 
-def write(target: Path, name: str, lines: Iterable[tuple[str, bytes]]) -> Counter[str]:
-    """Write each line to the file ``name`` in its folder of ``target``. Count lines by folder."""
+def write(
+    target: Path, name: str, lines: Iterable[tuple[str, bytes]]
+) -> tuple[Counter[str], dict[str, str]]:
+    """Write each line to the file ``name`` in its folder of ``target``.
+
+    Returns the number of lines and the SHA-256 digest of each file, by folder.
+    """
     counts: Counter[str] = Counter()
+    digests = defaultdict[str, "hashlib._Hash"](hashlib.sha256)
     files: dict[str, IO[bytes]] = {}
     with ExitStack() as stack:
         for folder, line in lines:
             if folder not in files:
                 files[folder] = stack.enter_context(_new_file(target / folder, name))
             files[folder].write(line)
+            digests[folder].update(line)
             counts[folder] += 1
         for file in files.values():
             file.flush()
@@ -66,7 +73,7 @@ def write(target: Path, name: str, lines: Iterable[tuple[str, bytes]]) -> Counte
     for folder in files:
         os.rename(target / folder / (name + _UNFINISHED), target / folder / name)
         _sync_directory(target / folder)
-    return counts
+    return counts, {folder: digest.hexdigest() for folder, digest in digests.items()}
 
 
 def _new_file(folder: Path, name: str) -> IO[bytes]:

@@ -81,7 +81,7 @@ class PartitionSalvage:
 
     def save(self, target: Path) -> Salvaged:
         """Write the files of this partition."""
-        counts = output.write(target, self._name, self._lines())
+        counts, digests = output.write(target, self._name, self._lines())
         paths = {folder: f"{folder}/{self._name}" for folder in counts}
         if count := counts[_DOUBTFUL_SNAPSHOTS]:
             self._problem(
@@ -109,6 +109,8 @@ class PartitionSalvage:
             snapshots=counts[_SNAPSHOTS],
             snapshots_file=paths.get(_SNAPSHOTS),
             problems=tuple(self._problems),
+            sha256=digests.get(_GOOD),
+            snapshots_sha256=digests.get(_SNAPSHOTS),
         )
 
     # -- lines -----------------------------------------------------------------------------

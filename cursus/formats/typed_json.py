@@ -1,0 +1,51 @@
+"""A JSON document that a person may have edited."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, TypeVar
+
+import msgspec
+
+from cursus.formats.typed_text import decode_typed
+
+_Value = TypeVar("_Value")
+
+
+def decode(data: bytes, kind: type[_Value], what: str) -> _Value:
+    """Decode a file as editors and Windows save it.
+
+    Raises ``ValueError`` with the text "not ``what``" and the cause.
+    """
+    try:
+        # Unlike msgspec, the json module names the line of an error and shows repeated keys.
+        document = json.loads(decode_typed(data), object_pairs_hook=_without_contradiction)
+        return msgspec.convert(document, kind, str_keys=True)
+    except json.JSONDecodeError as error:
+        cause = f"line {error.lineno}, column {error.colno}: {_cause(error)}"
+    except RecursionError:
+        cause = "its values are nested too deeply"
+    except (ValueError, msgspec.MsgspecError) as error:
+        cause = str(error)
+    raise ValueError(f"not {what}: {cause}")
+
+
+def _without_contradiction(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for key, value in members:
+        if found.setdefault(key, value) != value:
+            raise ValueError(f"an object has two different values for {json.dumps(key)}")
+    return found
+
+
+def _cause(error: json.JSONDecodeError) -> str:
+    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :]
+    if not rest:
+        return "the file ends too early" if before else "the file is empty"
+    if rest.startswith(("//", "/*", "#")):
+        return "JSON does not allow comments"
+    if rest[0] in "'\u2018\u2019\u201c\u201d\u201e":
+        return 'JSON needs straight double quotes (")'
+    if rest[0] in "]}" and before.endswith(","):
+        return "JSON does not allow a comma after the last item"
+    return error.msg

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from cursus.cli.completion import group_names
+from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import REFUSED, Target, run, target_options
+from cursus.formats.topic_pattern import is_pattern, topic_matches
 
 if TYPE_CHECKING:
-    from cursus.client import Client
+    from cursus.client import Client, GroupStatus
 
 
 @click.group()
@@ -43,34 +44,67 @@ def list_(target: Target, as_json: bool) -> None:
     "file",
     help="Register all groups listed in this file, which `inspect-db bootstrap-plan` wrote.",
 )
+@click.option(
+    "--partitions",
+    type=click.IntRange(1),
+    help="For a pattern: how many partitions of each topic the group reads. "
+    "Default: as many as the largest matching topic has.",
+)
 @target_options
-def register(name: str | None, topic: str | None, file: str | None, target: Target) -> None:
-    """Register one group, or all groups listed in a file.
+def register(
+    name: str | None, topic: str | None, file: str | None, partitions: int | None, target: Target
+) -> None:
+    """Register one group on a topic or a pattern, or all groups listed in a file.
+
+    If the broker refuses a group of the file, the command registers the others and exits with 1.
 
     \b
         cursus group register mail bills
+        cursus group register watch 'bills-*'
         cursus group register --from expected.json
     """
     if (topic is None) == (file is None):
         raise click.UsageError("give a name and a topic, or --from FILE")
+    if partitions and not is_pattern(topic or ""):
+        raise click.UsageError("--partitions needs a pattern; other groups read all partitions")
 
     async def work(client: Client) -> int:
         if name is not None and topic is not None:
-            await client.register_group(name, topic)
+            await _register(client, name, topic, partitions)
             return 0
-        from cursus.client import BrokerFailed, InvalidRequest, NotFound
+        from cursus.client import BrokerFailed, InvalidRequest, NotFound, PermissionDenied
         from cursus.formats.expectations import decode
 
-        status = 0
-        for item in decode(Path(str(file)).read_bytes()).groups:
+        status, existing = 0, await client.groups()
+        for item in read_file(str(file), decode).groups:
             try:
-                await client.register_group(item.group, item.topic)
-            except (BrokerFailed, InvalidRequest, NotFound) as error:
+                now = await client.group(item.group) if item.group in existing else None
+                if now is not None and now.topic_name == item.topic:
+                    continue
+                await _register(client, item.group, item.topic, item.partitions or None)
+            except (BrokerFailed, InvalidRequest, NotFound, PermissionDenied) as error:
                 say(f"error: {item.group}: {error}")
                 status = REFUSED
         return status
 
     run(target, work)
+
+
+async def _register(client: Client, name: str, topic: str, partitions: int | None) -> None:
+    if is_pattern(topic) and partitions is None:
+        counts = [(await client.topic(item)).partitions for item in await matching(client, topic)]
+        partitions = max(counts, default=None)
+    await client.register_group(name, topic, partition_count=partitions)
+
+
+async def matching(client: Client, pattern: str) -> list[str]:
+    """Return the topics of a group. For a pattern, only those that the client may read."""
+    from cursus.layout import INTERNAL_TOPIC
+
+    if not is_pattern(pattern):
+        return [pattern]
+    names = await client.topics()
+    return [name for name in names if name != INTERNAL_TOPIC and topic_matches(pattern, name)]
 
 
 async def lags(client: Client, name: str) -> list[dict[str, Any]]:
@@ -81,7 +115,12 @@ async def lags(client: Client, name: str) -> list[dict[str, Any]]:
     is ``None``.
     """
     found = await client.group(name)
-    topic = found.topic_name
+    topics = await matching(client, found.topic_name)
+    return [row for topic in topics for row in await _topic_lags(client, found, topic)]
+
+
+async def _topic_lags(client: Client, found: GroupStatus, topic: str) -> list[dict[str, Any]]:
+    name = found.group_name
     owners = {part: member.member_id for member in found.members for part in member.assignments}
     committed = [await client.committed(name, topic, n) for n in range(found.partition_count)]
     rows = []

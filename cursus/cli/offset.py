@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from cursus.cli.completion import group_names
-from cursus.cli.group import lags, show_lags
+from cursus.cli.completion import group_names, topic_names
+from cursus.cli.files import read_file
+from cursus.cli.group import lags, matching, show_lags
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import REFUSED, Target, partitions_option, run, target_options
+from cursus.formats.topic_pattern import is_pattern, topic_matches
 
 if TYPE_CHECKING:
     from cursus.client import Client
@@ -37,9 +40,35 @@ def get(group: str, target: Target, as_json: bool) -> None:
     run(target, work)
 
 
+class _Move(NamedTuple):
+    """The planned change of one committed offset. ``end`` is the end of the log."""
+
+    topic: str
+    partition: int
+    old: int
+    new: int
+    end: int
+
+
+#: The new offset, or ``earliest`` or ``latest``, by topic and partition.
+_Wanted = Mapping[str, Mapping[int, int | str]]
+
+
 @offset.command()
-@click.argument("group", shell_complete=group_names)
-@click.option("--to", required=True, help="New offset: earliest, latest, or a number.")
+@click.argument("group", required=False, shell_complete=group_names)
+@click.option("--to", help="New offset: earliest, latest, or a number.")
+@click.option(
+    "--from",
+    "file",
+    metavar="FILE",
+    help="Take the offsets from this file, which `cursus restore` wrote. "
+    "Without GROUP, move all groups of the file.",
+)
+@click.option(
+    "--topic",
+    shell_complete=topic_names,
+    help="Use only this topic. A group on a pattern needs it with --to.",
+)
 @partitions_option
 @click.option(
     "--execute", is_flag=True, help="Commit the offsets. By default, the command only prints them."
@@ -47,8 +76,10 @@ def get(group: str, target: Target, as_json: bool) -> None:
 @target_options
 @json_option
 def reset(
-    group: str,
-    to: str,
+    group: str | None,
+    to: str | None,
+    file: str | None,
+    topic: str | None,
     partitions: tuple[int, ...],
     execute: bool,
     target: Target,
@@ -58,63 +89,132 @@ def reset(
 
     The group must have no members, because this command joins the group to commit the offsets. The
     broker refuses an offset below the committed one. To read older records again, use a new group.
+    If one group of a file cannot be moved, the command moves the others and exits with 1.
 
     \b
         cursus offset reset mail --to latest
         cursus offset reset mail --to latest --execute
+        cursus offset reset mail --from saved/positions.json --execute
     """
-    if to not in {"earliest", "latest"} and not to.isdigit():
+    if (to is None) == (file is None) or (to is not None and group is None):
+        raise click.UsageError("give a group and --to, or --from FILE")
+    if to not in {None, "earliest", "latest"} and not (to and to.isascii() and to.isdigit()):
         text = f"--to is earliest, latest or an offset, not {to!r}; records have no time"
         raise click.UsageError(text)
+    from_file = {} if file is None else _from_file(file, group, topic, partitions)
 
     async def work(client: Client) -> int:
-        found = await client.group(group)
-        plan, beyond = [], []
-        for item in (await client.offsets(found.topic_name))[: found.partition_count]:
-            if partitions and item.partition not in partitions:
-                continue
-            old = await client.committed(group, found.topic_name, item.partition)
-            new = int(to) if to.isdigit() else int(getattr(item, to))
-            row = {"topic": found.topic_name, "partition": item.partition, "old": old, "new": new}
-            plan.append({**row, "difference": new - old})
-            if new > item.latest:
-                beyond.append(f"partition {item.partition} ends at {item.latest}")
-        show(plan, as_json)
-        back = [str(row["partition"]) for row in plan if int(str(row["difference"])) < 0]
-        if back:
-            say(
-                f"offset_regression: the broker refuses lower offsets (partition {', '.join(back)})"
-                "; to read these records again, use a new group"
-            )
-            return REFUSED
-        if beyond:
-            say(
-                f"nothing was changed: {', '.join(beyond)}; the group would miss new records, "
-                "and its offsets could not go back"
-            )
-            return REFUSED
-        if not execute:
-            say("nothing was changed; repeat the command with --execute")
-            return 0
-        if found.members:
-            names = ", ".join(member.member_id for member in found.members)
-            say(f"the group has members; stop them first: {names}")
-            return REFUSED
-        wanted = {int(str(row["partition"])): int(str(row["new"])) for row in plan}
-        return await _move(client, group, found.topic_name, wanted)
+        from cursus.client import NotFound, PermissionDenied
+
+        wanted = from_file
+        if group is not None and to is not None:
+            wanted = {group: await _from_options(client, group, to, topic, partitions)}
+        plans, refusals = {}, {}
+        for name, offsets in wanted.items():
+            try:
+                plans[name] = await _plan(client, name, offsets)
+                if refusal := await _refusal(client, name, plans[name], execute):
+                    refusals[name] = refusal
+            except (NotFound, PermissionDenied) as error:
+                refusals[name] = f"error: {error}"
+        show([_row(file and name, move) for name in plans for move in plans[name]], as_json)
+        for name, moves in plans.items():
+            if execute and name not in refusals and (refusal := await _commit(client, name, moves)):
+                refusals[name] = refusal
+        for name, refusal in refusals.items():
+            say(f"group {name}: {refusal}" if file else refusal)
+        if len(refusals) < len(wanted):
+            if not execute:
+                say("nothing was changed; repeat the command with --execute")
+            elif refusals:
+                say(f"moved {len(wanted) - len(refusals)} of {len(wanted)} groups")
+        return REFUSED if refusals else 0
 
     run(target, work)
 
 
-async def _move(client: Client, group: str, topic: str, wanted: dict[int, int]) -> int:
-    """Commit the offsets as a member of the group, then check them."""
+def _row(group: str | None, move: _Move) -> dict[str, object]:
+    row = {"group": group} if group else {}
+    place = {"topic": move.topic, "partition": move.partition}
+    return {**row, **place, "old": move.old, "new": move.new, "difference": move.new - move.old}
+
+
+def _from_file(
+    file: str, group: str | None, topic: str | None, partitions: Sequence[int]
+) -> Mapping[str, _Wanted]:
+    from cursus.formats.positions import decode
+
+    found: dict[str, dict[str, dict[int, int]]] = {}
+    for item in read_file(file, decode):
+        chosen = group in {None, item.group} and topic in {None, item.topic}
+        if chosen and (not partitions or item.partition in partitions):
+            offsets = found.setdefault(item.group, {}).setdefault(item.topic, {})
+            offsets[item.partition] = item.offset
+    if not found:
+        raise click.ClickException(f"{file} has no position for this group, topic and partition")
+    return found
+
+
+async def _from_options(
+    client: Client, group: str, to: str, topic: str | None, partitions: Sequence[int]
+) -> _Wanted:
+    found = await client.group(group)
+    if topic is None and is_pattern(found.topic_name):
+        names = ", ".join(await matching(client, found.topic_name))
+        raise ValueError(f"the group reads {found.topic_name!r}; choose with --topic: {names}")
+    topic = topic or found.topic_name
+    count = min(found.partition_count, (await client.topic(topic)).partitions)
+    return {topic: dict.fromkeys(partitions or range(count), int(to) if to.isdigit() else to)}
+
+
+async def _plan(client: Client, group: str, wanted: _Wanted) -> list[_Move]:
+    from cursus.client import NotFound
+
+    found, moves = await client.group(group), []
+    for topic, offsets in wanted.items():
+        if not topic_matches(found.topic_name, topic):
+            raise NotFound(f"the group reads {found.topic_name}, not {topic}")
+        logs = (await client.offsets(topic))[: found.partition_count]
+        for partition, to in sorted(offsets.items()):
+            if not 0 <= partition < len(logs):
+                raise NotFound(f"the group does not read {topic} partition {partition}")
+            old = await client.committed(group, topic, partition)
+            new = to if isinstance(to, int) else int(getattr(logs[partition], to))
+            moves.append(_Move(topic, partition, old, new, logs[partition].latest))
+    return moves
+
+
+async def _refusal(client: Client, group: str, moves: Sequence[_Move], execute: bool) -> str | None:
+    """Return the reason against moving a group, if there is one."""
+    if back := [
+        f"{move.topic} partition {move.partition}" for move in moves if move.new < move.old
+    ]:
+        return (
+            f"offset_regression: the broker refuses lower offsets ({', '.join(back)})"
+            "; to read these records again, use a new group"
+        )
+    if beyond := [move for move in moves if move.new > move.end]:
+        ends = ", ".join(f"{m.topic} partition {m.partition} ends at {m.end}" for m in beyond)
+        return (
+            f"nothing was changed: {ends}; the group would miss new records, "
+            "and its offsets could not go back"
+        )
+    if execute and (members := (await client.group(group)).members):
+        names = ", ".join(member.member_id for member in members)
+        return f"the group has members; stop them first: {names}"
+    return None
+
+
+async def _commit(client: Client, group: str, moves: Sequence[_Move]) -> str | None:
+    """Commit the offsets as a member of the group. Return the reason if they are not there now."""
     from cursus.client import Consumer
 
-    async with Consumer(client, topic, group=group, commit=None) as consumer:
-        await consumer.commit(wanted)
-    for partition, new in wanted.items():
-        now = await client.committed(group, topic, partition)
-        if now != new:
-            say(f"partition {partition} is at {now}, not at {new}: somebody else has committed")
-            return REFUSED
-    return 0
+    for topic in dict.fromkeys(move.topic for move in moves):
+        async with Consumer(client, topic, group=group, commit=None) as consumer:
+            await consumer.commit({m.partition: m.new for m in moves if m.topic == topic})
+    for move in moves:
+        now = await client.committed(group, move.topic, move.partition)
+        if now != move.new:
+            where = f"{move.topic} partition {move.partition}"
+            return f"{where} is at {now}, not at {move.new}: somebody else has committed"
+    return None

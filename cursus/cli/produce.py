@@ -100,7 +100,7 @@ def produce(
 
     \b
         echo hello | cursus produce bills
-        cursus produce --jsonl -f salvaged.jsonl
+        cursus produce --jsonl -f chosen.jsonl
         cursus produce pictures --whole -f cat.png -f dog.png
 
     The exit code is 1 if the broker refused records, and 3 if the outcome of some records is

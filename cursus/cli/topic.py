@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from cursus.cli.completion import topic_names
+from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import Target, run, target_options
 
@@ -52,6 +52,11 @@ def _definition_options(command: Any) -> Any:
             click.option("--auth-policy", help="open, deny_write, deny_read or acl."),
             click.option("--read-acl", help="Principals that may read, separated by commas."),
             click.option("--write-acl", help="Principals that may write, separated by commas."),
+            click.option(
+                "--min-in-sync-replicas",
+                type=int,
+                help="Replicas that acks=all needs. A standalone broker has 1.",
+            ),
         ]
     ):
         option(command)
@@ -63,6 +68,17 @@ def _given(definition: dict[str, Any]) -> dict[str, Any]:
         name: value.split(",") if name.endswith("_acl") and value is not None else value
         for name, value in definition.items()
     }
+
+
+async def _exists(client: Client, name: str) -> bool:
+    """The list of topics does not tell, because it omits those that the client may not read."""
+    from cursus.client import NotFound
+
+    try:
+        await client.topic(name)
+    except NotFound:
+        return False
+    return True
 
 
 @topic.command()
@@ -88,16 +104,15 @@ def create(
         raise click.UsageError("give a name or --from FILE")
 
     async def work(client: Client) -> None:
-        existing = set(await client.topics())
         if name is not None:
-            if name in existing:
+            if await _exists(client, name):
                 raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
             show(await client.create_topic(name, **_given(definition)), as_json)
             return
         from cursus.formats.expectations import decode
 
         made = []
-        for item in decode(Path(str(file)).read_bytes()).topics:
+        for item in read_file(str(file), decode).topics:
             made.append(await client.create_topic(item.topic, **item.definition()))
         show(made, as_json)
 
@@ -143,8 +158,14 @@ def describe(name: str, target: Target, as_json: bool) -> None:
     """Print the definition and offsets of a topic."""
 
     async def work(client: Client) -> None:
+        from cursus.client import PermissionDenied
+
         definition = await client.topic(name)
-        offsets = await client.offsets(name)
+        try:
+            offsets = await client.offsets(name)
+        except PermissionDenied:
+            say(f"the offsets are not shown, because this client may not read {name}")
+            offsets = []
         if as_json:
             show({"definition": definition, "partitions": offsets}, True)
             return
@@ -167,7 +188,12 @@ def _confirmed(name: str, what: str, yes: bool) -> None:
 
 async def _loss(client: Client, name: str) -> str:
     """Describe what is deleted together with a topic."""
-    records = sum(item.latest - item.earliest for item in await client.offsets(name))
+    from cursus.client import PermissionDenied
+
+    try:
+        records = sum(item.latest - item.earliest for item in await client.offsets(name))
+    except PermissionDenied:
+        records = sum(item.hwm for item in (await client.describe(name)).partitions)
     groups = [
         group for group in await client.groups() if (await client.group(group)).topic_name == name
     ]

@@ -12,7 +12,8 @@ from __future__ import annotations
 import json
 import re
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
@@ -24,8 +25,9 @@ from inspect_db.cli.output import say, write_json, write_rows
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
-    from cursus.client import Client, TopicDefinition
+    from cursus.client import Client
     from cursus.formats.expectations import Expectations
+    from cursus.formats.topic_manifest import TopicDefinition
 
 Result = Literal["ok", "failed", "not checked"]
 #: The exit code for each result of a check.
@@ -109,43 +111,76 @@ def check_recovery(checks: Checks, url: str) -> None:
 async def check_definitions(checks: Checks, client: Client, expected: Expectations) -> None:
     """Check that all expected topics and groups exist, and that no group has committed offsets.
 
-    There must be no other topics.
+    There must be no other topics that the client may read.
     """
+    from dataclasses import asdict
+
     from cursus import layout
-    from cursus.client import NotFound
 
     problems = []
-    names = set(await client.topics()) - {layout.INTERNAL_TOPIC}
+    found = await _definitions(client, (item.topic for item in expected.topics))
+    others = set(found) - {layout.INTERNAL_TOPIC}
     for item in expected.topics:
-        names.discard(item.topic)
-        try:
-            found = await client.topic(item.topic)
-        except NotFound:
+        others.discard(item.topic)
+        if item.topic not in found:
             problems.append(f"{item.topic} is missing")
             continue
+        settings = asdict(found[item.topic]) | asdict(found[item.topic].policy)
         for field, wanted in item.definition().items():
-            if getattr(found, field) != wanted:
-                problems.append(f"{item.topic}: {field} is {getattr(found, field)}, not {wanted}")
-    problems += [f"{name} was not expected" for name in sorted(names)]
+            if settings[field] != wanted:
+                problems.append(f"{item.topic}: {field} is {settings[field]}, not {wanted}")
+    problems += [f"{name} was not expected" for name in sorted(others)]
     checks.add("topics", problems, f"{len(expected.topics)} as expected")
+    await _check_groups(checks, client, expected, found.keys() - {layout.INTERNAL_TOPIC})
 
-    problems = []
+
+async def _definitions(client: Client, also: Iterable[str]) -> dict[str, TopicDefinition]:
+    """The topics that the client may read, and the existing ones in ``also``."""
+    from cursus.client import NotFound
+
+    found = {}
+    for name in {*await client.topics(), *also}:
+        with suppress(NotFound):
+            found[name] = (await client.describe(name)).definition
+    return found
+
+
+async def _check_groups(
+    checks: Checks, client: Client, expected: Expectations, topics: Collection[str]
+) -> None:
+    from cursus.client import PermissionDenied
+    from cursus.formats.topic_pattern import topic_matches
+
+    problems, hidden = [], {}
     existing = await client.groups()
     for group in expected.groups:
-        if group.group not in existing:
-            problems.append(f"group {group.group} is missing")
+        name = group.group
+        if name not in existing:
+            problems.append(f"group {name} is missing")
             continue
-        status = await client.group(group.group)
+        status = await client.group(name)
         if status.topic_name != group.topic:
-            problems.append(f"group {group.group} reads {status.topic_name}, not {group.topic}")
-        for partition in range(status.partition_count):
-            if offset := await client.committed(group.group, status.topic_name, partition):
-                problems.append(f"group {group.group} partition {partition} is at offset {offset}")
-    checks.add("groups", problems, f"{len(expected.groups)} without offsets")
+            problems.append(f"group {name} reads {status.topic_name}, not {group.topic}")
+        for topic in sorted(item for item in topics if topic_matches(status.topic_name, item)):
+            try:
+                for partition in range(status.partition_count):
+                    if offset := await client.committed(name, topic, partition):
+                        where = f"partition {partition} is at offset {offset} in {topic}"
+                        problems.append(f"group {name} {where}")
+            except PermissionDenied:
+                hidden[name] = topic
+    checks.add("groups", problems, f"{len(expected.groups) - len(hidden)} without offsets")
+    for name, topic in hidden.items():
+        checks.skip(f"offsets of {name}", f"this client may not read {topic}")
 
 
-async def commit_and_restart(checks: Checks, client: Client, seconds: float) -> None:
-    """Check that a restart changes neither a test commit nor the definitions of topics."""
+async def commit_and_restart(
+    checks: Checks, client: Client, seconds: float, topics: Collection[str] = ()
+) -> None:
+    """Check that a restart changes neither a test commit nor the definitions of topics.
+
+    ``topics`` are compared even if the client may not read them.
+    """
     from cursus.client import Consumer, Producer
 
     name = f"bootstrap-check-{uuid.uuid4()}"
@@ -158,7 +193,7 @@ async def commit_and_restart(checks: Checks, client: Client, seconds: float) -> 
             for _ in range(_RECORDS):
                 await consumer.get(client.timeout)
             await consumer.commit()
-        before = {topic: await client.topic(topic) for topic in await client.topics()}
+        before = await _definitions(client, topics)
         checks.add("test commit", [], f"offset {_RECORDS}")
         if not await restarted(client, seconds):
             checks.skip("restart", f"the broker was not restarted within {seconds:g} s")
@@ -172,7 +207,7 @@ async def commit_and_restart(checks: Checks, client: Client, seconds: float) -> 
 
 
 async def _changed(client: Client, before: Mapping[str, TopicDefinition]) -> list[str]:
-    after = {topic: await client.topic(topic) for topic in await client.topics()}
+    after = await _definitions(client, before)
     return [f"{topic} has changed" for topic in before if after.get(topic) != before[topic]]
 
 
@@ -203,7 +238,7 @@ async def _run(
     async with target.client() as client:
         await check_definitions(checks, client, expected)
         if checks.status != _EXIT["failed"]:
-            await commit_and_restart(checks, client, seconds)
+            await commit_and_restart(checks, client, seconds, [t.topic for t in expected.topics])
             await asyncio.to_thread(check_ready, checks, health)
     return checks
 

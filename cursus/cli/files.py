@@ -1,0 +1,22 @@
+"""Read a file that the user names in an option."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import click
+
+_Value = TypeVar("_Value")
+
+
+def read_file(name: str, decode: Callable[[bytes], _Value], advice: str = "") -> _Value:
+    """Decode the file, or end the command with the name of the file and the cause."""
+    from cursus.formats.display import safe_text
+
+    try:
+        return decode(Path(name).read_bytes())
+    except (OSError, ValueError) as error:
+        cause = error.strerror if isinstance(error, OSError) else error
+        raise click.UsageError(safe_text(f"{name}: {cause}{advice}")) from None

@@ -1,0 +1,68 @@
+"""Commands on a topic that the client may write but not read (decision 92)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from cursus.client import Client
+from cursus.formats import expectations
+from inspect_db.cli.bootstrap_check import Checks, check_definitions
+
+EXPECTED = {
+    "topics": [
+        {"topic": "bills", "partitions": 1, "min_in_sync_replicas": 1},
+        {"topic": "box", "partitions": 2, "auth_policy": "deny_read"},
+    ],
+    "groups": [
+        {"group": "opener", "topic": "box"},
+        {"group": "mail", "topic": "bills"},
+        {"group": "watch", "topic": "bi*", "partitions": 3},
+    ],
+}
+
+
+@pytest.fixture
+def file(cursus, broker, tmp_path):
+    path = tmp_path / "expected.json"
+    path.write_text(json.dumps(EXPECTED))
+    assert cursus("topic", "create", "--from", str(path)).status == 0
+    return path
+
+
+def test_produce_needs_no_read_access(cursus, file):
+    assert cursus("produce", "box", "--key", "k", stdin=b"a\nb\n").status == 0
+    assert "exists" in cursus("topic", "create", "box").err
+    assert "up to 2 records" in cursus("topic", "delete", "box").err
+    assert cursus("topic", "alter", "box", "--auth-policy", "open").status == 0
+    assert cursus("consume", "box", "--until", "end").out == b"a\nb\n"
+
+
+def test_the_other_groups_of_a_file_are_registered(cursus, file):
+    found = cursus("group", "register", "--from", str(file))
+    assert (found.status, "error: opener:" in found.err) == (1, True)
+    assert cursus("group", "list").out.split() == [b"default-group", b"mail", b"watch"]
+    assert cursus("group", "describe", "watch", "--json").json["group"]["partition_count"] == 3
+
+
+def test_the_bootstrap_check_names_the_offsets_that_it_cannot_read(cursus, broker, file):
+    cursus("topic", "alter", "box", "--auth-policy", "open")
+    cursus("group", "register", "--from", str(file))
+    cursus("topic", "alter", "box", "--auth-policy", "deny_read")
+
+    async def check():
+        checks = Checks()
+        async with Client(f"127.0.0.1:{broker.port}") as client:
+            await check_definitions(checks, client, expectations.decode(file.read_bytes()))
+        return [(name, result) for name, result, _ in checks.found]
+
+    assert asyncio.run(check()) == [
+        ("topics", "ok"),
+        ("groups", "ok"),
+        ("offsets of opener", "not checked"),
+    ]
+    cursus("produce", "bills", stdin=b"a\n")
+    cursus("offset", "reset", "watch", "--topic", "bills", "--to", "1", "--execute")
+    assert ("groups", "failed") in asyncio.run(check())

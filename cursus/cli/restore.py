@@ -1,0 +1,251 @@
+"""``cursus restore``: send a salvage to a new broker."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from cursus.cli.files import read_file
+from cursus.cli.output import json_option, say, show
+from cursus.cli.target import REFUSED, Target, run, target_options
+from cursus.formats.terminal import counted
+
+if TYPE_CHECKING:
+    from cursus.client import Client
+    from cursus.restore import Plan, Progress
+
+#: The exit code if a part of the salvage cannot be carried over, as in ``inspect-db salvage``.
+_LEFT_OUT: Final = 3
+
+
+@click.command()
+@click.argument("directory", metavar="SALVAGE_DIR")
+@click.option("--execute", is_flag=True, help="Restore. By default, only the plan is printed.")
+@click.option("--topic", "only", multiple=True, help="Restore only this topic. Can be repeated.")
+@click.option(
+    "--expect",
+    metavar="FILE",
+    help="Take the settings of topics, and further groups, from this file, "
+    "which `inspect-db bootstrap-plan` wrote.",
+)
+@click.option("--edited", is_flag=True, help="Accept files that have changed since the salvage.")
+@click.option(
+    "--positions",
+    metavar="FILE",
+    help="Write the new positions of the groups here. Default: SALVAGE_DIR/positions.json.",
+)
+@target_options
+@json_option
+def restore(
+    directory: str,
+    execute: bool,
+    only: tuple[str, ...],
+    expect: str | None,
+    edited: bool,
+    positions: str | None,
+    target: Target,
+    as_json: bool,
+) -> None:
+    """Send the output of `inspect-db salvage` to a new broker.
+
+    The command creates the topics and groups, sends the records and aggregate snapshots, and reads
+    them back. It refuses topics that hold other records. After an interruption, repeat it: no
+    record is stored twice. It commits no offsets, but writes the new position of each group to a
+    file for `cursus offset reset --from`.
+
+    The exit code is 1 if the restore was refused or has stopped, and 3 if a part of the salvage
+    cannot be carried over.
+
+    \b
+        cursus restore saved
+        cursus restore saved --execute
+    """
+    from cursus import restore as library
+    from cursus.formats import expectations
+    from cursus.formats.positions import FILE_NAME
+
+    expected = read_file(expect, expectations.decode) if expect else None
+    file = Path(positions or Path(directory, FILE_NAME))
+    try:
+        salvage = library.Salvage(directory)
+    except library.RestoreError as error:
+        raise click.ClickException(_shown(error)) from error
+
+    async def work(client: Client) -> int:
+        report = salvage.report
+        total = sum(item.records for item in report.partitions) if report else None
+        try:
+            with _progress({"checking": total}) as progress:
+                plan = await library.plan(
+                    client, salvage, expected=expected, only=only, edited=edited, progress=progress
+                )
+        except library.RestoreError as error:
+            for reason in error.args:
+                say(f"error: {reason}")
+            say("nothing was changed")
+            return REFUSED
+        if plan.positions:
+            _check_place(file)
+        if not (as_json and execute):
+            show(_document(plan) if as_json else _rows(plan), as_json)
+        told = list(_messages(plan))
+        for text in told:
+            say(text)
+        if not execute:
+            say("nothing was changed; repeat the command with --execute")
+        elif await _execute(client, plan):
+            if as_json:
+                show(_document(plan), True)
+            for text in _messages(plan):
+                if text not in told:
+                    say(text)
+            _finish(plan, file)
+        else:
+            return REFUSED
+        return _LEFT_OUT if plan.left_out else 0
+
+    run(target, work)
+
+
+def _shown(error: Exception) -> str:
+    from cursus.formats.display import safe_text
+
+    return safe_text("; ".join(error.args))
+
+
+@contextmanager
+def _progress(totals: Mapping[str, int | None]) -> Iterator[Progress]:
+    """Show a bar for each stage that has begun."""
+    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+        yield lambda _stage, _records: None
+        return
+    from rich import progress as rich
+    from rich.console import Console
+
+    columns = (
+        rich.TextColumn("{task.description}"),
+        rich.BarColumn(),
+        rich.MofNCompleteColumn(),
+        rich.TimeRemainingColumn(),
+    )
+    with rich.Progress(*columns, console=Console(stderr=True), transient=True) as bars:
+        tasks: dict[str, rich.TaskID] = {}
+
+        def advance(stage: str, records: int) -> None:
+            if stage not in tasks:
+                tasks[stage] = bars.add_task(stage, total=totals.get(stage))
+            bars.advance(tasks[stage], records)
+
+        yield advance
+
+
+async def _execute(client: Client, plan: Plan) -> bool:
+    from cursus.client import CursusError
+    from cursus.restore import RestoreError, execute
+
+    parts = [item for topic in plan.topics for item in topic.partitions]
+    totals = {
+        "sending": sum(item.log.records - item.end for item in parts),
+        "comparing": sum(item.log.records for item in parts if item.end < item.log.records),
+        "snapshots": sum(item.snapshots.count for item in parts),
+    }
+    try:
+        with _progress(totals) as progress:
+            await execute(client, plan, progress)
+    except (CursusError, RestoreError) as error:
+        for reason in error.args if isinstance(error, RestoreError) else [error]:
+            say(f"error: {reason}")
+        say("the restore has stopped; remove the cause and repeat the command to continue")
+        return False
+    return True
+
+
+def _rows(plan: Plan) -> list[dict[str, Any]]:
+    from cursus.formats.topic_pattern import topic_matches
+
+    return [
+        {
+            "topic": topic.wanted.name,
+            "partitions": topic.wanted.partitions,
+            "records": sum(item.log.records for item in topic.partitions),
+            "on_broker": sum(item.end for item in topic.partitions),
+            "snapshots": sum(item.snapshots.count for item in topic.partitions),
+            "groups": sum(topic_matches(item.topic, topic.wanted.name) for item in plan.groups),
+        }
+        for topic in sorted(plan.topics, key=lambda topic: topic.wanted.name)
+    ]
+
+
+def _document(plan: Plan) -> dict[str, Any]:
+    from cursus.formats.display import safe_text
+
+    return {
+        "topics": _rows(plan),
+        "notes": list(map(safe_text, plan.notes)),
+        "left_out": list(map(safe_text, plan.left_out)),
+    }
+
+
+def _messages(plan: Plan) -> Iterator[str]:
+    yield from (f"note: {text}" for text in plan.notes)
+    yield (
+        "note: records get new offsets, and their retention begins again; "
+        "producer IDs and transactional IDs are not carried over"
+    )
+    yield from (f"left out: {text}" for text in plan.left_out)
+
+
+def _check_place(file: Path) -> None:
+    """Refuse now, and not after hours, if the positions cannot be written."""
+    from cursus.formats.positions import decode
+
+    if file.exists():
+        read_file(str(file), decode, "; name another file with --positions")
+    if not os.access(file.parent, os.W_OK | os.X_OK):
+        raise click.UsageError(f"cannot write {file}; name another file with --positions")
+
+
+def _write_positions(plan: Plan, file: Path) -> None:
+    """Replace the file in one step. It keeps the positions of topics that this run has skipped."""
+    from cursus.formats.positions import decode, encode
+
+    names = {topic.wanted.name for topic in plan.topics}
+    earlier = read_file(str(file), decode) if file.exists() else ()
+    kept = [item for item in earlier if item.topic not in names]
+    unfinished = file.with_name(f".{file.name}.{os.getpid()}")
+    try:
+        with unfinished.open("wb") as output:
+            output.write(encode([*kept, *(plan.positions or ())]))
+            output.flush()
+            os.fsync(output.fileno())
+        unfinished.replace(file)
+    except OSError as error:
+        raise click.ClickException(f"cannot write {file}: {error.strerror}") from error
+
+
+def _finish(plan: Plan, file: Path) -> None:
+    if plan.positions:
+        _write_positions(plan, file)
+        say(
+            "no offsets were committed, so groups read all records again; to skip what they have "
+            f"read: cursus offset reset --from {shlex.quote(str(file))}"
+        )
+    elif plan.positions is None:
+        say("no file of positions was written, because the salvage has no reliable offsets")
+    rows = _rows(plan)
+    counts = (
+        f"{counted(len(rows), 'topic')}, {counted(len(plan.groups), 'group')}, "
+        f"{counted(sum(row['records'] for row in rows), 'record')} and "
+        f"{counted(sum(row['snapshots'] for row in rows), 'snapshot')}"
+    )
+    if plan.whole:
+        say(f"complete: restored and compared {counts}")
+    else:
+        say(f"restored and compared {counts}; this may not be all of the old data, see above")

@@ -1,0 +1,22 @@
+"""Send a salvage to a new broker, as an ordinary client.
+
+The n-th record of a saved partition gets the offset n. So the broker's logs show how far a restore
+has come, and an interrupted restore needs no state of its own. No committed offset is set.
+
+::
+
+    source       the files of a salvage; reads them line by line and checks them
+    topics       the settings that each topic gets, and access for the restoring client
+    planning     compares the salvage with the broker, and names what cannot be carried over
+    records      sends the records of a partition, and reads them back
+    snapshots    the same for aggregate snapshots
+    execution    carries out a plan
+
+Source: docs/spec/runbook.md, "Clean bootstrap".
+"""
+
+from cursus.restore.execution import execute
+from cursus.restore.planning import Plan, plan
+from cursus.restore.source import Progress, RestoreError, Salvage
+
+__all__ = ["Plan", "Progress", "RestoreError", "Salvage", "execute", "plan"]

@@ -1,0 +1,83 @@
+"""Carry out a plan. Each step can be repeated, so the next run continues an interrupted one."""
+
+from __future__ import annotations
+
+from cursus.client import BrokerFailed, Client, InvalidRequest, NotFound
+from cursus.formats.salvage_report import SavedGroup
+from cursus.formats.terminal import counted
+from cursus.formats.topic_pattern import is_pattern
+from cursus.restore import records
+from cursus.restore.planning import Plan, TopicPlan, quiet
+from cursus.restore.source import Progress, RestoreError
+from cursus.restore.topics import accessible, settings_of
+
+
+async def execute(client: Client, plan: Plan, progress: Progress = quiet) -> None:
+    """Restore everything in ``plan``, and read it back. Later findings are added to the plan.
+
+    Raises :class:`RestoreError` or a ``CursusError``.
+    """
+    for topic in plan.topics:
+        unread = [item for item in topic.partitions if item.held is None]
+        if unread and topic.existing is not None:
+            async with accessible(client, topic.existing):
+                for item in unread:
+                    item.held = await records.compare(client, item.log, topic.existing, quiet)
+    for topic in plan.topics:
+        async with accessible(client, topic.wanted):
+            for group in [item for item in plan.groups if item.topic == topic.wanted.name]:
+                await _register(client, plan, group)
+            await _fill(client, plan, topic, progress)
+    for group in [item for item in plan.groups if is_pattern(item.topic)]:
+        await _register(client, plan, group)
+    for topic in plan.topics:
+        await _confirm(client, topic)
+
+
+async def _register(client: Client, plan: Plan, group: SavedGroup) -> None:
+    count = group.partitions if is_pattern(group.topic) else None
+    try:
+        await client.register_group(group.group, group.topic, partition_count=count)
+    except (BrokerFailed, InvalidRequest, NotFound) as error:
+        exists = group.group in await client.groups()
+        if exists and (await client.group(group.group)).topic_name == group.topic:
+            return  # it has fewer partitions, which the plan has named
+        plan.left_out.append(f"group {group.group} on {group.topic}: {error.message}")
+        plan.groups.remove(group)
+        plan.whole = False
+        if plan.positions is not None:
+            plan.positions = [item for item in plan.positions if item.group != group.group]
+
+
+async def _fill(client: Client, plan: Plan, topic: TopicPlan, progress: Progress) -> None:
+    removed = 0
+    for item in topic.partitions:
+        log = item.log
+        assert item.held is not None
+        if item.held.end < log.records:
+            await records.send(client, log, item.held, progress)
+            item.held = await records.compare(client, log, topic.wanted, progress)
+        item.end = item.held.end
+        removed += item.end - item.held.compared
+        if item.snapshots.count:
+            await item.snapshots.send(client, progress)
+    if removed:
+        plan.notes.append(
+            f"{topic.wanted.name}: retention or compaction has already removed "
+            f"{counted(removed, 'restored record')}"
+        )
+
+
+async def _confirm(client: Client, topic: TopicPlan) -> None:
+    """Compare the settings and the counts once more, after all changes."""
+    name = topic.wanted.name
+    found = await client.describe(name)
+    if settings_of(found.definition) != settings_of(topic.wanted):
+        raise RestoreError(f"{name} does not have the planned settings on the broker")
+    counts = {item.log.partition: item.log.records for item in topic.partitions}
+    for item in found.partitions:
+        if item.hwm != (count := counts.get(item.id, 0)):
+            raise RestoreError(
+                f"{name} partition {item.id} ends at offset {item.hwm}, but the salvage has "
+                f"{counted(count, 'record')}"
+            )

@@ -1,0 +1,292 @@
+"""The files of a salvage. :mod:`cursus.formats.salvage_report` describes them.
+
+Files are read line by line, so memory grows only with the number of aggregates in a partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cursus import layout
+from cursus.formats import record_lines, salvage_report
+from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
+from cursus.formats.record_lines import RecordLine, raw
+from cursus.formats.salvage_report import Report, Salvaged
+from cursus.formats.terminal import counted
+
+#: Called with the name of a stage, and the number of records that it has just finished.
+Progress = Callable[[str, int], None]
+#: Lines between two reports of progress. At the same points, Ctrl-C takes effect.
+_STEP: Final = 5000
+#: JSON needs at most six bytes for a byte of a record.
+_LONGEST_LINE: Final = 7 * MAX_RECORD_BYTES
+_SNAPSHOTS: Final = "snapshots"
+#: The folders that are never sent, and what they hold.
+_UNSENT: Final = {
+    "undecided": "records of aborted and undecided transactions",
+    "conflicting": "records with the offset of another record",
+    "doubtful": "records that may be wrong",
+    "doubtful-snapshots": "snapshots that may be wrong",
+}
+
+
+class RestoreError(Exception):
+    """The restore cannot begin or continue. Each argument is one reason."""
+
+
+class Content(NamedTuple):
+    """The fields of a record that a restore carries over."""
+
+    value: bytes
+    key: bytes
+    event_type: bytes
+    schema_version: int
+    aggregate_version: int
+    metadata: bytes
+
+
+class LinesFile:
+    """The records or the snapshots of one partition.
+
+    ``count`` and ``sha256`` are from the report, and ``None`` if the report does not have them.
+    """
+
+    def __init__(
+        self, path: Path, key: tuple[str, int], count: int | None, sha256: str | None
+    ) -> None:
+        self.path, self._key, self.count, self._sha256 = path, key, count, sha256
+        #: How the file differs from the report. :meth:`checked` sets this at the end of the file.
+        self.change: str | None = None
+
+    def __iter__(self) -> Iterator[tuple[RecordLine, Content]]:
+        if not self.path.exists():
+            return
+        for number, line in _lines(self.path):
+            try:
+                if (line.topic, line.partition) != self._key:
+                    raise ValueError("it must name {} and partition {}".format(*self._key))
+                yield line, _content(line)
+            except ValueError as error:
+                raise RestoreError(f"{self.path}: line {number}: {error}") from None
+
+    def checked(self) -> Iterator[tuple[RecordLine, Content]]:
+        """Iterate, and compare the file with the report."""
+        # The lines are encoded again, so that other line ends or encodings are no change.
+        digest, count = hashlib.sha256(), 0
+        for item in self:
+            digest.update(record_lines.encode(item[0]))
+            count += 1
+            yield item
+        if self.count is not None and count != self.count:
+            state = f"has {counted(count, 'line')}" if self.path.exists() else "is missing"
+            self.change = f"{self.path} {state}, but the salvage wrote {self.count:,}"
+        elif self._sha256 not in {None, digest.hexdigest()}:
+            self.change = f"{self.path} has changed since the salvage wrote it"
+
+
+def _lines(path: Path) -> Iterator[tuple[int, RecordLine]]:
+    try:
+        if not path.is_file():
+            raise ValueError("it is not a regular file")
+        with path.open("rb") as file:
+            pieces = iter(partial(file.readline, _LONGEST_LINE), b"")
+            for number, line in enumerate(record_lines.read(pieces), 1):
+                if line is not None:
+                    yield number, line
+    except OSError as error:
+        raise RestoreError(f"{path}: {error.strerror}") from error
+    except ValueError as error:
+        raise RestoreError(f"{path}: {error}") from None
+
+
+def _content(line: RecordLine) -> Content:
+    found = Content(
+        raw(line.value),
+        raw(line.key),
+        raw(line.event_type),
+        line.schema_version,
+        line.aggregate_version,
+        raw(line.metadata),
+    )
+    longest = max(len(found.key), len(found.event_type), len(found.metadata))
+    if longest > MAX_TEXT or len(found.value) > MAX_RECORD_BYTES:
+        raise ValueError("a field is too long for a record")
+    if not (0 <= found.schema_version < 1 << 32 and 0 <= found.aggregate_version < 1 << 64):
+        raise ValueError("a version is out of range")
+    return found
+
+
+@dataclass
+class SavedLog:
+    """One saved partition. :meth:`scan` sets the fields after ``saved``."""
+
+    topic: str
+    partition: int
+    file: LinesFile
+    snapshot_file: LinesFile
+    saved: Salvaged | None = None
+    events: bool = False
+    #: The number of records to send.
+    records: int = 0
+    #: The new offset for each old committed offset.
+    positions: dict[int, int] = field(default_factory=dict)
+    #: The number of events that follow a missing version, and that version, by aggregate.
+    held_back: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return f"{self.topic} partition {self.partition}"
+
+    def contents(self) -> Iterator[Content]:
+        """The records to send."""
+        return (content for _, content in self._sendable(self.file, {}, {}))
+
+    def _sendable(
+        self,
+        lines: Iterable[tuple[RecordLine, Content]],
+        versions: dict[bytes, int],
+        held_back: dict[bytes, tuple[int, int]],
+    ) -> Iterator[tuple[RecordLine, Content]]:
+        """Omit the events after a missing version.
+
+        With a single gap in its log, a broker refuses commands on all aggregates of a partition.
+        """
+        for item in lines:
+            key, version = item[1].key, item[1].aggregate_version
+            if self.events and key and version:
+                due = versions.get(key, 0) + 1
+                if version > due:
+                    held_back[key] = held_back.get(key, (0, 0))[0] + 1, due
+                    continue
+                versions[key] = max(version, due - 1)
+            yield item
+
+    async def scan(self, committed: Iterable[int], progress: Progress) -> dict[bytes, int]:
+        """Check and count the records, and find the new place of each ``committed`` offset.
+
+        Returns the version that each aggregate will have.
+        """
+        versions: dict[bytes, int] = {}
+        waiting, count = sorted(set(committed), reverse=True), 0
+        for line, _ in self._sendable(self.file.checked(), versions, self.held_back):
+            # Nobody knows whether a group has read a record without an offset, so it is unread.
+            while waiting and (line.offset is None or line.offset >= waiting[-1]):
+                self.positions[waiting.pop()] = count
+            count += 1
+            if count % _STEP == 0:
+                progress("checking", _STEP)
+                await asyncio.sleep(0)
+        progress("checking", count % _STEP)
+        self.records = count
+        self.positions.update(dict.fromkeys(waiting, count))
+        if self.saved is not None and not self.saved.complete:
+            # If the log has lost its end, records from the journal reuse offsets that were read.
+            read = max(count - self.saved.from_journal, 0)
+            self.positions = {old: min(new, read) for old, new in self.positions.items()}
+        return versions
+
+    def begins_with_event(self) -> bool:
+        """Is the first record the first event of an aggregate?"""
+        first = next((content for _, content in self.file), None)
+        return first is not None and bool(first.key) and first.aggregate_version == 1
+
+
+class Salvage:
+    """A directory that ``inspect-db salvage`` wrote. Raises :class:`RestoreError`.
+
+    ``report`` is ``None`` if the directory has no report. ``notes`` name the files that are not
+    sent. ``whole`` is true if the report shows that nothing of the old broker is missing.
+    """
+
+    def __init__(self, directory: str | Path) -> None:
+        self.directory = Path(directory)
+        self.notes: list[str] = []
+        self.whole = False
+        try:
+            self.report = self._report()
+            files = [
+                *self.directory.glob("[!.]*.jsonl"),
+                *self.directory.glob(f"{_SNAPSHOTS}/[!.]*.jsonl"),
+            ]
+            self.logs = (
+                self._listed(self.report, files) if self.report else self._found(sorted(files))
+            )
+            for folder, what in _UNSENT.items():
+                if any(self.directory.glob(f"{folder}/*.jsonl")):
+                    self.notes.append(f"not sent: {what}, in {self.directory / folder}")
+        except OSError as error:
+            raise RestoreError(f"{error.filename}: {error.strerror}") from error
+        seen: dict[tuple[str, int], SavedLog] = {}
+        for log in self.logs:
+            if (first := seen.setdefault((log.topic, log.partition), log)) is not log:
+                raise RestoreError(f"both {first.file.path} and {log.file.path} hold {log}")
+
+    def _report(self) -> Report | None:
+        here = self.directory
+        if here.is_file():
+            raise RestoreError(f"{here} is a file; name the directory of a salvage, unpacked")
+        names = {path.name for path in here.iterdir()}
+        if salvage_report.FILE_NAME in names:
+            path = here / salvage_report.FILE_NAME
+            try:
+                if not path.is_file():
+                    raise ValueError("it is not a regular file")
+                return salvage_report.decode(path.read_bytes())
+            except ValueError as error:
+                raise RestoreError(f"{path}: {error}") from None
+        if names & {layout.MANIFEST, layout.INTERNAL_TOPIC}:
+            raise RestoreError(f"{here} is a log directory; save it first with inspect-db salvage")
+        if any(here.glob("*.unfinished")) or any(here.glob("*/*.unfinished")):
+            raise RestoreError(f"the salvage in {here} was interrupted; repeat inspect-db salvage")
+        return None
+
+    def _listed(self, report: Report, files: list[Path]) -> list[SavedLog]:
+        logs = []
+        for item in report.partitions:
+            if Path(item.file).name != item.file or "\0" in item.file:
+                raise RestoreError(f"the report names {item.file}, which is not a file name")
+            key = (item.topic, item.partition)
+            records = LinesFile(self.directory / item.file, key, item.records, item.sha256)
+            snapshots = LinesFile(
+                self.directory / _SNAPSHOTS / item.file, key, item.snapshots, item.snapshots_sha256
+            )
+            logs.append(SavedLog(*key, records, snapshots, item))
+        known = {file.path for log in logs for file in (log.file, log.snapshot_file)}
+        for path in sorted(set(files) - known):
+            self.notes.append(f"not sent: {path}, because the salvage did not write this file")
+        counts = Counter(log.topic for log in logs)
+        declared = {item.topic: item.definition for item in report.topics}
+        self.whole = (
+            report.complete
+            and report.offsets_replayed
+            and not (report.only_topic or self.notes)
+            and counts == {name: item and item.partitions for name, item in declared.items()}
+        )
+        return logs
+
+    def _found(self, files: list[Path]) -> list[SavedLog]:
+        """Without a report, only the lines name the topic. The name of a file can be a digest."""
+        logs: dict[str, SavedLog] = {}
+        for path in files:
+            number, line = next(_lines(path), (0, None))
+            if line is None:
+                raise RestoreError(f"{path} is empty, but a salvage writes no empty files")
+            if line.topic is None or line.partition is None:
+                raise RestoreError(f"{path}: line {number}: it must name its topic and partition")
+            key = (line.topic, line.partition)
+            records, snapshots = (
+                LinesFile(self.directory / folder / path.name, key, None, None)
+                for folder in ("", _SNAPSHOTS)
+            )
+            logs.setdefault(path.name, SavedLog(*key, records, snapshots))
+        if not logs:
+            inner = next(self.directory.glob(f"*/{salvage_report.FILE_NAME}"), None)
+            hint = f"; there is one in {inner.parent}" if inner else ""
+            raise RestoreError(f"{self.directory} is not a salvage: it has no records{hint}")
+        return list(logs.values())

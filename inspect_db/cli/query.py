@@ -88,7 +88,8 @@ def command(
 
     with questioned(database, evidence, parameters(attached)) as connection:
         if name is not None:
-            columns, rows = run(connection, get(name), values)
+            query = get(name, deprecated_columns=form in {"json", "jsonl", "csv"})
+            columns, rows = run(connection, query, values)
         else:
             columns, rows = execute_typed(connection, sql or "", values)
         count = write_rows(columns, rows, form)

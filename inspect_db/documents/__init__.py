@@ -87,3 +87,18 @@ def findings_where(rows: Rows, condition: str, values: Sequence[Any]) -> Object:
             rows, f"select count(*) from findings as f where {condition}", values
         ),
     }
+
+
+def uncommitted(rows: Rows, where: str, values: Sequence[Any]) -> Object:
+    """The partitions that a group reads, but for which it has never committed an offset."""
+    source = f"from group_partitions where committed_offset is null and {where}"
+    return {
+        "uncommitted": objects(
+            rows,
+            "select group_name, topic, partition, committed_offset, log_start, log_end, unread, "
+            f"unreachable, place, disputed {source} "
+            f"order by group_name, topic, partition limit {LINES}",
+            values,
+        ),
+        "uncommitted_total": total(rows, f"select count(*) {source}", values),
+    }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.documents import LINES, Object, findings_where, first, objects, total
+from inspect_db.documents import LINES, Object, findings_where, first, objects, total, uncommitted
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, from_name
 
@@ -102,6 +102,7 @@ def _committed(rows: Rows, name: SqlName) -> Object:
         "committed_total": total(
             rows, "select count(*) from committed_offsets where group_name = ?", (name,)
         ),
+        **uncommitted(rows, "group_name = ?", (name,)),
     }
 
 

@@ -12,6 +12,7 @@ from inspect_db.documents import (
     objects,
     plain,
     total,
+    uncommitted,
 )
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, from_name
@@ -133,6 +134,7 @@ def partition(rows: Rows, name: SqlName, number: int | str) -> Object | None:
             "select count(*) from committed_offsets where topic = ? and partition = ?",
             address,
         ),
+        **uncommitted(rows, "topic = ? and partition = ?", address),
         **findings_where(
             rows,
             "f.file_id in (select file_id from files where topic = ? and partition = ?)",

@@ -4,7 +4,8 @@
 -- how to read: `unread` is the number of records that the group will still receive. `unreachable`
 --   is the number of records that the group will not receive because they follow an error in their
 --   file. If `place` is `beyond_end`, the committed offset is after the end of the log. The group
---   will then miss all new records until the log reaches the committed offset.
+--   will then miss all new records until the log reaches the committed offset. A partition
+--   for which the group has never committed has no `committed_offset`, and all its records count.
 -- parameter group: Name of the group; all groups if omitted.
 select
     group_name,
@@ -17,7 +18,7 @@ select
     log_end,
     committed_at,
     disputed
-from committed_offsets
+from group_partitions
 where :group is null
    or group_name = :group
 order by unread desc, group_name, topic, partition

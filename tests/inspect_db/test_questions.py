@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sqlite3
 from pathlib import Path
@@ -26,7 +27,7 @@ SMALL = (
     *("offset-goes-backwards", "open-transaction-without-journal", "producers-ahead"),
     *("recreated-group-wrong-order", "registration-lost-first-segment-missing"),
 )
-ACCIDENTS = 500
+ACCIDENTS = int(os.environ.get("ACCIDENTS", "100"))  # make fuzz: 500
 AT_ONCE = 50
 
 
@@ -43,7 +44,7 @@ def test_the_command_gives_the_right_rows(name: str, where: str) -> None:
         return
     assert done.exit_code == 0, done.output
     found = [[row[column] for column in question.columns] for row in json.loads(done.stdout)]
-    assert help_.unordered(found) == help_.unordered(question.answers[where])
+    assert help_.unordered(question.listed(found)) == help_.unordered(question.answers[where])
 
 
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
@@ -57,7 +58,7 @@ def test_plain_sqlite_gives_the_right_rows(name: str, where: str) -> None:
     found = connection.execute(query.sql, given).fetchall()
     connection.close()
     rows = [[row[column] for column in question.columns] for row in found]
-    assert help_.unordered(rows) == help_.unordered(question.answers[where])
+    assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
 
 
 @pytest.fixture(scope="module")
@@ -76,7 +77,7 @@ def test_datasette_gives_the_right_rows(served: Site, name: str, where: str) -> 
     found = served.get(address, params={"_shape": "objects", **given}).json()
     assert not found["truncated"]
     rows = [[row[column] for column in question.columns] for row in found["rows"]]
-    assert help_.unordered(rows) == help_.unordered(question.answers[where])
+    assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
 
 
 @pytest.mark.parametrize("name", sorted(help_.QUESTIONS))
@@ -95,7 +96,16 @@ def test_the_second_opinion_is_right_too(name: str, where: str) -> None:
         for key, value in question.parameters.items()
     ]
     found = ANSWERS[name](Directory(help_.log_dir(where)), *given)
-    assert help_.unordered(found) == help_.unordered(question.answers[where])
+    assert help_.unordered(question.listed(found)) == help_.unordered(question.answers[where])
+
+
+@pytest.mark.parametrize("where", help_.QUESTIONS["unread"].answers)
+def test_unread_counts_partitions_without_a_commit(where: str) -> None:
+    columns = help_.QUESTIONS["unread"].columns
+    done = CliRunner().invoke(cli, ["query", str(help_.database(where)), "unread", "--json"])
+    found = [[row[column] for column in columns] for row in json.loads(done.stdout)]
+    wanted = ANSWERS["unread"](Directory(help_.log_dir(where)))
+    assert help_.unordered(found) == help_.unordered(wanted)
 
 
 @pytest.mark.slow

@@ -6,10 +6,12 @@ import re
 from collections import Counter
 
 import pytest
+from click.testing import CliRunner
 from support import database_help
 from support.released_databases import DAMAGED, FIXTURES, OLDER, recorded, stored
 
 from inspect_db import queries_catalogue
+from inspect_db.cli.program import cli
 from inspect_db.database import empty_database, reading, schema_scripts
 from inspect_db.sql_scripts import expand
 from inspect_db.values import difference, number
@@ -51,7 +53,18 @@ def test_the_queries_of_schema_2_give_the_recorded_answers(name):
 def test_the_queries_of_schema_4_give_the_recorded_answers(name):
     with reading(str(stored(4, name))) as connection:
         for query, expected in recorded(4, name)["queries"].items():
-            assert answer(connection, query, expected) == expected["rows"], query
+            found = answer(connection, query, expected)
+            if query == "unread":  # schema 4 wrongly left out partitions without a commit
+                at = expected["columns"].index("committed_offset")
+                found = [row for row in found if row[at] is not None]
+            assert found == expected["rows"], query
+
+
+@pytest.mark.parametrize("form", ["--json", "--jsonl", "--csv"])
+def test_the_command_prints_the_columns_of_schema_2_for_programs(form):
+    done = CliRunner().invoke(cli, ["query", str(stored(4, OLDER)), "space", form])
+    assert done.exit_code == 0, done.output
+    assert {"class", "kind", "files", "bytes"} <= set(re.findall(r"\w+", done.stdout))
 
 
 @pytest.mark.parametrize("name", FIXTURES)

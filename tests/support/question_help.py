@@ -32,6 +32,12 @@ class Question:
         """Name of the directory that takes the place of the other one."""
         return self.parameters.get("backup")
 
+    def listed(self, rows: Any) -> Any:
+        """The rows that the file lists. ``unread.json`` says it omits those without a commit."""
+        if self.name != "unread":
+            return rows
+        return [row for row in rows if row[self.columns.index("committed_offset")] is not None]
+
 
 def _read(path: Path) -> Question:
     found = json.loads(path.read_text("utf-8"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from fnmatch import fnmatchcase
 from itertools import pairwise
 from typing import Any
 
@@ -464,10 +465,30 @@ def _committed(directory: Directory) -> list[tuple[str, str, int, int, str | Non
     ]
 
 
+def _never_committed(directory: Directory) -> list[tuple[str, str, int, None, None]]:
+    found = []
+    for name, group in Replay(directory).groups.items():
+        pattern, count = group.entry.topic, group.entry.count
+        if "*" in pattern or "?" in pattern:
+            read = [
+                (topic, partition)
+                for topic, partition in directory.logs()
+                if fnmatchcase(topic, pattern) and topic != "__consumer_offsets"
+            ]
+        else:
+            read = [(pattern, partition) for partition in range(min(count, 1024))]
+        found += [
+            (name, topic, partition, None, None)
+            for topic, partition in read
+            if partition < count and partition not in group.offsets.get(topic, {})
+        ]
+    return found
+
+
 def unread(directory: Directory) -> Rows:
     logs = directory.logs()
     rows: Rows = []
-    for group, topic, partition, offset, _ in _committed(directory):
+    for group, topic, partition, offset, _ in _committed(directory) + _never_committed(directory):
         log = logs.get((topic, partition), [])
         records = [record for each in log for record in each.records]
         reachable = {r.offset for r in records if r.reachable}
@@ -475,18 +496,18 @@ def unread(directory: Directory) -> Rows:
         place = "in_log"
         if not log:
             place = "no_log"
-        elif offset < log[0].base:
+        elif offset is not None and offset < log[0].base:
             place = "below_start"
-        elif offset > end:
+        elif offset is not None and offset > end:
             place = "beyond_end"
-        data = {r.offset for r in records if not r.control and r.offset >= offset}
+        data = {r.offset for r in records if not r.control and r.offset >= (offset or 0)}
         to_read = {r.offset for r in records if r.reachable and not r.control} & data
         rows.append(
             [
                 group,
                 topic,
                 partition,
-                number(offset),
+                None if offset is None else number(offset),
                 place,
                 len(to_read),
                 len(data - reachable),

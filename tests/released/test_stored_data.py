@@ -82,6 +82,25 @@ def test_expectations_and_salvage_fill_a_new_broker(release, tmp_path):
         assert runtime.storage.topics["carts"].event_sourcing
 
 
+@releases_with("salvage")
+@pytest.mark.parametrize("expect", [False, True])
+def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path):
+    kept = HERE / release
+    command = [Path(sys.executable).with_name("cursus"), "restore", kept / "salvage", "--execute"]
+    command += ["--expect", kept / "expectations.json"] * expect
+    with RunningBroker(tmp_path / "logs") as broker:
+        command.append(f"--broker=127.0.0.1:{broker.port}")
+        said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    assert "lacks the settings of topics, empty topics and partitions, groups" in said
+    assert ("access for everyone" in said) != expect
+    assert "complete" not in said
+    with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
+        assert parcels(runtime.storage) == PARCELS
+        assert (
+            ("readers" in runtime.storage.groups) == ("carts" in runtime.storage.topics) == expect
+        )
+
+
 @releases_with("profiles.yaml")
 @pytest.mark.parametrize(
     ("profile", "expected"),

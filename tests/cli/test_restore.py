@@ -1,0 +1,270 @@
+"""``cursus restore`` and the positions that it writes, with a small salvage of a real directory."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+
+import pytest
+from server.running import RunningBroker
+
+from cursus import restore
+from cursus.broker.blocking import BlockingRuntime
+from cursus.client import sync
+from cursus.formats.record import Record
+from cursus.restore import records
+from inspect_db.salvage import salvage
+
+ORDERS = [(b"a", b"one"), (b"", b""), (b"\xff k", b" \x00\xff\n"), (b"a", b"four"), (b"b", b"five")]
+EVENTS = [(b"x", 1), (b"y", 1), (b"x", 2), (b"y", 2), (b"x", 3)]
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("old")
+    with RunningBroker(folder / "logs") as old, sync.Client(f"127.0.0.1:{old.port}") as client:
+        client.create_topic("orders", 2, idempotent=True, min_in_sync_replicas=1)
+        client.create_topic("carts", 1, event_sourcing=True)
+        client.create_topic("audit", 1)
+        client.register_group("mail", "orders")
+        client.register_group("auditor", "audit")
+        client.register_group("watch", "*r*s", partition_count=1)
+        client.create_topic("audit", auth_policy="acl", read_acl=["eve"], write_acl=["ann"])
+    with BlockingRuntime.start(str(folder / "logs")) as runtime:
+        storage = runtime.storage
+        storage.publish("orders", 0, [Record(key=key, payload=value) for key, value in ORDERS])
+        storage.publish("audit", 0, [Record(payload=b"secret")])
+        events = [Record(key=key, payload=b"e", aggregate_version=n) for key, n in EVENTS]
+        storage.publish("carts", 0, events)
+        for key, version in ((b"x", 1), (b"y", 2), (b"x", 3)):
+            storage.aggregates("carts", 0).save_snapshot(key, version, b"state %d" % version)
+        storage.commit_offsets("mail", "orders", {0: 3})
+        storage.commit_offsets("watch", "orders", {0: 5})
+        storage.commit_offsets("watch", "carts", {0: 2})
+        storage.commit_offsets("auditor", "audit", {0: 1})
+    salvage(str(folder / "logs"), str(folder / "saved"))
+    return folder
+
+
+@pytest.fixture
+def saved(original, tmp_path):
+    return shutil.copytree(original / "saved", tmp_path / "saved")
+
+
+@pytest.fixture
+def client(broker):
+    with sync.Client(f"127.0.0.1:{broker.port}") as found:
+        yield found
+
+
+def edit(path, change):
+    path.write_bytes(b"".join(change(path.read_bytes().splitlines(keepends=True))))
+
+
+def values(client, topic):
+    with sync.Consumer(client, topic, until="end") as consumer:
+        return [(record.key, record.value) for record in consumer]
+
+
+def positions(saved):
+    found = json.loads((saved / "positions.json").read_bytes())["positions"]
+    return {(item["group"], item["topic"]): item["offset"] for item in found}
+
+
+def test_the_plan_changes_nothing(cursus, client, saved):
+    found = cursus("restore", str(saved))
+    assert found.status == 0
+    assert [(row["topic"], row["records"], row["snapshots"]) for row in found.rows] == [
+        ("audit", "1", "0"),
+        ("carts", "5", "3"),
+        ("orders", "5", "0"),
+    ]
+    assert "everyone may read and write" in found.err
+    assert client.topics() == ("__consumer_offsets",)
+    assert not (saved / "positions.json").exists()
+
+
+def test_everything_arrives_once_and_no_offset_is_set(cursus, client, saved, tmp_path):
+    for _ in range(2):
+        found = cursus("restore", str(saved), "--execute")
+        assert found.status == 0, found.err
+        assert "complete: restored and compared 3 topics, 4 groups, 11 records and 3" in found.err
+    assert values(client, "orders") == ORDERS
+    orders, audit = (client.describe(name).definition for name in ("orders", "audit"))
+    assert (orders.partitions, orders.idempotent, orders.policy.min_in_sync_replicas) == (
+        2,
+        True,
+        1,
+    )
+    assert (audit.policy.auth_policy, audit.policy.read_acl) == ("acl", ("eve",))
+    groups = {name: client.group(name).topic_name for name in client.groups()}
+    assert groups == {
+        "auditor": "audit",
+        "default-group": "orders",
+        "mail": "orders",
+        "watch": "*r*s",
+    }
+    assert client.committed("mail", "orders", 0) == 0
+    salvage(str(tmp_path / "logs"), str(tmp_path / "again"))
+    for name in ("audit-0.jsonl", "carts-0.jsonl", "snapshots/carts-0.jsonl"):
+        assert (tmp_path / "again" / name).read_bytes() == (saved / name).read_bytes()
+
+
+def test_positions_follow_the_records_and_are_applied_on_request(cursus, client, saved):
+    edit(saved / "orders-0.jsonl", lambda lines: lines[2:])
+    assert cursus("restore", str(saved), "--execute", "--edited").status == 0
+    file = str(saved / "positions.json")
+    assert cursus("offset", "reset", "--from", file).status == 1
+    assert (
+        cursus("offset", "reset", "watch", "--from", file, "--topic", "carts", "--execute").status
+        == 0
+    )
+    assert [client.committed("watch", topic, 0) for topic in ("carts", "orders")] == [2, 0]
+    assert client.committed("mail", "orders", 0) == 0
+    found = cursus("offset", "reset", "--from", file, "--execute")
+    assert found.status == 1
+    assert "group auditor: error" in found.err
+    assert "moved 2 of 3 groups" in found.err
+    assert cursus("consume", "orders", "--group", "mail", "--until", "end").out == b"four\nfive\n"
+    lags = [(row["topic"], row["lag"]) for row in cursus("offset", "get", "watch").rows]
+    assert lags == [("carts", "3"), ("orders", "0")]
+
+
+def test_a_group_on_a_pattern_needs_a_topic(cursus, client, saved):
+    cursus("restore", str(saved), "--execute")
+    found = cursus("offset", "reset", "watch", "--to", "4", "--execute")
+    assert (found.status, "--topic: carts, orders" in found.err) == (2, True)
+    assert cursus("offset", "reset", "mail", "--to", "4", "--topic", "carts").status == 1
+    assert cursus("offset", "reset", "mail", "--to", "0", "--partition", "7").status == 1
+    assert (
+        cursus("offset", "reset", "watch", "--to", "4", "--topic", "carts", "--execute").status == 0
+    )
+    assert [client.committed("watch", topic, 0) for topic in ("carts", "orders")] == [4, 0]
+
+
+def test_unreliable_offsets_give_no_positions(cursus, broker, saved):
+    edit(
+        saved / "salvage.json",
+        lambda text: [t.replace(b'played": true', b'played": false') for t in text],
+    )
+    found = cursus("restore", str(saved), "--execute")
+    assert (found.status, "complete" in found.err) == (0, False)
+    assert not (saved / "positions.json").exists()
+
+
+def test_topics_restored_one_by_one_share_the_file_of_positions(cursus, broker, saved):
+    for topic in ("orders", "carts"):
+        found = cursus("restore", str(saved), "--execute", "--topic", topic)
+        assert (found.status, "complete" in found.err) == (0, False)
+    assert positions(saved) == {
+        ("mail", "orders"): 3,
+        ("watch", "orders"): 5,
+        ("watch", "carts"): 2,
+    }
+
+
+@pytest.mark.parametrize(
+    ("topic", "partition", "count"),
+    [("orders", 0, 1), ("orders", 0, 6), ("orders", 1, 1), ("audit", 0, 1)],
+)
+def test_a_topic_with_other_records_is_refused(cursus, client, saved, topic, partition, count):
+    client.create_topic("orders", 2, idempotent=True)
+    client.create_topic("audit", 1)
+    cursus("produce", topic, "--partition", str(partition), stdin=b"foreign\n" * count)
+    client.create_topic("audit", auth_policy="deny_read")
+    found = cursus("restore", str(saved), "--execute")
+    assert found.status == 1
+    assert f"{topic} partition {partition} holds other records" in found.err
+    assert "carts" not in client.topics()
+    assert client.topic("audit").auth_policy == "deny_read"
+
+
+def test_an_existing_topic_gets_the_saved_settings_if_it_can(cursus, client, saved):
+    client.create_topic("orders", 2)
+    assert "idempotent cannot change" in cursus("restore", str(saved), "--execute").err
+    client.delete_topic("orders")
+    client.create_topic("orders", 1, idempotent=True, retention_hours=1)
+    found = cursus("restore", str(saved), "--execute")
+    assert "changes partitions from 1 to 2, retention_hours from 1 to 0" in found.err
+    assert (client.topic("orders").partitions, values(client, "orders")) == (2, ORDERS)
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        (lambda lines: lines[:-1], "has 4 lines, but the salvage wrote 5"),
+        (lambda lines: [*lines[:-1], lines[-1][:20]], "orders-0.jsonl: line 5"),
+        (lambda lines: [line.replace(b"one", b"two") for line in lines], "has changed since"),
+        (lambda lines: [line.replace(b'n":0', b'n":1') for line in lines], "must name orders and"),
+    ],
+)
+def test_a_changed_file_is_refused_before_anything_is_sent(cursus, client, saved, change, text):
+    edit(saved / "orders-0.jsonl", change)
+    found = cursus("restore", str(saved), "--execute")
+    assert (found.status, text in found.err) == (1, True), found.err
+    assert client.topics() == ("__consumer_offsets",)
+
+
+def test_other_line_ends_and_encodings_are_no_change(cursus, broker, saved):
+    for path in (saved / "orders-0.jsonl", saved / "salvage.json"):
+        path.write_bytes(path.read_bytes().decode().replace("\n", "\r\n").encode("utf-16"))
+    assert "complete:" in cursus("restore", str(saved), "--execute").err
+
+
+def test_a_missing_event_costs_only_its_aggregate(cursus, client, saved):
+    edit(saved / "carts-0.jsonl", lambda lines: lines[:2] + lines[3:])
+    found = cursus("restore", str(saved), "--execute", "--edited")
+    assert found.status == 3
+    assert "left out: carts partition 0: 1 event of x, because version 2 is missing" in found.err
+    assert "left out: carts partition 0: 1 snapshot" in found.err
+    store = sync.EventStore(client, "carts")
+    assert [(store.version(key), store.snapshot(key).value) for key in "xy"] == [
+        (1, b"state 1"),
+        (2, b"state 2"),
+    ]
+
+
+def test_the_wrong_folder_is_named(cursus, broker, original, saved):
+    assert "is a log directory" in cursus("restore", str(original / "logs")).err
+    assert f"there is one in {original / 'saved'}" in cursus("restore", str(original)).err
+    assert "is a file" in cursus("restore", str(saved / "salvage.json")).err
+    assert "No such file" in cursus("restore", str(saved / "nothing")).err
+    (saved / "carts-0.jsonl").rename(saved / "carts-0.jsonl.unfinished")
+    assert "carts-0.jsonl is missing" in cursus("restore", str(saved)).err
+    (saved / "salvage.json").unlink()
+    assert "was interrupted" in cursus("restore", str(saved)).err
+
+
+def test_a_late_batch_of_a_killed_restore_is_not_stored_twice(broker, client, saved, monkeypatch):
+    from cursus.client import Client
+
+    async def overlap():
+        async with Client(f"127.0.0.1:{broker.port}") as connection:
+            first, second = [await restore.plan(connection, restore.Salvage(saved)) for _ in "12"]
+            await restore.execute(connection, first)
+            monkeypatch.setattr(records, "_BATCH_BYTES", 250)
+            await restore.execute(connection, second)
+
+    asyncio.run(overlap())
+    assert values(client, "orders") == ORDERS
+    assert len(values(client, "carts")) == len(EVENTS)
+
+
+def test_with_logins_only_the_principal_is_admitted(
+    cursus, saved, tmp_path, transport, monkeypatch
+):
+    users = "root:secret:*"
+    with RunningBroker(
+        tmp_path / "new", None, transport, enable_sasl="true", sasl_users=users
+    ) as new:
+        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{new.port}")
+        monkeypatch.setenv("CURSUS_CA", transport.certificate or "")
+        assert cursus("restore", str(saved), "--execute").status == 1
+        monkeypatch.setenv("CURSUS_PRINCIPAL", "root")
+        monkeypatch.setenv("CURSUS_TOKEN", "secret")
+        found = cursus("restore", str(saved), "--execute")
+        assert "so root may read and write" in found.err
+        assert "complete:" in found.err
+        audit = cursus("topic", "describe", "audit", "--json").json["definition"]
+        assert (audit["read_acl"], audit["write_acl"]) == (["eve"], ["ann"])

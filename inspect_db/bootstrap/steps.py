@@ -82,11 +82,11 @@ def steps(target: Target, *, safe: bool) -> Steps:
             f"deletes only if the checks still pass and the archive is identical. {rest}",
             (" && ".join(remove), f"ls -A {here}") if safe else withheld,
         ),
-        *_new_broker(target.settings, expect),
+        *_new_broker(target.settings, expect, saved if target.has_records else None),
     )
 
 
-def _new_broker(settings: Mapping[str, Any], expect: str) -> Steps:
+def _new_broker(settings: Mapping[str, Any], expect: str, saved: str | None) -> Steps:
     host = str(settings.get("host") or "")
     host = "localhost" if host in {"", "0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
     address = f"{host}:{settings.get('broker_port', 9000)}"
@@ -102,19 +102,20 @@ def _new_broker(settings: Mapping[str, Any], expect: str) -> Steps:
         if key in settings
     )
     text = "Start the current broker, and create topics and groups. Read the file first."
+    fill = [f"cursus {noun}{broker} --from {expect}" for noun in ("topic create", "group register")]
+    if saved is not None:
+        text = (
+            "Start the current broker, and restore the topics, groups and records. "
+            "Read the file of expectations and the plan of the restore first."
+        )
+        restore = f"cursus restore {saved}{broker} --expect {expect}"
+        fill = [restore, f"{restore} --execute"]
     if settings.get("use_tls"):
         text += " Here and in step 7, add --ca if the certificate is from a private authority."
     if settings.get("enable_sasl"):
         text += " Set CURSUS_PRINCIPAL and CURSUS_TOKEN to log in."
     return (
-        (
-            text,
-            (
-                "systemctl start cursus",
-                f"cursus topic create{broker} --from {expect}",
-                f"cursus group register{broker} --from {expect}",
-            ),
-        ),
+        (text, ("systemctl start cursus", *fill)),
         (
             "Check the new broker.",
             (f"inspect-db bootstrap-check{broker}{pages} --expect {expect}",),

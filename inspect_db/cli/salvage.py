@@ -47,7 +47,7 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     \b
     Example:
       inspect-db salvage /var/lib/cursus -o saved
-      cat saved/*.jsonl | cursus produce --jsonl
+      cursus restore saved
     """
     import msgspec
 

@@ -194,7 +194,7 @@ def test_the_last_steps_use_the_given_file_and_ports(logs):
     steps = plan(str(logs), settings, expect="my topics.json").steps
     for line in (*steps[5][1][1:], *steps[6][1]):
         assert "--broker localhost:9001 --tls" in line
-        assert shlex.split(line)[-1] == os.path.abspath("my topics.json")
+        assert f"--expect {shlex.quote(os.path.abspath('my topics.json'))}" in line
     assert "--health http://localhost:9081/ready" in steps[6][1][0]
 
 

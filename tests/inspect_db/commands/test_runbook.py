@@ -116,10 +116,8 @@ def test_the_eight_steps(
     assert found == json.loads(Path("report.json").read_bytes())
     assert "bootstrap-check" not in run("cursus", "topic", "list"), "it removes its own topic"
 
-    # What was saved goes into the new broker.
+    # What was saved is in the new broker.
     lines = [line for path in sorted(Path("logs-saved").glob("*.jsonl")) for line in path.open()]
-    Path("all.jsonl").write_text("".join(lines))
-    run("cursus", "produce", "--jsonl", "-f", "all.jsonl")
     shown = run("cursus", "consume", "orders", "--until", "end", "--jsonl")
     assert len(shown.splitlines()) == sum('"orders"' in line for line in lines)
     broker.kill()

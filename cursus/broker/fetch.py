@@ -58,11 +58,11 @@ async def fetch(
     code ``offset_out_of_range``, or with another code if the log is damaged.
     """
     log, visibility = partition.log, partition.visibility
+    high = log.hwm  # a transaction can be added above this offset during the read
     if not committed or not visibility.holds_transactions:
         job = partial(read_raw, max_records=max_records, max_bytes=max_bytes)
-        runs = await log.look(job, offset)
+        runs = await log.look(job, offset, high)
         return Fetched(runs, _behind(runs, offset))
-    high = log.hwm
     stable = max(visibility.stable(decide, log.log_start, high), log.log_start)
     at = offset
     while True:

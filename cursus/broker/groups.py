@@ -281,6 +281,11 @@ class Groups:
 
         Source: docs/spec/consumer-metadata.md, sections 7.3 and 7.4.
         """
+        given = self.checked(group, topic, offsets)
+        return self._snapshot(self._require(group), topic, given)
+
+    def checked(self, group: str, topic: str, offsets: Iterable[tuple[int, int]]) -> dict[int, int]:
+        """Return the offsets by partition, or raise the error for which :meth:`commit` refuses."""
         self.refuse_if_marked(group)
         known = self._require(group)
         _check_topic(known.state, topic)
@@ -297,7 +302,14 @@ class Groups:
             given[partition] = offset
         for partition in given:
             _check_partition(known.state, partition)
-        return self._snapshot(known, topic, given)
+        return given
+
+    def offsets_log(self, group: str, topic: str) -> PartitionLog:
+        """Return the log that gets the next offsets of a group for a topic."""
+        known = self._require(group)
+        latest = known.latest.get(topic)
+        writer = latest.writer if latest else SnapshotWriter(group, topic, known.state.epoch)
+        return self._log_of(writer.key_hash)
 
     def commit_prepared(
         self, group: str, topic: str, offsets: Mapping[int, int], registration_epoch: int
@@ -323,9 +335,9 @@ class Groups:
                 epoch=registration_epoch,
             )
         now = known.offsets(topic)
-        return self.commit(
-            group, topic, [(p, max(offset, now.get(p, 0))) for p, offset in sorted(offsets.items())]
-        )
+        raised = [(p, max(offset, now.get(p, 0))) for p, offset in sorted(offsets.items())]
+        with self.offsets_log(group, topic).using_reserve():
+            return self.commit(group, topic, raised)
 
     def _snapshot(self, group: LiveGroup, topic: str, given: dict[int, int]) -> Accepted:
         latest = group.latest.get(topic)

@@ -157,10 +157,16 @@ class Partition:
     def add_decided(self, records: Sequence[Record]) -> Accepted:
         """Add records of a decided commit. The transaction has already checked for duplicates."""
         first = self.log.next
-        end = self.log.add(records)
+        with self.log.using_reserve():
+            end = self.log.add(records)
         self.producers.added(records, first, active=True)
         self.visibility.added(records, first)
         return self._added(records, first, end)
+
+    def show_committed(self, transactional_id: bytes, epoch: int) -> None:
+        """Release the records of a transaction whose state ``committed`` is on disk."""
+        self.visibility.committed(transactional_id, epoch)
+        self._tell_watching()
 
     def _added(self, records: Sequence[Record], first: int, end: int) -> Accepted:
         if self.aggregates is not None:

@@ -20,6 +20,7 @@ class UpkeepSettings:
     log_retention_check_interval_ms: int = DEFAULTS.log_retention_check_interval_ms
     log_compaction_check_interval_ms: int = DEFAULTS.log_compaction_check_interval_ms
     producer_state_ttl_ms: int = DEFAULTS.producer_state_ttl_ms
+    transaction_timeout_ms: int = DEFAULTS.transaction_timeout_ms
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Self:

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from cursus import layout
+from cursus.broker.coordinator import Coordinator
 from cursus.broker.groups import Groups
 from cursus.broker.lifecycle import Lifecycle
 from cursus.broker.machine import Machine
@@ -56,6 +57,7 @@ class Storage:
     groups: Groups
     lifecycle: Lifecycle
     transactions: Transactions
+    coordinator: Coordinator
 
     def __init__(
         self,
@@ -120,6 +122,7 @@ class Storage:
         self.transactions = Transactions(
             journal, topics, groups, machine.moment, plan.transaction_epochs
         )
+        self.coordinator = Coordinator(self.transactions, topics, groups, machine.moment)
 
     def _put_in_order(self, plan: Plan, state: StorageState) -> tuple[ManifestStore, JournalStore]:
         files = self.machine.files

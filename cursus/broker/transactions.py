@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import ChainMap
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -46,6 +46,9 @@ from cursus.storage.door import unaffected
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_log import Journal
 
+#: The highest epoch that fits into a marker.
+_LAST_EPOCH: Final = 2**31 - 1
+
 
 class Transactions:
     """The transactions of a broker.
@@ -62,7 +65,7 @@ class Transactions:
         epochs: Mapping[str, int],
     ) -> None:
         self.journal = journal
-        self._epochs = epochs
+        self._epochs = dict(epochs)
         self._topics = topics
         self._groups = groups
         self._clock = clock
@@ -86,21 +89,68 @@ class Transactions:
         code of the problem. If the commit were decided, this problem would prevent the next
         startup.
         """
-        state, topics = tj.Transaction(**values), self._topics.definitions
+        self._require_recoverable(tj.Transaction(**values))
+
+    def _require_recoverable(self, state: Transaction) -> None:
+        """Plan the commit as a startup would, with only the topics and groups that it needs."""
+        known, named = self._topics.definitions, {layout.INTERNAL_TOPIC, *state.topics()}
+        topics = {name: known[name] for name in named if name in known}
+        scopes = {(item.group, item.topic) for item in state.offsets}
+        groups = {name: group for name, _ in scopes if (group := self._groups.get(name))}
         counts = {name: item.partitions for name, item in topics.items()}
-        missing = missing_reference(state, counts, self._groups.states)
+        missing = missing_reference(state, counts, groups)
         if missing:
             raise StoreError("txn_reference_missing", f"it refers to {missing}")
-        internal = range(counts[layout.INTERNAL_TOPIC])
-        places = {*state.partitions(), *((layout.INTERNAL_TOPIC, at) for at in internal)}
+        records = staged_records(state)
+        internal = (self._groups.offsets_log(*scope).partition for scope in scopes)
+        places = {*records, *((layout.INTERNAL_TOPIC, at) for at in internal)}
         found = {key: self._topics.partition(*key) for key in places}
         logs = {key: LogState(*key, next_offset=item.log.next) for key, item in found.items()}
         written = {
             key: Written(TransactionIndex(*key), _known(found[key], staged))
-            for key, staged in staged_records(state).items()
+            for key, staged in records.items()
         }
-        there = StorageState(dict(topics), logs, self._groups.states, {}, JournalState())
+        there = StorageState(topics, logs, groups, {}, JournalState())
         CommitPlanner(there, written, self._clock()).writes(state)
+
+    def require_possible_now(self, state: Transaction) -> None:
+        """Raise an error unless a startup and this process can both complete a commit.
+
+        This also refuses offsets below the committed ones, and logs that cannot be written now.
+        """
+        if self._closed:
+            raise StoreError("storage_closed")
+        size = sum(len(item.message.payload) for item in state.messages)
+        for key in state.partitions():
+            partition = self._topics.partition(*key)
+            partition.log.require_room(size)
+            self._require_unused_epoch(state, partition)
+        self._require_recoverable(state)
+        for (group, topic, _), offsets in staged_offsets(state).items():
+            self._topics.refuse_if_marked(topic)
+            self._groups.checked(group, topic, offsets.items())
+            self._groups.offsets_log(group, topic).require_room(0)
+
+    def _require_unused_epoch(self, state: Transaction, partition: Partition) -> None:
+        """Refuse a commit whose records or marker the partition would take for duplicates.
+
+        An ordinary publish can have used the producer ID, for example when a topic was copied.
+        """
+        for name in (state.producer, control_marker.producer(state.id)):
+            held = partition.producers.state.get(name)
+            if held is not None and held.epoch >= state.epoch:
+                if held.epoch < _LAST_EPOCH:
+                    self._note_epoch(state.id, held.epoch)
+                raise StoreError(
+                    "stale_producer_epoch",
+                    f'partition {partition.key[1]} of topic "{partition.key[0]}" already has '
+                    f"records of producer {name} with epoch {held.epoch}; abort this transaction "
+                    "and initialise the producer again",
+                )
+
+    def _note_epoch(self, transactional_id: str, epoch: int) -> None:
+        """Remember an epoch in the logs. The journal forgets it when the ID expires."""
+        self._epochs[transactional_id] = max(epoch, self._epochs.get(transactional_id, -1))
 
     def add(self, values: Mapping[str, Any]) -> int:
         """Add a new state of an ID to the journal. Fields that ``values`` omits are zero.
@@ -142,6 +192,11 @@ class Transactions:
     async def _finish(self, transactional_id: str) -> Transaction:
         # Wait until the decision is on disk before adding any records to the logs.
         state = await self.journal.decided(transactional_id)
+        if state.state != "committing":  # the write failed before this task began
+            text = "the decision could not be written"
+            raise StoreError("journal_write_unavailable", text, path=layout.JOURNAL)
+        self._note_epoch(state.id, state.epoch)
+        partitions = [self._topics.partition(*key) for key in state.partitions()]
         for accepted in self._carried_out(state):
             await accepted.durable()
         # The clock may have gone backwards. A broker refuses to start if `updated_at` is before
@@ -150,6 +205,8 @@ class Transactions:
         values = {"state": "committed", "revision": state.revision + 1, "updated_at": moment}
         done = structs.replace(state, **values)
         await self.journal.until_durable(self.journal.add(done))
+        for partition in partitions:
+            partition.show_committed(state.id.encode("utf-8", "surrogateescape"), state.epoch)
         return done
 
     def _carried_out(self, state: Transaction) -> list[Accepted]:
@@ -173,6 +230,30 @@ class Transactions:
         for (group, topic, epoch), given in offsets:
             added.append(self._groups.commit_prepared(group, topic, given, epoch))
         return added
+
+    def committing_offsets(self, group: str, topic: str, partition: int) -> list[str]:
+        """Return the IDs whose commit is decided and may not have stored this offset yet."""
+        return [
+            state.id
+            for state in self.journal.unfinished()
+            if state.state == "committing"
+            and any(
+                (o.group, o.topic, o.partition) == (group, topic, partition) for o in state.offsets
+            )
+        ]
+
+    async def finish_all(self, transactional_ids: Iterable[str]) -> None:
+        """Complete those of these transactions that are committing. Raises the first error."""
+        errors: list[StoreError | FormatError] = []
+        for name in transactional_ids:
+            state = self.journal.latest(name)
+            if state is not None and state.state == "committing" and not state.expired:
+                try:
+                    await self.finish(name)
+                except (StoreError, FormatError) as error:
+                    errors.append(error)
+        if errors:
+            raise errors[0]
 
     async def end(self) -> None:
         """Start no more commits, and wait for the running commits."""

@@ -5,6 +5,7 @@
     producers    forget producers that have been inactive for a long time
     retention    delete the oldest closed segments if they are too old or the log is too large
     compaction   remove superseded records from closed segments
+    transactions abort overdue transactions, retry unfinished commits, expire old IDs
     rest         close the files of logs that have been unused for a minute
 
 A partition without work has no timer and no task. An error stops only the work that caused it. The
@@ -30,7 +31,7 @@ from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
 from cursus.storage.errors import StoreError
 
-Work = Literal["checkpoint", "roll", "producers", "retention", "compaction"]
+Work = Literal["checkpoint", "roll", "producers", "retention", "compaction", "transactions"]
 #: The kind of work, the topic and the partition.
 Name = tuple[Work, str, int]
 
@@ -38,6 +39,8 @@ CHECKPOINT_SECONDS: Final = 0.25
 ROLL_CHECK_SECONDS: Final = 60.0
 SWEEP_SECONDS: Final = 300.0
 REST_SECONDS: Final = 60.0
+#: Transactions are checked four times in their time-out, but within these limits in seconds.
+MONITOR_SECONDS: Final = (1.0, 30.0)
 _MS: Final = 1_000_000
 _logger = logging.getLogger(__name__)
 
@@ -106,6 +109,9 @@ class Upkeep:
         self._every(settings.log_retention_check_interval_ms / 1000, self.retain)
         self._every(settings.log_compaction_check_interval_ms / 1000, self.compact)
         self._every(REST_SECONDS, self.rest)
+        shortest, longest = MONITOR_SECONDS
+        quarter = settings.transaction_timeout_ms / 4000
+        self._every(min(max(quarter, shortest), longest), self.monitor_transactions)
 
     async def stop(self) -> None:
         """Stop all work before the storage closes, and wait for running file jobs."""
@@ -149,6 +155,20 @@ class Upkeep:
         for key, warning in written.items():
             problem = _NotDoneError(warning) if warning else None
             self._take(("checkpoint", *key), "written", problem)
+
+    # -- transactions ----------------------------------------------------------------------
+
+    async def monitor_transactions(self) -> None:
+        """Abort overdue transactions, retry commits that an error stopped, and expire old IDs."""
+        if self._storage.transactions.journal.states:
+            await self._run(("transactions", "", 0), self._monitor)
+
+    async def _monitor(self, _key: Key) -> str:
+        transactions = self._storage.transactions
+        count = await self._storage.coordinator.abort_overdue(self._settings.transaction_timeout_ms)
+        await transactions.journal.expire()
+        await transactions.finish_all([state.id for state in transactions.journal.committing()])
+        return "aborted" if count else "kept"
 
     # -- partitions ------------------------------------------------------------------------
 

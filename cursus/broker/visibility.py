@@ -4,6 +4,10 @@ The records of a transaction are added to a log only after its commit is decided
 consumers get these records when the journal contains the state ``committed`` and a marker follows
 the records in the partition. A partition without transactions needs no extra work.
 
+This broker never writes a record that it aborts later. So it forgets a transaction as soon as the
+commit is complete, and its memory does not grow with each commit. Only the records that were in the
+log at startup are looked up, because another broker may have written them.
+
 Source: docs/spec/journal.md, section 5.
 """
 
@@ -19,6 +23,7 @@ from cursus.replay.checks.transaction_records import (
     TransactionIndex,
     is_visible,
     last_stable_offset,
+    marker_is_valid,
 )
 from cursus.replay.plan import Plan
 
@@ -27,36 +32,58 @@ Key = tuple[str, int]
 
 
 class Visibility:
-    """The transactions of one partition. ``index`` lists the transactions in its log."""
+    """The transactions of one partition. ``index`` lists those in its log at startup."""
 
     def __init__(self, index: TransactionIndex) -> None:
         self._index = index
+        #: The transactions that may hold back the last stable offset.
+        self._waiting = TransactionIndex(index.topic, index.partition)
+        self._waiting.open = dict(index.open)
+        self._waiting.markers = {k: m for k, m in index.markers.items() if k in index.open}
+        #: The offset of the first record that a commit has added since startup.
+        self._added_from: int | None = None
 
     @property
     def holds_transactions(self) -> bool:
         """Does the partition have transactions? If not, every record is visible."""
-        return bool(self._index.open or self._index.markers)
+        return self._added_from is not None or bool(self._index.open or self._index.markers)
 
     def added(self, records: Iterable[Record], first: int) -> None:
         """Record that a commit has added records to the log from offset ``first`` onwards."""
+        if self._added_from is None:
+            self._added_from = first
         for offset, record in enumerate(records, first):
             key = (record.transactional_id, record.epoch)
             if record.transaction_marker:
                 kind = record.transaction_marker.decode("ascii")
                 marker = Marker(kind, offset, record.control_coordinator_epoch)
-                self._index.markers[key] = marker
-            elif record.transaction_state == b"open":
-                self._index.open.setdefault(key, OpenRecords(offset)).count += 1
+                self._waiting.markers[key] = marker
+                if key in self._index.open:  # the previous process wrote some of the records
+                    self._index.markers[key] = marker
+            elif key not in self._waiting.open:
+                self._waiting.open[key] = OpenRecords(offset)
+
+    def committed(self, transactional_id: bytes, epoch: int) -> None:
+        """Forget a transaction whose records, marker and state ``committed`` are on disk."""
+        self._waiting.open.pop((transactional_id, epoch), None)
+        self._waiting.markers.pop((transactional_id, epoch), None)
 
     def stable(self, decide: Decide, log_start: int, high: int) -> int:
         """Return the first offset that read-committed consumers cannot read yet."""
-        return last_stable_offset(self._index, decide, first_offset=log_start, high=high)
+        waiting = self._waiting
+        for key, marker in list(waiting.markers.items()):
+            first = waiting.open[key].first_offset if key in waiting.open else -1
+            if first < marker.offset < high and marker_is_valid(marker, decide(*key)):
+                self.committed(*key)
+        return last_stable_offset(waiting, decide, first_offset=log_start, high=high)
 
     def shows(self, record: Record, decide: Decide, high: int) -> bool:
         """Return whether read-committed consumers receive this record.
 
         The caller must pass only records below the last stable offset.
         """
+        if self._added_from is not None and record.offset >= self._added_from:
+            return not record.transaction_marker
         return is_visible(
             self._index,
             decide,

@@ -301,7 +301,7 @@ _ESCAPES: Final[dict[str, str]] = {
     "\u2028": "\\u2028",
     "\u2029": "\\u2029",
 }
-_UNESCAPED: Final = re.compile("[<>&]|\u2028|\u2029".encode())
+_UNESCAPED: Final = {char.encode(): _ESCAPES[char].encode() for char in "<>&\u2028\u2029"}
 _TO_ESCAPE: Final = re.compile('[\x00-\x1f"\\\\<>&\u2028\u2029]')
 
 
@@ -317,7 +317,7 @@ def quote(text: str) -> str:
 
 def compact(value: Writable) -> bytes:
     """Encode a value on one line, without whitespace and without a newline at the end."""
-    return _quickly(value) or _write(value, None, "").encode("utf-8")
+    return quickly(value) or _write(value, None, "").encode("utf-8")
 
 
 def pretty(value: Writable) -> bytes:
@@ -325,13 +325,13 @@ def pretty(value: Writable) -> bytes:
 
     Each level is indented by two spaces. An empty list is ``[]``.
     """
-    quick = _quickly(value)
+    quick = quickly(value)
     if quick is not None:
         return msgspec.json.format(quick, indent=2) + b"\n"
     return (_write(value, "  ", "\n") + "\n").encode("utf-8")
 
 
-def _quickly(value: Writable) -> bytes | None:
+def quickly(value: object) -> bytes | None:
     """Encode a value with a faster library, or return ``None`` if this is not possible.
 
     The library cannot encode a :class:`Number`, integers over 64 bits, or text with surrogates. It
@@ -342,11 +342,10 @@ def _quickly(value: Writable) -> bytes | None:
         text = msgspec.json.encode(value)
     except (TypeError, ValueError, OverflowError):
         return None
-    return _UNESCAPED.sub(_escape_bytes, text) if _UNESCAPED.search(text) else text
-
-
-def _escape_bytes(match: re.Match[bytes]) -> bytes:
-    return _ESCAPES[match.group().decode("utf-8")].encode("ascii")
+    for char, escaped in _UNESCAPED.items():
+        if char[0] in text:  # a search for one byte is much faster than a replacement
+            text = text.replace(char, escaped)
+    return text
 
 
 def _write(value: Writable, indent: str | None, line: str) -> str:

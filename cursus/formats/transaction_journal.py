@@ -86,12 +86,20 @@ class Message(msgspec.Struct, frozen=True, rename="pascal"):
 _MESSAGE: Final = Table.of("Message", Message)
 
 
-class StagedRecord(msgspec.Struct, frozen=True, rename="pascal"):
-    """A record that the broker writes to a partition when the transaction commits."""
+class StagedRecord(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
+    """A record that the broker writes to a partition when the transaction commits.
+
+    The last two members describe the request, so that the broker recognises its repetition after a
+    restart (docs/spec/README.md, decision 72). ``client_sequence`` is the sequence number that the
+    client sent, or 0 if the message has the same number. ``any_partition`` means that the broker
+    chose the partition. Other brokers ignore both members.
+    """
 
     topic: str
     partition: int
     message: Annotated[Message, Member(_MESSAGE)]
+    client_sequence: Annotated[int, Member("u64", omit=True)] = 0
+    any_partition: Annotated[bool, Member("bool", omit=True)] = False
 
 
 class StagedOffset(msgspec.Struct, frozen=True, rename="pascal"):
@@ -368,12 +376,27 @@ def written(state: Transaction, *, later: bool = False) -> dict[str, Writable]:
 
 def encode_payload(state: Transaction) -> bytes:
     """Encode a payload of version 1. Raises :class:`FormatError` ``journal_payload_too_large``."""
-    data = canonical_json.compact({"version": VERSION, "transaction": written(state)})
+    # The library writes staged records like `written`, but much faster. One record is enough to
+    # give the member its place among the others.
+    members: dict[str, object] = {**written(structs.replace(state, messages=state.messages[:1]))}
+    if state.messages:
+        members["messages"] = state.messages
+    data = canonical_json.quickly({"version": VERSION, "transaction": members})
+    data = data or canonical_json.compact({"version": VERSION, "transaction": written(state)})
     if len(data) > MAX_PAYLOAD_BYTES:
         raise FormatError(
             "journal_payload_too_large", f"payload of {len(data)} bytes is over 32 MiB"
         )
     return data
+
+
+def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
+    """Return how many bytes these records or offsets add to a payload, at most."""
+    if not items:
+        return 0
+    table = _MESSAGES if isinstance(items[0], StagedRecord) else _OFFSETS
+    data = canonical_json.quickly(items)
+    return len(data or canonical_json.compact([json_members.written(i, table) for i in items])) - 1
 
 
 def encode_frame(state: Transaction) -> bytes:

@@ -70,6 +70,10 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_consumer_group_lag": "Records after the committed offset.",
     "cursus_consumer_group_offset_out_of_range": "1 when the committed offset is not in the log.",
     "cursus_transactions": "Transactional ids by state.",
+    "cursus_transactions_expired": "Expired transactional ids whose epoch is still kept.",
+    "cursus_transactions_timed_out": "Transactions that the broker aborted after their time-out.",
+    "cursus_transaction_oldest_active_seconds": "Age of the oldest open or committing transaction.",
+    "cursus_transaction_retained_bytes": "Size of the last state of all transactional ids.",
     "cursus_streams_active": "Streams that are open.",
     "cursus_storage_filesystem_free_bytes": "Free bytes of the disk with the log directory.",
     "cursus_storage_filesystem_headroom_ready": "1 while there is enough free space for writes.",
@@ -201,11 +205,21 @@ def _storage(storage: Storage, offsets: Offsets) -> Iterator[Metric]:
         high.add_metric(values, durable)
         end.add_metric(values, following)
     yield from (start, end, high)
+    yield from _transactions(storage)
+
+
+def _transactions(storage: Storage) -> Iterator[Metric]:
+    journal, now = storage.transactions.journal, storage.machine.moment()
     transactions = _gauge("cursus_transactions", ["state"])
-    states = [s.state for s in storage.transactions.journal.states.values() if not s.expired]
+    states = [s.state for s in journal.states.values() if not s.expired]
     for state in _STATES:
         transactions.add_metric([state], states.count(state))
     yield transactions
+    yield _number("cursus_transactions_expired", len(journal.states) - len(states))
+    yield _total("cursus_transactions_timed_out", storage.coordinator.timed_out)
+    oldest = min([now, *(state.created_at for state in journal.unfinished())])
+    yield _number("cursus_transaction_oldest_active_seconds", (now - oldest) / 1e9)
+    yield _number("cursus_transaction_retained_bytes", journal.live_bytes)
 
 
 def _members(services: Services) -> Iterator[Metric]:

@@ -13,7 +13,16 @@ from types import MappingProxyType
 from typing import Final, Literal
 
 from cursus.server.calls import Handler
-from cursus.server.commands import consume, events, groups, misc, publish, stream, topics
+from cursus.server.commands import (
+    consume,
+    events,
+    groups,
+    misc,
+    publish,
+    stream,
+    topics,
+    transactions,
+)
 from cursus.wire.frame import Command
 
 #: Whether a command takes arguments. If a command takes none, the broker refuses a request with
@@ -201,42 +210,42 @@ _ENTRIES: Final = (
     ),
     Entry(
         Command.INIT_PRODUCER_ID,
-        misc.not_available,
+        transactions.initialise,
         "Get the producer id and epoch of a transactional id.",
         _TXN,
         "transactional_id",
     ),
     Entry(
         Command.BEGIN_TXN,
-        misc.not_available,
+        transactions.begin,
         "Begin a transaction.",
         _TXN,
         "transactional_id producerId epoch",
     ),
     Entry(
         Command.TXN_PUBLISH,
-        misc.not_available,
+        transactions.publish,
         "Add a record to a transaction.",
         (*_TXN, *_WRITE),
         "transactional_id topic producerId epoch seqNum [partition] [key] message",
     ),
     Entry(
         Command.SEND_OFFSETS_TO_TXN,
-        misc.not_available,
+        transactions.send_offsets,
         "Add offsets of a group to a transaction.",
         (*_TXN, *_GROUP),
         "transactional_id producerId epoch topic group member generation offsets",
     ),
     Entry(
         Command.END_TXN,
-        misc.not_available,
+        transactions.end,
         "Commit or abort a transaction.",
         _TXN,
         "transactional_id producerId epoch [result]",
     ),
     Entry(
         Command.TXN_STATUS,
-        misc.not_available,
+        transactions.status,
         "Ask for the state of a transaction.",
         _TXN,
         "transactional_id",

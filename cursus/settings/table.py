@@ -293,6 +293,12 @@ class Config:
         "--transactional-id-expiration-ms",
         "TRANSACTIONAL_ID_EXPIRATION_MS",
     )
+    transaction_timeout_ms: int = _count(
+        60_000,
+        "Milliseconds after its beginning at which the broker aborts an open transaction.",
+        "--transaction-timeout-ms",
+        "TRANSACTION_TIMEOUT_MS",
+    )
 
     # -- consumer groups
     consumer_session_timeout_ms: int = _count(
@@ -460,7 +466,7 @@ _WITHOUT_EFFECT: Final = """
     internal_tls_key_path internal_use_tls linger_ms log_cleanup_interval
     observation_grpc_auth_token observation_grpc_port observation_grpc_principal
     partition_channel_buffer_size static_cluster_members stream_timeout
-    transaction_coordinator_shards transaction_recovery_batch_size transaction_timeout_ms
+    transaction_coordinator_shards transaction_recovery_batch_size
 """
 WITHOUT_EFFECT: Final = frozenset(_WITHOUT_EFFECT.split())
 #: Environment variables that this broker accepts but ignores.
@@ -471,7 +477,6 @@ VARIABLES_WITHOUT_EFFECT: Final = (
     "LINGER_MS",
     "TRANSACTION_COORDINATOR_SHARDS",
     "TRANSACTION_RECOVERY_BATCH_SIZE",
-    "TRANSACTION_TIMEOUT_MS",
 )
 #: Other names of settings that existing configuration files may contain.
 ALIASES: Final = MappingProxyType(

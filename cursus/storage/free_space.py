@@ -29,6 +29,8 @@ class FreeSpaceGuard:
         min_bytes: int,
         min_percent: float,
     ) -> None:
+        #: If True, every write is permitted.
+        self.may_use_reserve = False
         self._fs = fs
         self._log_dir = log_dir
         self._clock = clock
@@ -42,6 +44,13 @@ class FreeSpaceGuard:
 
     def grant(self, required: int) -> None:
         """Permit a write of ``required`` bytes. Raises :class:`WriteRefusedError`."""
+        if self._on:
+            if not self.may_use_reserve:
+                self.require(required)
+            self._room -= required
+
+    def require(self, required: int) -> None:
+        """Raise :class:`WriteRefusedError` if a write of ``required`` bytes is not permitted."""
         if not self._on:
             return
         now = self._clock()
@@ -58,7 +67,6 @@ class FreeSpaceGuard:
                 free=free,
                 minimum=minimum,
             )
-        self._room -= required
 
     def _ask(self, now: int) -> None:
         try:

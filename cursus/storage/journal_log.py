@@ -5,6 +5,10 @@ wait at the same time share one write and one fsync. If a write fails, every wai
 the error, and the latest states are reset to the durable states. The next write first removes what
 the failed write left in the file.
 
+Each frame is a complete state, so a frame for each record of a transaction would write the first
+record again and again. The states from :meth:`Journal.add_measured` are therefore encoded when the
+write begins, and only if no later state of the same ID is in this write.
+
 After a crash, the journal can contain any state from the durable state to the latest state. Before
 a caller deletes a topic or group, it therefore waits for :meth:`Journal.settle`. The caller then
 checks again that no unfinished transaction refers to this topic or group.
@@ -15,7 +19,7 @@ Source: docs/spec/journal.md, sections 1.7, 1.8 and 2.5.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 
@@ -32,24 +36,70 @@ from cursus.storage.journal_store import (
 )
 from cursus.storage.log_queue import LogQueue, Told
 
+#: A state, and its frame if it is already encoded.
+_Item = tuple[Transaction, bytes | None]
+
+
+class PendingState:
+    """The result of the write of one state.
+
+    The journal continues after a failed write. So a caller that asked it later, with only the end
+    of the state, would be told that the state is on disk.
+    """
+
+    __slots__ = ("_error", "_loop", "_told", "_written")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._written = False
+        self._error: BaseException | None = None
+        self._told: Told | None = None
+
+    def written(self, error: BaseException | None) -> None:
+        """Store the result of the write."""
+        self._written, self._error = True, error
+        if self._told is not None:
+            self._told(error)
+
+    def when_durable(self, told: Told) -> None:
+        """Call ``told`` when the state is on disk, or with the error. Call this only once."""
+        if self._written:
+            self._loop.call_soon(told, self._error)
+        else:
+            self._told = told
+
 
 class Journal:
     """The journal of a broker. After its creation, only jobs of its queue may use ``store``."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, door: Door, store: JournalStore) -> None:
+        self._loop = loop
         self._store = store
         self._states = dict(store.transactions)
+        #: The durable states that are open or committing. Most IDs are finished.
+        self._unfinished = {name: s for name, s in self._states.items() if _is_unfinished(s)}
         #: States that are not on disk yet. Each is durable when the queue has written up to its
         #: ``end``.
         self._coming: dict[str, tuple[Transaction, int]] = {}
-        self._queue: LogQueue[tuple[Transaction, bytes]] = LogQueue(
+        self._queue: LogQueue[_Item] = LogQueue(
             loop,
             door,
-            store.append_all,
+            self._write,
             0,
             unavailable=_unavailable,
             between=self._look,
             recovers=True,
+        )
+
+    def _write(self, items: Sequence[_Item]) -> None:
+        """Write states. This runs as a file job."""
+        last = {state.id: state for state, _ in items}
+        self._store.append_all(
+            [
+                (state, frame or encoded(state))
+                for state, frame in items
+                if frame is not None or state is last[state.id]
+            ]
         )
 
     def _look(self) -> None:
@@ -59,6 +109,10 @@ class Journal:
                 self._states.pop(name, None)
             else:
                 self._states[name] = state
+            if state is not None and _is_unfinished(state):
+                self._unfinished[name] = state
+            else:
+                self._unfinished.pop(name, None)
         for name in [n for n, (_, end) in self._coming.items() if end <= self._queue.durable]:
             del self._coming[name]
 
@@ -69,6 +123,11 @@ class Journal:
         """The durable state of every ID, including tombstones."""
         return MappingProxyType(self._states)
 
+    @property
+    def live_bytes(self) -> int:
+        """The size of the last frames of all IDs."""
+        return self._store.live_bytes
+
     def latest(self, transactional_id: str) -> Transaction | None:
         """Return the latest state of an ID. The next request is checked against this state."""
         coming = self._coming.get(transactional_id)
@@ -76,16 +135,24 @@ class Journal:
 
     def _under_way(self) -> Iterator[Transaction]:
         """Transactions that are unfinished in their durable or latest state."""
-        for state in (*self._states.values(), *(state for state, _ in self._coming.values())):
-            if state.state in UNDER_WAY and not state.expired:
-                yield state
+        yield from self._unfinished.values()
+        yield from (state for state, _ in self._coming.values() if _is_unfinished(state))
+
+    def unfinished(self) -> list[Transaction]:
+        """Return the latest states that are open or committing."""
+        latest = self._unfinished | {name: state for name, (state, _) in self._coming.items()}
+        return [state for state in latest.values() if _is_unfinished(state)]
+
+    def is_producer_under_way(self, producer: str) -> bool:
+        """Does an unfinished transaction have this producer ID?"""
+        return any(state.producer == producer for state in self._under_way())
 
     def committing(self) -> list[Transaction]:
         """Return the transactions whose commit is durable but not finished.
 
         They are sorted by the bytes of their IDs.
         """
-        found = [s for s in self._states.values() if s.state == "committing" and not s.expired]
+        found = [state for state in self._unfinished.values() if state.state == "committing"]
         return sorted(found, key=lambda state: layout.name_order(state.id))
 
     def blockers(self, topic: str) -> list[str]:
@@ -121,7 +188,13 @@ class Journal:
 
         Source: docs/spec/journal.md, section 3.1.
         """
-        frame = encoded(state)
+        return self._add(state, encoded(state))
+
+    def add_measured(self, state: Transaction) -> int:
+        """Add a state that the caller knows to be valid and small enough; see :meth:`add`."""
+        return self._add(state, None)
+
+    def _add(self, state: Transaction, frame: bytes | None) -> int:
         refuse_to_take_back(self.latest(state.id), state)
         end = self._queue.add((state, frame))
         self._coming[state.id] = (state, end)
@@ -130,6 +203,12 @@ class Journal:
     def when_durable(self, end: int, told: Told) -> None:
         """Call ``told`` when everything up to ``end`` is on disk."""
         self._queue.when_durable(end, told)
+
+    def pending(self, transactional_id: str) -> PendingState:
+        """Return the object that reports when the latest state of an ID is on disk."""
+        found = PendingState(self._loop)
+        self.when_durable(self._coming.get(transactional_id, (None, 0))[1], found.written)
+        return found
 
     async def until_durable(self, end: int) -> None:
         """Wait until everything up to ``end`` is on disk."""
@@ -171,6 +250,10 @@ class Journal:
     async def close(self) -> None:
         """Write all added states, notify the waiting callers, then close the file."""
         await self._queue.close(self._store.close)
+
+
+def _is_unfinished(state: Transaction) -> bool:
+    return state.state in UNDER_WAY and not state.expired
 
 
 def _unavailable(cause: BaseException | None, _certain: bool) -> StoreError:

@@ -17,7 +17,8 @@ Source: docs/spec/segments.md, sections 6 to 9, 11 to 13, 15 and 16.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -210,6 +211,20 @@ class PartitionLog:
         if first + count > layout.MAX_OFFSET:
             raise self._past_the_end(count)
         return self._gather(Frames(frames, first, count, len(frames.data), True))
+
+    def require_room(self, size: int) -> None:
+        """Raise the error that :meth:`add` would raise now for records of ``size`` bytes."""
+        self._queue.refuse_if_unavailable()
+        self._space.require(size)
+
+    @contextmanager
+    def using_reserve(self) -> Iterator[None]:
+        """Let :meth:`add` use the reserved disk space. The block must not contain ``await``."""
+        self._space.may_use_reserve = True
+        try:
+            yield
+        finally:
+            self._space.may_use_reserve = False
 
     def _gather(self, frames: Frames) -> int:
         entries = frames.size // self._files.sizes.step + 1 if frames.batch else 1

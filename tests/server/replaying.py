@@ -144,15 +144,10 @@ class _Peer:
 
 
 class Session:
-    """One file against a broker that was just started on an empty directory.
+    """One file against a broker that was just started on an empty directory."""
 
-    ``transactions``: False where those of the file were left out, so that their records are
-    missing from its streams.
-    """
-
-    def __init__(self, port: int, *, transactions: bool = True) -> None:
+    def __init__(self, port: int) -> None:
         self._port = port
-        self._transactions = transactions
         self._peers: dict[str, _Peer] = {}
         self._known: dict[str, str] = {}
 
@@ -192,12 +187,7 @@ class Session:
 
     def _stream(self, peer: _Peer, step: Step, wanted: list[dict[str, Any]]) -> None:
         """The records count, however they are cut into frames; then a keep-alive."""
-        records = [
-            record
-            for reply in wanted
-            for record in reply.get("records", ())
-            if not record.transactional_id or self._transactions
-        ]
+        records = [record for reply in wanted for record in reply.get("records", ())]
         found: list[Any] = []
         while len(found) < len(records):
             reply = decoded(peer.frame(10))

@@ -132,7 +132,7 @@ def _append(call: Call, record: Record, partition: Partition) -> Outcome:
             return _append_failed(error)
         # The client will read the event that won. So this event must be on disk first.
         earlier = Accepted(partition.log, range(0), events.end_of(record.key))
-        return AfterDisk(earlier, refusal(error.code, **error.detail), _append_failed)
+        return AfterDisk(earlier, refusal(error.code, "", **error.detail), _append_failed)
     call.services.tally.records += 1
     answer = ok(version=version, offset=accepted.last, partition=partition.key[1])
     return AfterDisk(accepted, answer, _append_failed)
@@ -196,9 +196,9 @@ async def _read(
         require_readable(services, call.session, partition)
         if saved is not None:
             more["snapshot"] = _snapshot_document(saved.version, payload)
-        head = {"status": "OK", "topic": topic, "key": call.get("key"), "partition": number}
+        head = {"status": "OK", "topic": topic, "key": call.get("key")}
         return TwoFrames(
-            canonical_json.compact({**head, "count": _count(runs), **more}),
+            canonical_json.compact({**head, "partition": number, "count": _count(runs), **more}),
             await encoded_batch(services, topic, number, runs),
         )
     except (StoreError, OSError) as error:

@@ -46,7 +46,7 @@ class _Fenced:
 _FENCED: Final = _Fenced()
 
 
-def _topic_of(call: Call, group: GroupState | None, topic: str) -> str:
+def topic_of(call: Call, group: GroupState | None, topic: str) -> str:
     """Return the topic of the request, or the topic of the group if the request has a pattern.
 
     Refuse the command if the sender may not read the returned topic.
@@ -57,7 +57,7 @@ def _topic_of(call: Call, group: GroupState | None, topic: str) -> str:
     if group is None or topic_matches(group.topic, topic):
         return topic
     if len(topic) <= MAX_PATTERN and topic_matches(topic, group.topic):
-        return _topic_of(call, group, group.topic)
+        return topic_of(call, group, group.topic)
     raise refuse("topic_not_assigned_to_group", expected=group.topic, actual=topic)
 
 
@@ -68,6 +68,11 @@ def _group(call: Call) -> tuple[str, GroupState | None]:
 
 def _partition(call: Call) -> int | None:
     return signed(call.need("partition"))
+
+
+def offset_list(call: Call) -> str | None:
+    """Return the offsets of a request as text, from its field or its positional arguments."""
+    return call.arguments.get("offsets", ",".join(call.payload.positionals) or None)
 
 
 def _assignments(partitions: range) -> str:
@@ -176,7 +181,7 @@ def join(call: Call) -> Outcome:
     topic = call.need("topic")
     name, group = _group(call)
     member = call.need("member")
-    _topic_of(call, group, topic)
+    topic_of(call, group, topic)
     if call.get("generation"):
         return _resumed(call, name, group, member)
     if group is None:
@@ -223,7 +228,7 @@ def _beating(call: Call) -> tuple[GroupState, Member]:
     topic = call.need("topic")
     name, group = _group(call)
     member = call.need("member")
-    _topic_of(call, group, topic)
+    topic_of(call, group, topic)
     generation = call.generation()
     with _FENCED:
         found = call.services.members.heartbeat(name, member, generation)
@@ -237,7 +242,7 @@ def leave(call: Call) -> bytes:
     name, group = _group(call)
     member = call.need("member")
     generation = call.generation() if call.get("generation") else None
-    _topic_of(call, group, topic)
+    topic_of(call, group, topic)
     with _FENCED:
         call.services.members.leave(name, member, generation)
     return ok(group=name, member=member, left=True)
@@ -246,7 +251,7 @@ def leave(call: Call) -> bytes:
 # -- offsets -------------------------------------------------------------------------------
 
 
-def fetch_offset(call: Call) -> bytes:
+def fetch_offset(call: Call) -> Outcome:
     """Return the committed offset of a partition, or 0 if there is none."""
     topic = call.need("topic")
     partition = _partition(call)
@@ -255,7 +260,22 @@ def fetch_offset(call: Call) -> bytes:
     name, group = _group(call)
     if group is None:
         raise refuse("group_not_found", group=name)
-    topic = _topic_of(call, group, topic)
+    topic = topic_of(call, group, topic)
+    committing = call.services.storage.transactions.committing_offsets(name, topic, partition)
+    if committing:
+        return _offset_after(call, committing, group, topic, partition)
+    return ok(offset=group.offsets.get(topic, {}).get(partition, 0))
+
+
+async def _offset_after(
+    call: Call, committing: list[str], group: GroupState, topic: str, partition: int
+) -> bytes:
+    """Wait for decided commits of an offset. With the old one, a member would repeat their work."""
+    try:
+        await call.services.storage.transactions.finish_all(committing)
+    except (StoreError, FormatError) as error:
+        text = f"a transaction is committing this offset: {error.message}"
+        raise refuse("coordinator_not_available", reason=text) from error
     return ok(offset=group.offsets.get(topic, {}).get(partition, 0))
 
 
@@ -269,7 +289,7 @@ def commit(call: Call) -> Outcome:
     offset = unsigned(call.need("offset"))
     if offset is None:
         raise refuse("invalid_offset")
-    topic = _topic_of(call, group, topic)
+    topic = topic_of(call, group, topic)
     member, generation = call.need("member"), call.generation()
     with _FENCED:
         call.services.members.require_owner(name, member, generation, [partition])
@@ -290,10 +310,8 @@ def batch_commit(call: Call) -> Outcome:
     topic = call.need("topic")
     name, group = _group(call)
     member, generation = call.need("member"), call.generation()
-    topic = _topic_of(call, group, topic)
-    text = call.arguments.get("offsets")
-    if text is None and call.payload.positionals:
-        text = ",".join(call.payload.positionals)
+    topic = topic_of(call, group, topic)
+    text = offset_list(call)
     if text is None:
         raise refuse("invalid_batch_commit_format")
     try:

@@ -1,4 +1,4 @@
-"""AUTH, HELP, cluster commands, and commands that this broker does not support yet.
+"""AUTH, HELP, FIND_COORDINATOR and the commands of clusters.
 
 Source: docs/spec/wire-v2.md, sections 7.3, 8.8 and 11.
 """
@@ -56,8 +56,3 @@ def needs_distribution(call: Call) -> bytes:
 def internal(call: Call) -> bytes:
     """Refuse a command that the brokers of a cluster send each other."""
     raise refuse("internal_command_unauthorized", command=call.command.name)
-
-
-def not_available(_call: Call) -> bytes:
-    """Refuse a command that this version of the broker does not support."""
-    raise refuse("command_failed", reason="not_available")

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from cursus import layout
+from cursus.broker.coordinator import PRODUCER_PREFIX
 from cursus.broker.partition import Accepted, Partition
 from cursus.findings import FormatError
 from cursus.formats.canonical_json import quote
@@ -52,6 +53,7 @@ _LOOKS: Final = 5
 _BETWEEN_LOOKS: Final = 0.1
 #: Prefix of the producer IDs that the broker uses for transaction markers.
 _RESERVED: Final = "txn-marker:"
+_OF_TRANSACTIONS: Final = PRODUCER_PREFIX.encode()
 _FLAGS: Final = {"": False, "false": False, "true": True}
 _ACKS: Final = {"": "1", "0": "0", "1": "1", "all": "all", "-1": "all"}
 _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transaction_marker")
@@ -74,14 +76,14 @@ def publish(call: Call) -> Outcome:
     acks = _acks(text) if (text := given("acks")) else "1"
     sequence = _sequence(text) if (text := given("seqNum")) else 0
     epoch = _epoch(text) if (text := given("epoch")) else 0
-    partition = _number(text) if (text := given("partition")) else -1
+    partition = partition_number(text) if (text := given("partition")) else -1
     key = _bytes(given("key", ""))
     record = Record(b"", 0, 0, _bytes(producer), sequence, epoch, _bytes(message), key=key)
     transactional = any(map(given, _TRANSACTION_FIELDS))
 
     def add(definition: TopicDefinition) -> Outcome:
         _check_acks(call.services, definition, acks, idempotent)
-        where = _partition(call.services, definition, partition, key)
+        where = choose_partition(call.services, definition, partition, key)
         if transactional:
             raise refuse("transaction_metadata_forbidden", command="PUBLISH")
         _check_replicas(call.services, definition, acks)
@@ -118,7 +120,8 @@ def _epoch(text: str) -> int:
     return found
 
 
-def _number(text: str) -> int:
+def partition_number(text: str) -> int:
+    """Parse the field ``partition``."""
     found = signed(text, 32)
     if found is None:
         raise refuse("invalid_partition", reason=f"{text} is not a number")
@@ -291,7 +294,9 @@ def _check_replicas(services: Services, definition: TopicDefinition, acks: str) 
         raise refuse("insufficient_in_sync_replicas", current=1)
 
 
-def _partition(services: Services, definition: TopicDefinition, wanted: int, key: bytes) -> int:
+def choose_partition(
+    services: Services, definition: TopicDefinition, wanted: int, key: bytes
+) -> int:
     """Return the requested partition, the partition for the key, or the next partition in turn."""
     count = definition.partitions
     if wanted >= count:
@@ -305,6 +310,20 @@ def _partition(services: Services, definition: TopicDefinition, wanted: int, key
     return turn % count
 
 
+def _check_producers(services: Services, batch: PublishedBatch | Sequence[Record]) -> None:
+    """Refuse the producer ID of an unfinished transaction, whose commit needs its sequences."""
+    names: Iterable[bytes] = (
+        batch.sent.producers
+        if isinstance(batch, PublishedBatch)
+        else {r.producer_id for r in batch}
+    )
+    for name in names:
+        if name.startswith(_OF_TRANSACTIONS):
+            producer = name.decode("utf-8", "surrogateescape")
+            if services.storage.transactions.journal.is_producer_under_way(producer):
+                raise refuse("invalid_producer_id", reason="an unfinished transaction uses it")
+
+
 def _added(
     services: Services,
     definition: TopicDefinition,
@@ -313,6 +332,7 @@ def _added(
     acks: str,
     idempotent: bool,
 ) -> Outcome:
+    _check_producers(services, batch)
     forced = idempotent or services.config.enable_idempotence
     try:
         accepted = services.storage.publish(definition.name, partition, batch, idempotent=forced)

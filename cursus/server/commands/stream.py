@@ -59,7 +59,7 @@ def stream(call: Call) -> Streaming:
 
 
 class Stream:
-    """One stream. ``offset`` is the offset of the next record to send."""
+    """One stream. ``offset`` is the offset after the last record that was sent."""
 
     def __init__(
         self,
@@ -70,6 +70,8 @@ class Stream:
         offset: int,
     ) -> None:
         self.offset = offset
+        #: The offset of the next read. It is after any hidden records.
+        self._position = offset
         self._services = services
         self._wanted = wanted
         self._partition = partition
@@ -117,7 +119,7 @@ class Stream:
                 found = await fetch_page(
                     self._services,
                     self._partition,
-                    self.offset,
+                    self._position,
                     wanted.committed,
                     wanted.records,
                     room,
@@ -128,12 +130,12 @@ class Stream:
                     batch = await encoded_batch(self._services, topic, wanted.partition, found.runs)
             finally:
                 self._services.responses.give_back(room)
+            self._position = found.next
             if found.records:
                 await outlet.send(batch, _DATA_SECONDS)
                 del batch  # an idle stream must not keep this memory
-                self.offset = found.next
+                self.offset = found.runs[-1].last_offset + 1
                 continue
-            self.offset = found.next
             if loop.time() >= tick:
                 tick = loop.time() + KEEP_ALIVE_SECONDS
                 await outlet.send(b"", _SHORT_SECONDS)

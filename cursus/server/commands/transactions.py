@@ -1,0 +1,243 @@
+"""Commands about transactions.
+
+An answer is sent when the state of the transactional ID that it is based on is on disk.
+
+Source: docs/spec/wire-v2.md, section 8.6; docs/spec/README.md, decisions 37, 50, 58, 69, 72 and 73.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cursus import layout
+from cursus.broker.coordinator import Owner, Published
+from cursus.broker.membership import FencedError
+from cursus.findings import FormatError
+from cursus.formats.transaction_journal import Transaction
+from cursus.server.answers import AfterDisk, Answer, Outcome, RefusalError, ok, refuse
+from cursus.server.calls import Call
+from cursus.server.commands.groups import offset_list, topic_of
+from cursus.server.commands.publish import choose_partition, partition_number
+from cursus.server.services import require_access
+from cursus.storage.errors import StoreError
+from cursus.wire.arguments import parse_offsets, signed, unsigned
+from cursus.wire.error_reply import ErrorReply, refusal
+from cursus.wire.errors import WireError
+
+_REFUSALS: Final = (StoreError, FormatError)
+_NO_ID: Final = "missing_transactional_id"
+
+
+# -- shared functions ----------------------------------------------------------------------
+
+
+def _id(call: Call) -> str:
+    return call.get("transactional_id") or call.get("txn") or call.need("transaction", _NO_ID)
+
+
+def _owner(call: Call, name: str) -> Owner:
+    producer = call.get("producerId") or call.need("producer_id")
+    epoch = signed(call.get("epoch") or "0")
+    if epoch is None:
+        raise refuse("invalid_epoch", reason=f"{call.get('epoch')} is not a number")
+    return Owner(name, producer, epoch)
+
+
+def _durably(call: Call, name: str, answer: Answer) -> AfterDisk:
+    """Send ``answer`` when the latest state of the transactional ID is on disk."""
+    return AfterDisk(call.services.storage.coordinator.pending(name), answer, _sync_failed)
+
+
+def _sync_failed(error: BaseException) -> ErrorReply:
+    return refusal("transaction_sync_failed", reason=str(error))
+
+
+def _refused(call: Call, name: str, code: str, error: StoreError | FormatError) -> AfterDisk:
+    """Refuse a request with the error code of its command."""
+    if error.code == "transaction_limit_exceeded":
+        code = error.code
+    return _durably(call, name, refusal(code, reason=error.message))
+
+
+# -- beginning -----------------------------------------------------------------------------
+
+
+def initialise(call: Call) -> Outcome:
+    """Give a transactional ID its producer ID and its next epoch."""
+    name = _id(call)
+    known = call.services.storage.transactions.journal.latest(name)
+    if known is not None and known.state == "committing" and not known.expired:
+        return _initialise_after_commit(call, name)
+    return _initialise(call, name)
+
+
+async def _initialise_after_commit(call: Call, name: str) -> Answer | AfterDisk:
+    """Complete the commit of the previous producer, which may have crashed, and then go on."""
+    try:
+        await call.services.storage.transactions.finish_all([name])
+    except _REFUSALS as error:
+        text = f"transaction {name} is committing, and the commit is not finished: {error.message}"
+        return refusal("init_producer_failed", reason=text)
+    return _initialise(call, name)
+
+
+def _initialise(call: Call, name: str) -> AfterDisk:
+    try:
+        state = call.services.storage.coordinator.initialise(name)
+    except _REFUSALS as error:
+        return _refused(call, name, "init_producer_failed", error)
+    answer = ok(transactional_id=name, producerId=state.producer, epoch=state.epoch)
+    return _durably(call, name, answer)
+
+
+def begin(call: Call) -> Outcome:
+    """Open a transaction."""
+    name, producer, epoch = owner = _owner(call, _id(call))
+    try:
+        call.services.storage.coordinator.begin(owner)
+    except _REFUSALS as error:
+        if error.code == "producer_reinitialization_required":
+            return _durably(call, name, refusal(error.code, transactional_id=name, epoch=epoch))
+        return _refused(call, name, "transaction_begin_failed", error)
+    answer = ok(transactional_id=name, state="open", producerId=producer, epoch=epoch)
+    return _durably(call, name, answer)
+
+
+# -- staging -------------------------------------------------------------------------------
+
+
+def publish(call: Call) -> Outcome:
+    """Add a record to an open transaction."""
+    services, name = call.services, _id(call)
+    topic, message = call.need("topic"), call.need("message")
+    owner, key = _owner(call, name), call.get("key")
+    wanted = max(partition_number(text), -1) if (text := call.get("partition")) else -1
+    sequence = unsigned(call.get("seqNum"))
+    if not sequence:
+        text = "seqNum must be a number from 1 upwards"
+        raise refuse("invalid_seq_num", command=call.command.name, reason=text)
+    if topic == layout.INTERNAL_TOPIC:
+        raise refuse("internal_topic_write_forbidden", topic=topic)
+    definition = services.definition(topic)
+    require_access(definition, call.session, "write")
+    chosen = choose_partition(services, definition, wanted, key.encode("utf-8", "surrogateescape"))
+    request = Published(sequence, topic, wanted, key, message)
+    try:
+        partition = services.storage.coordinator.stage_record(owner, request, chosen)
+    except _REFUSALS as error:
+        return _refused(call, name, "transaction_publish_failed", error)
+    answer = ok(transactional_id=name, staged_messages=1, topic=topic, partition=partition)
+    return _durably(call, name, answer)
+
+
+def send_offsets(call: Call) -> Outcome:
+    """Add offsets of a group member to an open transaction."""
+    services, name = call.services, _id(call)
+    topic, group = call.need("topic"), call.need("group")
+    owner, member = _owner(call, name), call.need("member")
+    if not call.get("generation"):
+        raise refuse("invalid_generation", command=call.command.name)
+    generation = call.generation()
+    topic = topic_of(call, services.storage.groups.get(group), topic)
+    try:
+        offsets = parse_offsets(offset_list(call) or "")
+        services.members.require_owner(group, member, generation, offsets)
+        with_member = (group, member, generation)
+        services.storage.coordinator.stage_offsets(owner, topic, with_member, offsets)
+    except WireError as error:
+        raise refuse("invalid_txn_offsets", reason=error.message) from error
+    except FencedError as error:
+        raise refuse(error.code, **error.facts) from None
+    except _REFUSALS as error:
+        return _refused(call, name, "transaction_offsets_failed", error)
+    return _durably(call, name, ok(transactional_id=name, staged_offsets=len(offsets)))
+
+
+# -- ending --------------------------------------------------------------------------------
+
+
+async def end(call: Call) -> Answer | AfterDisk:
+    """Commit or abort a transaction. A repeated request gets the same answer."""
+    owner = _owner(call, _id(call))
+    try:
+        state = call.services.storage.coordinator.owned(owner)
+    except StoreError as error:
+        return _refused(call, owner.id, "transaction_not_found", error)
+    result = call.get("result") or call.get("action") or call.get("state") or "commit"
+    if result.lower() == "abort":
+        return _durably(call, owner.id, _abort(call, owner, state))
+    if result.lower() != "commit":
+        raise refuse("invalid_transaction_result", value=result)
+    return await _commit(call, owner, state)
+
+
+def _abort(call: Call, owner: Owner, state: Transaction) -> Answer:
+    if state.state == "committed":
+        return refusal("transaction_already_committed", transactional_id=owner.id)
+    if state.state == "committing":
+        return refusal("transaction_not_abortable", transactional_id=owner.id, state=state.state)
+    try:
+        if state.state == "open":
+            call.services.storage.coordinator.abort(owner)
+    except _REFUSALS as error:
+        return refusal("transaction_abort_failed", reason=error.message)
+    return ok(transactional_id=owner.id, state="aborted")
+
+
+async def _commit(call: Call, owner: Owner, state: Transaction) -> Answer | AfterDisk:
+    storage, name = call.services.storage, owner.id
+    if state.state == "aborted":
+        return _durably(call, name, refusal("transaction_aborted", transactional_id=name))
+    if state.state == "committed":
+        return _durably(call, name, _shown(state))
+    if state.state == "open" and (why := _decide(call, owner, state)):
+        return _durably(call, name, refusal("transaction_commit_failed", state="open", reason=why))
+    try:
+        return _shown(await storage.transactions.finish(name))
+    except _REFUSALS as error:
+        durable = storage.transactions.journal.states.get(name)
+        if durable is None or durable.state != "committing":
+            return _sync_failed(error)
+        return refusal("transaction_commit_failed", state="committing", reason=error.message)
+
+
+def _decide(call: Call, owner: Owner, state: Transaction) -> str:
+    """Decide the commit, or return the reason why the transaction stays open.
+
+    Policies and the members of the group may have changed since the requests that staged the data.
+    """
+    services = call.services
+    try:
+        for topic in sorted({item.topic for item in state.messages}):
+            require_access(services.definition(topic), call.session, "write")
+        for first in state.offsets[:1]:
+            services.readable(first.topic, call.session)
+            partitions = [item.partition for item in state.offsets]
+            services.members.require_owner(first.group, first.member, first.generation, partitions)
+        services.storage.coordinator.decide(owner)
+    except RefusalError as error:
+        return _line(error.reply.code, **error.reply.fields)
+    except FencedError as error:
+        return _line(error.code, **error.facts)
+    except _REFUSALS as error:
+        return error.message
+    services.tally.records += len(state.messages)
+    return ""
+
+
+def _line(code: str, /, **fields: object) -> str:
+    return " ".join([code, *(f"{name}={value}" for name, value in fields.items())])
+
+
+def status(call: Call) -> Outcome:
+    """Return the state of a transactional ID, and how many records and offsets it has."""
+    name = _id(call)
+    try:
+        return _durably(call, name, _shown(call.services.storage.coordinator.state(name)))
+    except StoreError as error:
+        return _refused(call, name, "transaction_not_found", error)
+
+
+def _shown(state: Transaction) -> bytes:
+    messages, offsets = len(state.messages), len(state.offsets)
+    return ok(transactional_id=state.id, state=state.state, messages=messages, offsets=offsets)

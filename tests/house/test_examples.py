@@ -99,9 +99,14 @@ def outputs(blocks: list[str], where: Path, commands: Path) -> list[tuple[str, i
 
 
 def shows(printed: str, shown: str) -> bool:
-    """Do the shown lines match the printed ones? A line ``[…]`` stands for any number of lines."""
+    """Do the shown lines match the printed ones?
+
+    A line ``[…]`` stands for any number of lines. Inside a line, it stands for any text.
+    """
     patterns = [
-        r"(?:.*\n)*?" if ELLIPSIS.match(line) else re.escape(line) + r"\n"
+        r"(?:.*\n)*?"
+        if ELLIPSIS.match(line)
+        else ".*".join(map(re.escape, line.split("[…]"))) + r"\n"
         for line in shown.splitlines()
     ]
     return re.fullmatch("".join(patterns), printed) is not None

@@ -16,11 +16,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support import database_help as help_
 
+from cursus import layout
 from cursus.formats.display import cell_text, safe_bytes
 from inspect_db.cli import output
 from inspect_db.cli.program import run
 from inspect_db.database import open_database
 
+#: Marks a folder without topics as a log directory.
+LOCK = layout.LOG_DIR_LOCK
 #: Nanoseconds since 1970 that SQLite's integers do not hold, and the last that they do.
 TIMES = {
     "after 2262": 2**63 + 1,
@@ -38,6 +41,7 @@ def log_dir() -> Iterator[Path]:
     if not os.access(memory, os.W_OK):
         pytest.skip("no file system that keeps times outside SQLite's range")
     with tempfile.TemporaryDirectory(dir=memory) as folder:
+        (Path(folder) / LOCK).touch()
         yield Path(folder)
 
 
@@ -53,7 +57,7 @@ def test_a_file_may_have_any_time(log_dir: Path, tmp_path: Path, moment: int) ->
     clamped = max(moment, -(2**63))
     stored = clamped if clamped < 2**63 else f"{clamped:020d}"
     with closing(open_database(target)) as rows:
-        assert list(rows.execute("select path, mtime_ns from files order by path")) == [
+        assert list(rows.execute("select path, mtime_ns from files order by path"))[1:] == [
             ("notes", stored),
             ("orders", stored),
         ]
@@ -72,7 +76,7 @@ def test_the_inventory_of_both_says_the_same_time(
     for source in (str(log_dir), target):
         capsys.readouterr()
         assert run(["inventory", source, "--json"]) == 0
-        assert json.loads(capsys.readouterr().out)[0]["mtime_ns"] == 2**64 + 5
+        assert json.loads(capsys.readouterr().out)[-1]["mtime_ns"] == 2**64 + 5
 
 
 # -- names ---------------------------------------------------------------------------------
@@ -114,6 +118,7 @@ def test_csv_of_hostile_names(
     names = [b"\x1b[2Jx", b"a\r\nb", b"a\\r\\nb", b"=cmd", b"'=cmd", b"\x85", b"\xc2\x85"]
     log_dir = tmp_path / "log_dir"
     log_dir.mkdir()
+    (log_dir / LOCK).touch()
     for name in names:
         Path(os.fsdecode(os.fsencode(log_dir) + b"/" + name)).write_bytes(b"")
     source, more = str(log_dir), []
@@ -125,10 +130,10 @@ def test_csv_of_hostile_names(
     text = capsys.readouterr().out
     assert all(line.isprintable() for line in text.split("\n"))
     rows = list(csv.DictReader(io.StringIO(text)))
-    assert len({row["path"] for row in rows}) == len(names)
+    assert len({row["path"] for row in rows} - {LOCK}) == len(names)
     assert run([command, source, *more, "--json"]) == 0
     exact = {os.fsencode(row["path"]) for row in json.loads(capsys.readouterr().out)}
-    assert exact == set(names)
+    assert exact - {LOCK.encode()} == set(names)
 
 
 def test_an_error_shows_a_hostile_name_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:

@@ -82,11 +82,13 @@ def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
     """It gives the rows that the catalogue gives, with its help on the page."""
     query = named_queries()[name]
     connection = sqlite3.connect(database_help.built(SMALL))
-    wanted = connection.execute(query.sql, query.bind(given(query))).fetchall()
+    direct = connection.execute(query.sql, query.bind(given(query)))
+    wanted, width = direct.fetchall(), len(direct.description)
     connection.close()
     found = small.get(f"/{SMALL}/query-{name}.json", params={"_shape": "arrays", **given(query)})
     assert found.status_code == 200
-    assert [tuple(row) for row in found.json()["rows"]] == wanted
+    # JSON appends the deprecated columns of a query.
+    assert [tuple(row[:width]) for row in found.json()["rows"]] == wanted
     page = small.page(f"/{SMALL}/query-{name}").replace("&#x27;", "'").replace("&gt;", ">")
     assert query.title in page
     assert query.question in page

@@ -107,8 +107,10 @@ def every_query_answers(name: str) -> None:
         given = {p.name: GIVEN[p.name] for p in query.parameters if p.required}
         response = own.get(f"/{name}/query-{query.name}.json", params=given)
         assert response.status_code == 200, (query.name, response.text)
-        direct = connection.execute(query.sql, query.bind(given)).fetchmany(1000)
-        assert response.json()["rows"] == json.loads(json.dumps(direct, default=as_datasette))
+        direct = connection.execute(query.sql, query.bind(given))
+        # JSON appends the deprecated columns of a query.
+        rows = [row[: len(direct.description)] for row in response.json()["rows"]]
+        assert rows == json.loads(json.dumps(direct.fetchmany(1000), default=as_datasette))
     connection.close()
 
 

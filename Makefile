@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 JOBS ?= 2
 
-.PHONY: setup demo browse test quick test-deps lint docs fuzz crash simulate soak survive bench dependencies clean
+.PHONY: setup demo browse test quick test-deps lint docs fuzz incidents crash simulate soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
@@ -57,6 +57,12 @@ fuzz: setup
 	@$(BIN)/python -m pytest tests/contradictions/test_contradictions.py -n $(JOBS) \
 		--contradictions $(or $(CONTRADICTIONS),100000)
 	@$(BIN)/python -m pytest tests/evidence/test_hostile.py -n $(JOBS) --fuzz-mutations 1000000
+	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspect_db/test_questions.py \
+		-n $(JOBS) --full-size --accidents 500
+
+# The salvage of 2,000 directories after accidents; minutes.
+incidents: setup
+	@cd tests && ../$(BIN)/python -m incidents.campaign
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup

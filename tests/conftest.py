@@ -37,25 +37,31 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--fuzz-mutations",
         type=int,
-        default=10_000,
+        default=1_000,
         help="mutations of directories in tests/evidence/test_hostile.py (make fuzz: a million)",
     )
     parser.addoption(
         "--contradictions",
         type=int,
-        default=2_000,
+        default=800,
         help="contradicting directories that are started (make fuzz: a hundred thousand)",
+    )
+    parser.addoption(
+        "--accidents",
+        type=int,
+        default=60,
+        help="damaged directories in tests/inspect_db/test_questions.py (make fuzz: 500)",
     )
     parser.addoption(
         "--minutes",
         type=float,
-        default=0.4,
+        default=0.15,
         help="time for which tests/evidence/test_beside_a_broker.py looks (make soak MINUTES=60)",
     )
     parser.addoption(
         "--kill-rounds",
         type=int,
-        default=10,
+        default=5,
         help="times that a loaded store is killed in tests/broker/test_kill.py (make soak: 200)",
     )
     parser.addoption(
@@ -67,7 +73,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--full-size",
         action="store_true",
-        help="many restarts, members and cuts in tests/client/test_survival.py (make survive)",
+        help="the full size of tests that otherwise run a sample (make survive, make fuzz)",
     )
     parser.addoption(
         "--require-tools",

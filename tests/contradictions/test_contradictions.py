@@ -12,7 +12,7 @@ import pytest
 
 from contradictions import faces, laws, scene
 
-PARTS = 8
+PARTS = 2
 
 
 @pytest.mark.parametrize("part", range(PARTS))

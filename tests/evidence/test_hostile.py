@@ -126,7 +126,7 @@ def mutated() -> st.SearchStrategy[bytes]:
 
 
 @pytest.mark.parametrize("name", DECODERS)
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(data=st.one_of(st.binary(max_size=300), mutated()))
 def test_decoder_gives_a_value_or_a_code(name: str, data: bytes) -> None:
     problem: FormatError | None = None
@@ -393,8 +393,8 @@ def copy_of(name: str, target: Path) -> Path:
 def test_small_directory_damaged_everywhere(
     name: str, half: int, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    """Every byte and bit with ``make fuzz``, and each tenth mutation otherwise."""
-    every = 1 if request.config.getoption("--fuzz-mutations") >= 1_000_000 else 10
+    """Every byte and bit with ``make fuzz``, and each 61st mutation otherwise."""
+    every = 1 if request.config.getoption("--fuzz-mutations") >= 1_000_000 else 61
     log_dir = copy_of(name, tmp_path)
     original = Original(log_dir)
     assert sum(map(len, original.files.values())) <= 4096

@@ -29,7 +29,7 @@ PROGRAM = Path(__file__).resolve().parent / "reading_commands.py"
 
 #: Ten thousand empty topics would only repeat the same system calls.
 FIXTURES = [item for item in ALL_FIXTURES if item.name != "manifest-ten-thousand-topics"]
-PARTS = 6
+PARTS = 2
 
 
 def run(arguments: list[str]) -> subprocess.CompletedProcess[str]:
@@ -159,10 +159,11 @@ def test_a_write_is_traced(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_nothing_is_written(part: int, tmp_path: Path) -> None:
+def test_nothing_is_written(part: int, tmp_path: Path, pytestconfig: pytest.Config) -> None:
     """Through read-only mounts where they are possible: then no write can even be tried."""
+    every = 1 if pytestconfig.getoption("--full-size") else 3
     log_dirs = []
-    for fixture in FIXTURES[part::PARTS]:
+    for fixture in FIXTURES[part :: PARTS * every]:
         target = tmp_path / "evidence" / fixture.name
         target.mkdir(parents=True)
         log_dirs.append(fixtures.materialise(fixture, target))

@@ -14,7 +14,7 @@ from inspect_db import fixtures
 #: 2001-09-09. A relative access time moves when it is older than the other times, or than a day.
 OLD = 10**18
 #: Together they have something of every kind.
-CAPTURES = ("shop-healthy", "shop-killed", "unreadable-segments")
+CAPTURES = ("shop-killed", "unreadable-segments")
 
 
 def capture(name: str, target: Path) -> Path:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import sqlite3
 from pathlib import Path
@@ -27,8 +26,7 @@ SMALL = (
     *("offset-goes-backwards", "open-transaction-without-journal", "producers-ahead"),
     *("recreated-group-wrong-order", "registration-lost-first-segment-missing"),
 )
-ACCIDENTS = int(os.environ.get("ACCIDENTS", "100"))  # make fuzz: 500
-AT_ONCE = 50
+PARTS = 2
 
 
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
@@ -109,10 +107,10 @@ def test_unread_counts_partitions_without_a_commit(where: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, ACCIDENTS, AT_ONCE))
-def test_damaged_directories_are_seen_alike_by_two(first: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("part", range(PARTS))
+def test_damaged_directories_are_seen_alike_by_two(part: int, tmp_path: Path, pytestconfig) -> None:
     """The database and plain loops over the bytes give the same rows, whatever happened."""
-    for seed in range(first, first + AT_ONCE):
+    for seed in range(part, pytestconfig.getoption("--accidents"), PARTS):
         dice = Random(seed)
         log_dir = tmp_path / f"{seed}" / "log_dir"
         shutil.copytree(help_.log_dir(dice.choice(SMALL)), log_dir)

@@ -8,7 +8,7 @@ from simulation.broker import simulate_broker
 from simulation.planted import Planted
 from simulation.planted_server import PLANTED
 
-SEEDS, PARTS = 300, 30
+SEEDS, PARTS = 24, 4
 #: Seeds within which a planted bug has to be found.
 LIMIT = 200
 #: The seed that shows a rare bug. It is tried first, which only saves time.

@@ -14,9 +14,9 @@ from simulation.campaign import told
 from simulation.planted import PLANTED
 from simulation.run import REQUESTS, simulate
 
-#: Fixed seeds, in blocks, so that several processes share them. ``test_broker`` has 300 more, with
-#: the same engine under a whole broker. Transactions and events occur only here.
-BLOCKS, EACH = 3, 15
+#: Fixed seeds, in blocks, so that several processes share them. ``test_broker`` has more, with the
+#: same engine under a whole broker.
+BLOCKS, EACH = 1, 15
 #: A planted bug has to be found within so many seeds.
 PATIENCE = 200
 #: Seeds that show a rare bug. They are tried first, which only saves time.

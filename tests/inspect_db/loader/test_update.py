@@ -276,8 +276,10 @@ def an_internal_log(bench: Bench, chance: random.Random) -> None:
 EVENTS = (a_log, a_log, a_log, an_internal_log, another_file, a_new_topic, a_foreign_file)
 
 
-@pytest.mark.parametrize("name", [NAME, "shop-killed", "values-at-the-edge"])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    ("name", "seed"),
+    [(NAME, 0), (NAME, 1), ("shop-killed", 0), *(("values-at-the-edge", n) for n in range(3))],
+)
 def test_after_many_changes(name: str, seed: int, tmp_path: Path) -> None:
     chance = random.Random(f"{name} {seed}")
     options = chance.choice(

@@ -144,10 +144,10 @@ def partition(rows: Rows, name: SqlName, number: int | str) -> Object | None:
 
 
 def _expected(rows: Rows, name: SqlName, number: int | str) -> bool:
-    """Is the partition declared, or does it have committed offsets?"""
+    """Is the partition declared, or does a group read it?"""
     known = total(
         rows,
-        "select exists (select 1 from committed_offsets where topic = ?1 and partition = ?2) "
+        "select exists (select 1 from group_partitions where topic = ?1 and partition = ?2) "
         "or exists (select 1 from topics where topic = ?1 and declared_partitions > ?2) "
         "or exists (select 1 from offset_history where topic = ?1 and partition = ?2)",
         (name, number),

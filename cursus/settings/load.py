@@ -11,18 +11,16 @@ Source: docs/spec/broker.md, sections 6.1 to 6.6; docs/spec/README.md, decision 
 from __future__ import annotations
 
 import os
-import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, Final
 
-from cursus.settings import document, keys
+from cursus.settings import document, keys, lookalikes
 from cursus.settings.table import (
     GUARDED,
     SETTINGS,
-    VARIABLES_WITHOUT_EFFECT,
     Config,
     ConfigError,
     corrected,
@@ -32,11 +30,8 @@ from cursus.settings.values import about, boolean, from_node, from_text
 REDACTED: Final = "[REDACTED]"
 _PATHS: Final = ("log_dir", "tls_cert_path", "tls_key_path")
 _LAST_PORT: Final = 65535
-#: Variables that look like settings. They get only a warning, because they may belong to another
-#: program.
-_LOOKALIKE: Final = re.compile(
-    r"(LOG_)?(RETENTION|CLEANUP)_.*|(ENABLE|USE)_(TLS|SSL|SASL)|(TLS|SASL)_ENABLED?|ADVERTISED_.*"
-)
+_VARIABLES: Final = {setting.variable: setting for setting in SETTINGS.values() if setting.variable}
+_OF_CLUSTERS: Final = ("ENABLE_DISTRIBUTION", "ENABLED_DISTRIBUTION")
 #: The key of a setting, its value, and the source of the value.
 _Given = tuple[str, Any, str]
 
@@ -77,6 +72,10 @@ def load(
             values[key] = _usable(key, value, warnings)
     config = _together(Config(**values))
     _check(config)
+    for name, text in sorted(environment.items()):
+        unread = text and name not in _VARIABLES and name not in _OF_CLUSTERS
+        if unread and (warning := lookalikes.warning(name, text, config)):
+            warnings.append(warning)
     if config.sasl_users and sources["enable_sasl"] == "default":
         warnings.append("sasl_users is set, but without enable_sasl no client has to log in")
     if config.tls_cert_path and sources["use_tls"] == "default":
@@ -160,12 +159,11 @@ def _from_file(path: str, warnings: list[str]) -> Iterator[_Given]:
 
 
 def _from_environment(environment: Mapping[str, str], warnings: list[str]) -> Iterator[_Given]:
-    settings = {setting.variable: setting for setting in SETTINGS.values() if setting.variable}
     for name, text in sorted(environment.items()):
         if not text:
             continue
-        if name in settings:
-            setting = settings[name]
+        if name in _VARIABLES:
+            setting = _VARIABLES[name]
             try:
                 yield setting.key, from_text(setting, text), f"variable {name}"
             except ConfigError as error:
@@ -173,11 +171,9 @@ def _from_environment(environment: Mapping[str, str], warnings: list[str]) -> It
                     raise ConfigError(f"{name}: {error}") from None
                 # Kubernetes sets BROKER_PORT=tcp://... for a service named broker.
                 warnings.append(f"{name} is ignored: {error}")
-        elif name in {"ENABLE_DISTRIBUTION", "ENABLED_DISTRIBUTION"}:
+        elif name in _OF_CLUSTERS:
             with about(name):
                 _refuse_cluster(text)
-        elif name in VARIABLES_WITHOUT_EFFECT or _LOOKALIKE.fullmatch(name):
-            warnings.append(f"{name} has no effect in this broker")
 
 
 def _refuse_cluster(text: str) -> None:

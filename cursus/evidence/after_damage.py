@@ -2,8 +2,9 @@
 
 These frames show what truncating the file would lose.
 
-The search looks for the first bytes of a record of this partition (``CDM2``, topic and partition).
-A match counts if the length before it is plausible, and the record is complete and valid.
+The search looks for the topic and partition that follow the magic of a record. A match counts if
+the length before it is plausible, and the record is complete and valid. Later releases begin their
+records in the same way. Their first record is noted, because no advice may delete such storage.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 2.
 """
@@ -12,7 +13,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Sequence
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from cursus.evidence.window import Window
 from cursus.findings import FormatError
@@ -30,6 +32,14 @@ MAX_RUNS: Final = 10_000
 _U32 = struct.Struct(">I")
 
 
+class LaterFrame(NamedTuple):
+    """A frame of a later release. ``generation`` is its magic."""
+
+    position: int
+    generation: str
+    offset: int
+
+
 class FramesAfterDamage:
     """Finds frames, delivers them in batches, and groups them into consecutive runs.
 
@@ -44,7 +54,10 @@ class FramesAfterDamage:
         deliver: Callable[[Sequence[ScannedRecord]], None] | None,
     ) -> None:
         self.runs: list[UnreachableRun] = []
+        self.later: LaterFrame | None = None
         self._window = window
+        # Each byte is read for a later format about once, so that false matches do not take long.
+        self._later_budget = 2 * window.size
         self._record_prefix = record_prefix
         self._send = deliver
         self._batch: list[ScannedRecord] = []
@@ -55,14 +68,17 @@ class FramesAfterDamage:
     def search(self, position: int) -> None:
         """Find every complete frame of this partition from ``position`` onwards."""
         size = self._window.size
+        address = self._record_prefix[4:].lstrip(b"\0")
+        before = 4 + len(self._record_prefix) - len(address)
         while position + 4 + MIN_RECORD_BYTES <= size:
             length = self._frame_at(position)
             if length is None:
                 self._end_run()
-                found = self._window.find(self._record_prefix, position + 5)
+                self._note_later(position)
+                found = self._window.find(address, position + before + 1)
                 if found is None:
                     break
-                position = found - 4
+                position = found - before
                 continue
             self._take(position, 4 + length, decode(self._window.get(position + 4, length)))
             position += 4 + length
@@ -88,6 +104,23 @@ class FramesAfterDamage:
             position += 4 + length
         self._close()
         return position
+
+    def _note_later(self, position: int) -> None:
+        """Set ``later`` if the first complete frame of a later release begins at ``position``."""
+        need = 4 + len(self._record_prefix) + 8
+        if self.later is not None or position + need > self._window.size:
+            return
+        head = self._window.get(position, need)
+        (length,) = _U32.unpack_from(head, 0)
+        if not b"CDM3" <= head[4:8] <= b"CDM9" or head[8:-8] != self._record_prefix[4:]:
+            return
+        room = min(MAX_RECORD_BYTES, self._window.size - position - 4, self._later_budget)
+        if not MIN_RECORD_BYTES <= length <= room:
+            return
+        self._later_budget -= length
+        with suppress(FormatError):
+            found = decode_any(self._window.probe(position + 4, length), b"", 0)
+            self.later = LaterFrame(position, found.generation, int.from_bytes(head[-8:], "big"))
 
     def _frame_at(self, position: int) -> int | None:
         """Return the record length if a complete frame begins at ``position``, otherwise ``None``.

@@ -249,7 +249,9 @@ class Scan:
         self.after_damage.search(position + 1)
         says = f"its length field says {length:,} bytes"
         facts = {"expected": self.expected, "found_length": length}
-        if any(run.last_offset > self.expected for run in self.after_damage.runs):
+        later = self.after_damage.later
+        offsets = [run.last_offset for run in self.after_damage.runs]
+        if max([*offsets, later.offset if later else 0]) > self.expected:
             message = f"{says}, but only {left - 4:,} remain in the file"
             return self._damaged("corrupt_non_tail", message, facts)
         if own is not None:
@@ -321,6 +323,8 @@ class Scan:
                 "reason": "unversioned_record" if old else generation,
             },
         )
+        if old:
+            self._report_later()
         return "damaged"
 
     def _damaged(
@@ -338,7 +342,19 @@ class Scan:
             detail={**detail, **damage.detail},
             action=damage.action,
         )
+        self._report_later()
         return "damaged"
+
+    def _report_later(self) -> None:
+        """Report records of a later release that follow a damaged part of the file."""
+        if (later := self.after_damage.later) is not None:
+            self.findings.add(
+                "unsupported_record_format",
+                later.position,
+                f"a newer build wrote the records from offset {later.offset} on",
+                length=self.ref.size - later.position,
+                detail={"record_format": later.generation, "reason": later.generation},
+            )
 
     def _place(self, own: int | None) -> Place:
         runs = self.after_damage.runs

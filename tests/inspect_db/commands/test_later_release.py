@@ -107,3 +107,33 @@ def test_the_name_of_a_later_file_is_enough_to_stop_the_plan(logs):
     (danger,) = plan(str(logs)).dangers
     assert "a later release" in danger
     assert plan(str(logs), delete_later_release=True).safe
+
+
+def mixed_log(magic, current):
+    """Ten frames. The first ``current`` have CDM2, and the others the fields of a later format."""
+    frames = []
+    for offset in range(10):
+        data = encode(Record(b"visits", 0, offset, payload=b"v" * 100))
+        if offset >= current:
+            data = magic + data[4:] + bytes(4)
+            data += crc32c(data).to_bytes(4)
+        frames.append(framed(data))
+    return frames
+
+
+@pytest.mark.parametrize("magic", ["CDM4", "CDM5", "CDM9"])
+@pytest.mark.parametrize(
+    ("current", "at", "junk"),
+    [(5, 1, bytes(190)), (5, 4, bytes(300)), (0, 0, bytes(512)), (5, 4, b"\0\1\0\0\0\0\0\0")],
+    ids=["among current records", "at the change", "at the start", "like a torn tail"],
+)
+def test_later_records_after_damage_are_recognised(logs, capsys, magic, current, at, junk):
+    frames = mixed_log(magic.encode(), current)
+    data = b"".join(frames[:at]) + junk + b"".join(frames[at:])[len(junk) :]
+    (logs / "visits" / SEGMENT).write_bytes(data)
+    assert run(["verdict", str(logs)]) == 5
+    said = " ".join(capsys.readouterr().out.split())
+    assert said.startswith(f"A later release of Cursus wrote this directory ({magic} records)")
+    assert "empty the log directory" not in said
+    assert run(["bootstrap-plan", str(logs)]) == 1
+    assert "find " not in capsys.readouterr().out

@@ -134,9 +134,6 @@ class _Judge:
         self._add(manifest.findings, 1)
         if text := self.config.exceeded_limit(manifest.partitions or {}):
             self._add([finding("topic_capacity_exceeded", layout.MANIFEST, message=text)], 1)
-        elif text := self.config.exceeded_default(manifest.partitions or {}):
-            text += " by default; a broker starts only if its configuration raises this limit"
-            self._add([finding("default_capacity_exceeded", layout.MANIFEST, message=text)], 1)
         self._add(topics.findings, 2)
         consumers = ConsumerReplay(self._internal_partitions())
         for files in self.survey.partitions:
@@ -148,6 +145,7 @@ class _Judge:
         self._internal_topic(planner)
         self._journal(planner, journal, groups)
         partitions = {key: self._checkpoints(part) for key, part in self.parts.items()}
+        self._default_capacity()
         return self._conclude(groups, journal, partitions, planner)
 
     # -- findings ------------------------------------------------------------------
@@ -393,6 +391,14 @@ class _Judge:
         return Partition(log, part.files.live, part.transactions, producers, aggregates, hwm)
 
     # -- the verdict ---------------------------------------------------------------------
+
+    def _default_capacity(self) -> None:
+        """Warn of the default limits. They matter only if nothing else prevents startup."""
+        if any(item.effect == "refuses" for item in chain(*self.found.values())):
+            return
+        if text := self.config.exceeded_default(self.survey.manifest.partitions or {}):
+            text += " by default; a broker starts only if its configuration raises this limit"
+            self._add([finding("default_capacity_exceeded", layout.MANIFEST, message=text)], 1)
 
     def _conclude(
         self,

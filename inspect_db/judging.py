@@ -16,7 +16,7 @@ from cursus.evidence import folder, looking
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
-from cursus.replay import later_release
+from cursus.replay import later_release, verdict_text
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
@@ -142,6 +142,12 @@ def stored_judgement(rows: Rows) -> Judgement:
         holds_nothing=not holds_something,
         built_at=built_at,
     )
+
+
+def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
+    """The words for the verdict of a database."""
+    codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
+    return verdict_text.headline(verdict, list(_stored_findings(rows, f"code in ({codes})")))
 
 
 def later_formats(rows: Rows) -> tuple[str, ...]:

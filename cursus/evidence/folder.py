@@ -134,7 +134,24 @@ def recognise_tree(root: str, lister: Lister) -> Folder:
         return Folder(root, "unreadable")
     if files or waiting:
         return Folder(root, "other", names=_without_litter(own), searched_all=not waiting)
-    return Folder(root, "empty")
+    hidden = _in_litter(root, lister)
+    return Folder(root, "above", hidden) if hidden else Folder(root, "empty")
+
+
+def _in_litter(root: str, lister: Lister) -> tuple[str, ...]:
+    """Find the log directories that fsck or a snapshot has kept on an otherwise empty volume."""
+    found = []
+    waiting = deque([root])
+    for _ in range(SEARCHED):
+        if not waiting:
+            break
+        path = waiting.popleft()
+        if _is_log_directory(path, lister):
+            found.append(path)
+        else:
+            entries = lister(path) or {}
+            waiting += (os.path.join(path, name) for name in sorted(entries) if entries[name])
+    return tuple(found)
 
 
 def _is_log_directory(path: str, lister: Lister) -> bool:

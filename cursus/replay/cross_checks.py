@@ -78,12 +78,16 @@ def journal_behind_logs(
     """
     known = list(indexes)
     highest, committed = highest_epochs(known), highest_epochs(known, committed=True)
-    if not journal.present:
+    # Expiry also empties a journal, but never while a transaction lacks a marker.
+    emptied = not journal.transactions and any(
+        key not in index.markers for index in known for key in index.open
+    )
+    if not journal.present or emptied:
         if committed:
-            text = (
-                "there is no transaction journal, but the logs hold commit markers of "
-                f"{listed(sorted(committed))}"
-            )
+            text = "there is no transaction journal, but the logs hold"
+            if journal.present:
+                text = "the journal is empty, but the logs hold an unfinished transaction and"
+            text += f" commit markers of {listed(sorted(committed))}"
             yield finding("journal_missing_with_markers", layout.JOURNAL, message=text)
         return
     for name in sorted(set(highest) & set(journal.transactions), key=layout.name_order):

@@ -46,6 +46,33 @@ EMPTY: Final = (
     "STARTS CLEAN (EMPTY)",
     "a broker starts with nothing, because this directory has no manifest and no topics.",
 )
+DOUBTFUL: Final = (
+    "STARTS, BUT DATA MAY BE MISSING",
+    "a broker starts without repairs, but some files point to data that it will not serve.",
+)
+#: Findings that leave the verdict ``starts_clean``, because a crash or a deliberate change can
+#: cause them. A loss can cause them too, so the page does not say "clean".
+_SIGNS: Final = frozenset(
+    {
+        "committed_offset_out_of_range",
+        "index_without_log",
+        "nested_log_directory",
+        "offsets_without_registration",
+        "partition_log_missing",
+        "topic_entry_symlink",
+    }
+)
+#: A write in progress looks like these signs, so they count only if no broker is running.
+_SIGNS_AT_REST: Final = frozenset(
+    {
+        "index_entry_beyond_log",
+        "snapshot_record_torn",
+        "stream_index_diverges_from_log",
+        "txn_record_unresolved",
+    }
+)
+#: The codes of all findings that :func:`headline` looks at.
+HEADLINE_CODES: Final = _SIGNS | _SIGNS_AT_REST | {"storage_in_use"}
 STEP_TITLES: Final = {step: name.replace("_", " ") for step, name in STEP_NAMES.items()}
 _OUTCOMES: Final[Mapping[str, str]] = {
     "passed": "passed",
@@ -80,6 +107,24 @@ class Judged(Protocol):
 
 
 # -- words ------------------------------------------------------------------------------
+
+
+def signs_of_loss(findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings that can mean missing data, although they do not change the verdict."""
+    running = any(item.code == "storage_in_use" for item in findings)
+    codes = _SIGNS if running else _SIGNS | _SIGNS_AT_REST
+    return [item for item in findings if item.code in codes and not _is_explained(item)]
+
+
+def _is_explained(item: Finding) -> bool:
+    if item.code == "committed_offset_out_of_range":  # retention has overtaken the group
+        return int(str(item.detail.get("offset", 0))) <= int(str(item.detail.get("log_end", 0)))
+    return bool(item.detail.get("explained"))
+
+
+def headline(verdict: str, findings: Sequence[Finding]) -> tuple[str, str]:
+    """Return the verdict in capitals, and the sentence that explains it."""
+    return DOUBTFUL if verdict == "starts_clean" and signs_of_loss(findings) else HEADLINES[verdict]
 
 
 def place(item: Finding, *, length: bool = True) -> str:
@@ -118,19 +163,20 @@ def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     if later:
         yield safe_text(later_release.notice(later))
         yield ""
-    word, sentence = HEADLINES[judged.verdict]
+    word, sentence = headline(judged.verdict, judged.findings)
     if later:
         sentence = sentence.replace("a broker", "a broker of this release")
-    if judged.verdict == "starts_clean" and judged.holds_nothing:
+    signs = signs_of_loss(judged.findings) if judged.verdict == "starts_clean" else []
+    if judged.verdict == "starts_clean" and judged.holds_nothing and not signs:
         word, sentence = EMPTY
     yield f"{word}: {sentence}"
     yield ""
     yield f"  {safe_text(judged.log_dir)}"
     yield f"  judged as of {timestamps.canonical(judged.as_of)}; {_use(judged.in_use)}"
-    cause = judged.first_cause
+    cause = judged.first_cause or min(signs, key=_weight, default=None)
     if cause is not None:
         yield ""
-        yield from _cause(cause)
+        yield from _cause(cause, "First sign" if signs else "First cause")
     yield ""
     yield "Startup steps"
     for step in judged.steps:
@@ -154,9 +200,13 @@ def _use(in_use: bool | None) -> str:
     return "no broker is using it"
 
 
-def _cause(item: Finding) -> Iterator[str]:
+def _weight(item: Finding) -> int:
+    return _SEVERITIES.index(item.severity)
+
+
+def _cause(item: Finding, label: str) -> Iterator[str]:
     title = STEP_TITLES[item.step] if item.step else ""
-    yield f"First cause, step {item.step} ({title}): {item.code}"
+    yield f"{label}, step {item.step} ({title}): {item.code}"
     yield f"  {place(item, length=False)}"
     yield f"  {_sentence(safe_text(item.message, MESSAGE))}"
     lost = lost_text(item.lost)
@@ -185,7 +235,7 @@ def _by_code(items: Iterable[Finding]) -> list[list[Finding]]:
     groups: dict[tuple[str, str, str], list[Finding]] = {}
     for item in items:
         groups.setdefault((item.code, item.severity, item.effect), []).append(item)
-    return sorted(groups.values(), key=lambda group: _SEVERITIES.index(group[0].severity))
+    return sorted(groups.values(), key=lambda group: _weight(group[0]))
 
 
 def _summary(items: Sequence[Finding], everything: bool, cause: Finding | None) -> Iterator[str]:

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from cursus.replay.verdict_text import HEADLINES
 from inspect_db.database import SCHEMA_VERSION, hidden_tables, reading, schema_objects
 from inspect_db.datasette.addresses import Addresses, query_name
+from inspect_db.judging import stored_headline
 from inspect_db.queries_catalogue import NamedQuery, Parameter, named_queries
 
 Address = Callable[[str], str]
@@ -116,8 +116,8 @@ def document(path: str) -> dict[str, Any]:
     name = Path(path).stem
     with reading(path) as rows:
         (row,) = rows.execute("select records, payload_bytes, verdict from build")
-    records, payload_bytes, verdict = map(str, row)
-    word, sentence = HEADLINES[verdict]
+        records, payload_bytes, verdict = map(str, row)
+        word, sentence = stored_headline(rows, verdict)
     css = (resources.files("inspect_db.datasette") / "static" / "tables.css").read_text("utf-8")
     described = {table: dict(entry) for table, entry in tables().items()}
     for entry in described.values():

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from cursus.replay.verdict_text import HEADLINES, STEP_TITLES
+from cursus.replay.verdict_text import STEP_TITLES
 from inspect_db.documents import FINDING, LINES, Object, first, objects, total
+from inspect_db.judging import stored_headline
 from inspect_db.queries_catalogue import named_queries
 from inspect_db.reading import Rows
 
@@ -25,7 +26,7 @@ def overview(rows: Rows) -> Object:
     )
     if build is None:
         raise LookupError("the table build is empty")
-    word, sentence = HEADLINES[build["verdict"]]
+    word, sentence = stored_headline(rows, build["verdict"])
     return {
         "build": build,
         "word": word,

@@ -12,7 +12,9 @@ from pathlib import Path
 from incidents import laws
 from incidents.accidents import Incident
 from incidents.history import live, put
+from inspect_db.judging import judge
 from inspect_db.salvage import salvage
+from inspect_db.verdict import page
 
 PER_HISTORY = 20
 NOBODY = 65534
@@ -35,12 +37,13 @@ def run(seeds: range) -> tuple[Counter, list[str]]:
 
 
 def _healthy(number, work):
-    """Without an accident, the salvage is complete and exactly what a broker serves."""
+    """Without an accident, the verdict is clean, and the salvage is what a broker serves."""
     history = live(number, work / "logs")
     shutil.rmtree(work / "logs")
     put(history.files, work / "logs")
     found = salvage(str(work / "logs"), str(work / "saved"))
     assert all(item.complete for item in found), (number, found)
+    assert next(page(judge(str(work / "logs")))).startswith("STARTS CLEAN"), number
     served = laws.served_from(work / "logs")
     assert laws.lines_in(work / "saved") == served, number
     assert {entry for entry in history.ledger if entry[0] in {"orders", "carts"}} <= served.keys()
@@ -52,12 +55,14 @@ def _check(incident, healthy, work):
     put(incident.files, logs)
     with unreadable(work, [logs / name for name in incident.unreadable]):
         found = salvage(str(logs), str(work / "saved"))
+        headline = next(page(judge(str(logs)))).partition(":")[0]
     complete = {(item.topic, item.partition): item.complete for item in found}
     saved = laws.lines_in(work / "saved")
     laws.good_records_were_acknowledged(incident, saved, laws.lines_in(work / "saved/snapshots"))
     laws.visible_losses_are_reported(incident, healthy, saved, complete)
     if not all(complete.values()):
-        return "incomplete"
+        laws.a_loss_is_not_called_clean(found, headline)
+        return f"incomplete, {headline}"
     served = laws.served_from(logs)
     if served is not None:
         laws.a_broker_serves_nothing_more(served, saved)
@@ -66,14 +71,14 @@ def _check(incident, healthy, work):
 
 
 @contextmanager
-def unreadable(work, paths):
-    """Take all permissions from ``paths``. Root ignores them, so it acts as another user."""
+def unreadable(work, paths, mode=0):
+    """Take permissions from ``paths``. Root ignores them, so it acts as another user."""
     paths = sorted(path for path in paths if path.exists())
     as_root = bool(paths) and os.geteuid() == 0
     for path in (work, *work.rglob("*")) if as_root else ():
         os.chown(path, NOBODY, NOBODY)
     for path in reversed(paths):
-        path.chmod(0)
+        path.chmod(mode)
     try:
         if as_root:
             os.seteuid(NOBODY)

@@ -1,4 +1,4 @@
-"""What a salvage promises. The laws read its files as plain JSON."""
+"""What a salvage and a verdict promise. The laws read the saved files as plain JSON."""
 
 import json
 import re
@@ -106,6 +106,11 @@ def _shown(files, topic, partition, offset):
         return False
     hwm = files.get(f"{stem}.hwm", [b""])[0].strip()
     return offset < max(*bases, int(hwm) if hwm.isdigit() else 0)
+
+
+def a_loss_is_not_called_clean(incomplete, headline):
+    signs = [(item.gaps, item.problems) for item in incomplete if not item.complete]
+    assert "CLEAN" not in headline, f"called clean: {signs}"
 
 
 def a_broker_serves_nothing_more(served, saved):

@@ -83,8 +83,11 @@ def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) 
     scans = [item.scan for item in live]
     found = _exchanged([_misnamed(item, scans) for item in found], scans)
     bases = {entry.base for entry in files.files.logs}
+    # A crash can interrupt retention, or the first start before it writes the manifest.
+    retired = {entry.base for entry in files.files.deleted}
+    unborn = files.internal and not files.live
     found.extend(
-        finding("index_without_log", entry.path, step=step)
+        finding("index_without_log", entry.path, step=step, explained=unborn or base in retired)
         for base, entry in sorted(files.files.indexes.items())
         if base not in bases
     )

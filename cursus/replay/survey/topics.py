@@ -27,6 +27,7 @@ from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.limited import not_a_file
 from cursus.replay.survey.manifest import ManifestReplay, persisted_topics
 from cursus.replay.survey.partition_files import PartitionListing
+from cursus.replay.survey.strays import nested_logs, vanished_log
 
 #: Maximum number of missing partitions to report for one topic. After :data:`MAX_MISSING_IN_ALL`
 #: findings, only the lowest missing partition of each topic is reported.
@@ -122,14 +123,26 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
         told = _judge_names(evidence, topics[name])
         if topics[name].state == "undeclared":
             told = [downgrade(item, "undeclared") for item in told]
+            for partition, files in sorted(topics[name].partitions.items()):
+                if name not in unlisted:
+                    told += vanished_log(evidence, manifest, name, partition, files)
         found.extend(told)
+    found.extend(nested_logs(evidence, manifest))
     return TopicsReplay(dict(sorted(topics.items())), tuple(found), undeclared)
 
 
 def unreadable_entries(evidence: Evidence) -> dict[str, str]:
-    """Return the paths that the walk could not read or list, each with the reason."""
-    found = evidence.walk_findings
-    return {item.path: item.message for item in found if item.code == "file_unreadable"}
+    """Return the paths that the walk could not read or list, each with the reason.
+
+    A directory also counts if only the names in it could be read, as with mode 444.
+    """
+    found = {}
+    for item in evidence.walk_findings:
+        if item.code == "file_unreadable":
+            found[item.path] = item.message
+            if evidence.get(item.path) is None and "/" in item.path:
+                found.setdefault(item.path.rpartition("/")[0], item.message)
+    return found
 
 
 def is_leftover(kind: FileKind, type: str, inside: Iterable[FileKind] = ()) -> bool:

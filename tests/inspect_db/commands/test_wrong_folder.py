@@ -6,6 +6,7 @@ import pytest
 from support.database_help import log_dir
 
 from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage
 from cursus.evidence import folder
 from inspect_db.cli.program import run
@@ -82,3 +83,31 @@ def test_an_earlier_database_of_a_wrong_folder_has_no_verdict(tree, tmp_path, ca
 def test_the_search_of_an_endless_tree_ends():
     found = folder.recognise_tree("/tree", lambda _: {"a": True, "b": True})
     assert "in the first 5,000 folders" in found.mistake
+
+
+@pytest.mark.parametrize("place", ["lost+found/#12", ".snapshot/daily"])
+def test_an_empty_volume_points_to_the_data_in_its_litter(tmp_path, capsys, place):
+    shutil.copytree(log_dir("small-healthy"), tmp_path / place)
+    assert run(["verdict", str(tmp_path)]) == 1
+    assert f"The log directory is {tmp_path / place}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("manifest", [True, False])
+@pytest.mark.parametrize("place", ["cursus", "var/lib/cursus", "lost+found/#12", ".snapshot/daily"])
+def test_a_start_on_the_parent_does_not_hide_the_log_directory(tmp_path, capsys, place, manifest):
+    shutil.copytree(log_dir("small-healthy"), tmp_path / place)
+    if not manifest:
+        (tmp_path / place / layout.MANIFEST).unlink()
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        assert runtime.storage is not None
+    assert run(["verdict", str(tmp_path)]) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert said.startswith("STARTS, BUT DATA MAY BE MISSING")
+    assert f"{place}/ is a log directory" in said
+
+
+def test_snapshots_beside_topics_are_no_warning(tmp_path, capsys):
+    logs = shutil.copytree(log_dir("small-healthy"), tmp_path / "logs")
+    shutil.copytree(log_dir("small-healthy"), logs / ".snapshot/daily")
+    assert run(["verdict", str(logs)]) == 0
+    assert capsys.readouterr().out.startswith("STARTS CLEAN")

@@ -1,0 +1,89 @@
+"""Find data, and traces of data, that a broker passes over without refusing to start."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from cursus import layout
+from cursus.findings import Finding, FormatError, Lost, finding
+from cursus.formats import checkpoints, offset_index
+from cursus.layout import FileKind
+from cursus.replay.interfaces import Entry, Evidence, UnreadableError
+from cursus.replay.survey.manifest import ManifestReplay
+from cursus.replay.survey.partition_files import PartitionListing
+
+#: Maximum number of folders with logs that are reported.
+_MOST_FOLDERS: Final = 100
+#: The first entries of an index are enough to show that its log had records.
+_INDEX_BYTES: Final = 1 << 16
+
+
+def vanished_log(
+    evidence: Evidence,
+    manifest: ManifestReplay,
+    topic: str,
+    partition: int,
+    files: PartitionListing,
+) -> Iterator[Finding]:
+    """Report a partition of an undeclared topic whose logs are gone, although it had records.
+
+    A crash during the deletion of a topic leaves the same files. But it also leaves a manifest, so
+    without one the loss is certain.
+    """
+    if files.logs:
+        return
+    path = layout.topic_file(topic, layout.hwm(partition))
+    source, end = path, 0
+    with suppress(UnreadableError, FormatError):
+        end = checkpoints.decode_hwm(evidence.read(path, checkpoints.MAX_NUMBER_BYTES))
+    if not end and files.indexes:
+        base = max(files.indexes)
+        source, end = files.indexes[base].path, base
+        with suppress(UnreadableError):
+            data = evidence.read(source, _INDEX_BYTES)[:_INDEX_BYTES]
+            end = max(offset_index.valid_prefix(data).offsets, default=base - 1) + 1
+    if end:
+        yield finding(
+            "partition_log_missing",
+            topic,
+            message=f'partition {partition} of topic "{topic}" has no log, but {source} shows that '
+            f"it had reached offset {end}",
+            effect="ignores" if manifest.present else None,
+            lost=None if manifest.present or source != path else Lost(None, None, 0, end - 1),
+            topic=topic,
+            partition=partition,
+        )
+
+
+def nested_logs(evidence: Evidence, manifest: ManifestReplay) -> Iterator[Finding]:
+    """Report topic logs that lie too deep, as after a start on the parent of a log directory."""
+    declared = manifest.by_name.keys()
+    has_topics = bool(declared - {layout.INTERNAL_TOPIC})
+    found: dict[str, str] = {}
+    for entry in evidence.entries:
+        if entry.kind is not FileKind.UNKNOWN or not _is_nested_log(entry):
+            continue
+        *above, topic, _ = entry.path.split("/")
+        # Beside topics, snapshots of the volume are normal. What fsck has found is not.
+        litter = layout.is_litter(above[0], directory=True) and above[0] != "lost+found"
+        if topic == layout.INTERNAL_TOPIC or (litter and has_topics):
+            continue
+        folder = "/".join(above)
+        if layout.is_topic_name(topic) and folder not in declared:
+            found[folder] = "is a log directory"
+        else:
+            found[f"{folder}/{topic}"] = "holds the logs of a topic"
+        if len(found) == _MOST_FOLDERS:
+            break
+    for folder, what in found.items():
+        text = f"the folder {folder}/ {what}, but a broker that starts here does not read it"
+        yield finding("nested_log_directory", folder, message=text)
+
+
+def _is_nested_log(entry: Entry) -> bool:
+    if entry.type != "file" or entry.path.count("/") < 2:
+        return False
+    name = entry.path.rpartition("/")[2]
+    return layout.classify(("topic", name), directory=False).kind is FileKind.SEGMENT_LOG

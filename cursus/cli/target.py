@@ -50,6 +50,16 @@ class Target(NamedTuple):
 
         from cursus.client import Client
 
+        if self.principal and not self.token:
+            raise click.ClickException(
+                f"principal {self.principal!r} has no token, or the token is empty; set token or "
+                "token_file in the profile, or use --token-file or CURSUS_TOKEN"
+            )
+        if self.token and not self.principal:
+            raise click.ClickException(
+                "there is a token, but no principal; set principal in the profile, or use "
+                "--principal or CURSUS_PRINCIPAL"
+            )
         tls: bool | ssl.SSLContext = self.tls
         try:
             if self.ca:

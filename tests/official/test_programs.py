@@ -16,7 +16,7 @@ from cursus import AdminClient, AdminConfig, Consumer, ConsumerConfig, OffsetCli
 from cursus import TopicDefinitionPatch as Patch
 
 PROGRAMS = Path(__file__).parent / "programs"
-#: The programs name no broker; this one is there in place of localhost:9000.
+#: Most programs name no broker; this one is there in place of localhost:9000.
 PRELUDE = "import sys, cursus.config; cursus.config.LOCAL[:] = [sys.argv[1]]; "
 
 
@@ -27,7 +27,8 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 
 def start(name: str, address: str) -> subprocess.Popen[str]:
-    code = f"{PRELUDE}exec(compile(open({str(PROGRAMS / name)!r}).read(), {name!r}, 'exec'))"
+    source = (PROGRAMS / name).read_text().replace("localhost:9000", address)
+    code = f"{PRELUDE}exec(compile({source!r}, {name!r}, 'exec'))"
     return subprocess.Popen(
         [sys.executable, "-u", "-c", code, address],
         stdout=subprocess.PIPE,
@@ -80,7 +81,16 @@ def test_convert_with_asyncio(address: str) -> None:
         process.communicate()
 
 
-@pytest.mark.parametrize("name", ["events.py", "transaction.py"])
-def test_what_the_broker_cannot_do_yet_is_said_clearly(address: str, name: str) -> None:
-    _, errors = start(name, address).communicate(timeout=60)
-    assert "does not support" in errors.splitlines()[-1]
+def test_events(address: str) -> None:
+    event = '1 Opened {"cents":500}\n'
+    assert start("events.py", address).communicate(timeout=60) == (event, "")
+    output, errors = start("events.py", address).communicate(timeout=60)
+    refusal, rest = output.split("\n", 1)
+    assert refusal.startswith("refused: version_conflict")
+    assert (rest, errors) == (event, "")
+
+
+def test_transaction(address: str) -> None:
+    output, errors = start("transaction.py", address).communicate(timeout=60)
+    # Each key has its own partition, which gets the record and a commit marker.
+    assert (output, errors) == ("committed\n0 2\n1 2\n", "")

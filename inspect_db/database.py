@@ -66,6 +66,26 @@ def empty_database() -> Iterator[apsw.Connection]:
         yield connection
 
 
+#: Views that were tables in earlier releases, each with its primary key. They still accept inserts.
+PACKED_TABLES: Final = {
+    "consumer_records": ("file_id", "position"),
+    "snapshots": ("file_id", "position"),
+    "snapshot_offsets": ("file_id", "position", "partition"),
+}
+
+
+def column_types(connection: apsw.Connection, table: str) -> dict[str, str]:
+    """The declared type of each column that an insert can set."""
+    sql = "select name, type from pragma_table_info(?)"
+    found = {str(name): str(declared) for name, declared in connection.execute(sql, (table,))}
+    if table not in PACKED_TABLES:
+        return found
+    stored: dict[str, str] = {}
+    for source in ("_histories", "_consumer_records", "_base_offsets"):
+        stored |= column_types(connection, source)
+    return {name: stored[name] for name in found if name in stored}
+
+
 def database_version(path: str) -> int | None:
     """The schema version of the database at ``path``, or ``None`` if it is not a database.
 

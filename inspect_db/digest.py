@@ -22,7 +22,7 @@ from typing import Final
 
 import apsw
 
-from inspect_db.database import as_stored, described, schema_objects
+from inspect_db.database import PACKED_TABLES, as_stored, described, schema_objects
 from inspect_db.values import SqlValue
 
 _NOT_EVIDENCE: Final = {"build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"}
@@ -50,10 +50,13 @@ def table_digests(connection: apsw.Connection) -> Iterator[tuple[str, int, str]]
 def _covered(connection: apsw.Connection) -> dict[str, list[str]]:
     """The tables that the digest covers, with their columns. The file itself tells which."""
     rows = connection.execute(
-        "select name, sql from sqlite_schema "
-        "where (type = 'table' or name = 'records') and name not like 'sqlite_%'"
+        "select type, name, sql from sqlite_schema where name not like 'sqlite_%'"
     )
-    statements = {str(name): str(sql) for name, sql in rows if name not in _NOT_EVIDENCE}
+    statements = {
+        str(name): str(sql)
+        for kind, name, sql in rows
+        if (kind == "table" or name in {"records", *PACKED_TABLES}) and name not in _NOT_EVIDENCE
+    }
     if connection.pragma("user_version") == 2:
         names = "select name from pragma_table_info(?)"
         found = {

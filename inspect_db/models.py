@@ -24,7 +24,9 @@ import sqlalchemy as sa
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from inspect_db.database import (
+    PACKED_TABLES,
     SchemaObject,
+    column_types,
     empty_database,
     hidden_tables,
     read_only_uri,
@@ -70,18 +72,25 @@ def _tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str, sa.Tabl
     found = {}
     deprecated = (SchemaObject("view", name, "Deprecated.", {}) for name in hidden_tables())
     for item in (*schema_objects().values(), *(it for it in deprecated if not it.hidden)):
-        rows = connection.execute("select name, type, pk from pragma_table_xinfo(?)", (item.name,))
+        rows = connection.execute(
+            "select name, type, pk from pragma_table_xinfo(?)", (item.name,)
+        ).fetchall()
         keys = {
             str(column): f"{table}.{other}"
             for column, table, other in connection.execute(
                 'select "from", "table", "to" from pragma_foreign_key_list(?)', (item.name,)
             )
         }
+        if item.name in PACKED_TABLES:
+            keys["file_id"] = "files.file_id"
+            types = column_types(connection, item.name)
+            rows = [(it, types.get(str(it)), it in PACKED_TABLES[item.name]) for it, _, _ in rows]
+        typed = item.type == "table" or item.name in PACKED_TABLES
         columns: list[sa.Column[Any]] = [
             sa.Column(
                 str(name),
                 # SQLite guesses the types of a view's columns.
-                (_TYPES.get(str(declared), AnyValue) if item.type == "table" else AnyValue)(),
+                (_TYPES.get(str(declared), AnyValue) if typed else AnyValue)(),
                 *([sa.ForeignKey(keys[str(name)])] if name in keys else []),
                 primary_key=bool(pk),
                 comment=(item.columns | item.deprecated).get(str(name), item.comment),

@@ -289,7 +289,8 @@ def read_fully(source: EvidenceFile, length: int, position: int) -> bytes:
 def _compare(rows: Rows, found: Excerpt) -> None:
     """The file has grown, so check that the record still matches the database."""
     row = rows.execute(
-        "select length, record_offset, key, payload_bytes from _record_rows "
+        "select length, record_offset, coalesce(key, shared_key), payload_bytes "
+        "from _record_rows left join _record_headers using (header_id) "
         "where file_id = ? and position = ?",
         (found.file.file_id, found.position),
     ).fetchone()

@@ -5,7 +5,13 @@ from __future__ import annotations
 from itertools import groupby
 from typing import Final
 
-from inspect_db.database import empty_database, schema_objects, schema_scripts
+from inspect_db.database import (
+    PACKED_TABLES,
+    column_types,
+    empty_database,
+    schema_objects,
+    schema_scripts,
+)
 from inspect_db.queries_catalogue import NamedQuery, named_queries
 
 
@@ -42,7 +48,7 @@ What to know about values:
   record. To leave out segments that are marked as deleted, add `state <> 'deleted'`.
 - Snapshots of one group and topic are ordered by `epoch` and `revision`, never by time.
 
-Tables whose names begin with an underscore serve `build --update` and may change.
+Tables whose names begin with an underscore serve the views and `build --update`, and may change.
 """
 
 
@@ -50,8 +56,7 @@ def schema_page(note: str) -> str:
     """The page that describes all tables, views and columns, grouped by subject."""
     objects = schema_objects()
     with empty_database() as connection:
-        sql = "select name, type from pragma_table_info(?)"
-        types = {name: dict(connection.execute(sql, (name,))) for name in objects}
+        types = {name: column_types(connection, name) for name in objects}
     lines = ["# Tables and views\n", note, _INTRODUCTION]
     for script, text in schema_scripts():
         shown = [item for item in objects.values() if f"create {item.type} {item.name} (" in text]
@@ -62,7 +67,8 @@ def schema_page(note: str) -> str:
             lines.append(f"### `{item.name}`\n\n{item.comment}\n")
             lines.append("| Column | Type | Meaning |\n|---|---|---|")
             for column, meaning in item.columns.items():
-                declared = str(types[item.name][column]).lower() if item.type == "table" else ""
+                typed = item.type == "table" or item.name in PACKED_TABLES
+                declared = types[item.name][column].lower() if typed else ""
                 lines.append(f"| `{column}` | {declared} | {_cell(meaning)} |")
             lines.append("")
     return "\n".join(lines)

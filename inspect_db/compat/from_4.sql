@@ -30,6 +30,25 @@ update partitions as p set (data_records, unreachable_data_records) = (
 where data_records is null
   and (live_segments = 0 or (select records from build) = 'all');
 
+-- Each snapshot becomes a run of its own.
+
+create table _histories as
+select row_number() over () as history_id, group_name, topic, epoch
+from (select distinct group_name, topic, epoch from snapshots);
+
+create index _histories_by_name on _histories (group_name, topic, epoch);
+
+create table _consumer_records as
+select c.*, h.history_id, s.revision, s.revision as last_revision, s.committed_at, s.content,
+    coalesce(s.disputed, 0) as disputed
+from consumer_records as c
+left join snapshots as s using (file_id, position)
+left join _histories as h using (group_name, topic, epoch);
+
+alter table snapshot_offsets rename to _base_offsets;
+drop table snapshots;
+drop table consumer_records;
+
 -- Two tables of schema 2 return. A database that began with schema 2 still has them.
 
 create table if not exists unreachable_runs as

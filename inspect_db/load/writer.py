@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import apsw
 
+from inspect_db.database import column_types
 from inspect_db.values import SIGNED_MAX, SIGNED_MIN, SqlValue, name, number, time_text
 
 CACHE_KIB: Final = 16_384
@@ -52,10 +53,9 @@ class Writer:
     def _statement(self, table: str) -> tuple[str, dict[str, _Convert]]:
         known = self._statements.get(table)
         if known is None:
-            found = self.connection.execute("select name, type from pragma_table_info(?)", (table,))
             columns = {
-                str(column): self._files if column == "file_id" else _CONVERT[str(declared)]
-                for column, declared in found
+                column: self._files if column == "file_id" else _CONVERT[declared]
+                for column, declared in column_types(self.connection, table).items()
             }
             marks = ", ".join("?" * len(columns))
             known = f"insert into {table} ({', '.join(columns)}) values ({marks})", columns

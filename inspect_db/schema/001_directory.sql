@@ -159,6 +159,7 @@ create table _record_headers ( -- Values that many records share. Use the `recor
     control_type any, -- Type of the control record.
     control_key any, -- Key of the control record.
     control_value any, -- Value of the control record.
+    shared_key any, -- Key, if many records have it. These records have no key in _record_rows.
     producer_epoch integer not null, -- Producer epoch.
     schema_version integer not null, -- Schema version.
     control_version integer not null, -- Version of the control record.
@@ -222,7 +223,7 @@ select
         when r.position < s.reachable_bytes then 'live'
         else 'unreachable'
     end,
-    r.key,
+    coalesce(r.key, h.shared_key),
     r.payload,
     r.payload_bytes,
     r.metadata,

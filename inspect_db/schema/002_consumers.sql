@@ -12,23 +12,96 @@ create table consumer_recovery ( -- What a broker would report about the recover
     corrupt_records integer not null -- Number of invalid records. A broker stops at the first invalid record.
 ) strict;
 
-create table consumer_records ( -- Every record of __consumer_offsets, and how a broker uses it at startup.
-    file_id integer not null references files (file_id), -- ID of the segment file.
-    position integer not null, -- Byte position in the file.
-    length integer not null, -- Size of the record in bytes.
-    log_partition integer not null, -- Partition of __consumer_offsets.
-    log_offset any not null, -- Offset of the record in that partition.
-    state text not null, -- State of the record: `live`, `unreachable`, or `deleted`. The `records` view explains these states.
-    disposition text not null, -- How a broker uses the record, for example `lifecycle_current`, `snapshot_superseded`, or `rejected`.
-    code text, -- Why a broker rejects the record; null if the record is not rejected. The `finding_codes` table explains each code.
-    type text, -- Type of the record: `offset_snapshot`, `group_registration`, or `group_tombstone`; null if the record cannot be decoded.
-    generation text, -- Format of the record, if this release does not support it: `single`, `bulk`, `unrecognised`, `invalid_json`, or `version` and a number.
-    key any, -- Key of the record.
-    payload any, -- Beginning of the payload, if the record cannot be decoded, or if its key does not match the group or topic in its payload.
-    shape text as (iif(generation glob 'version *', null, generation)), -- Deprecated: use `generation`.
-    newer_version any as (iif(generation glob 'version *', cast(substr(generation, 9) as integer), null)), -- Deprecated: use `generation`.
+-- Nearly all records of __consumer_offsets are offset snapshots that differ little from the previous
+-- one. The next three tables store only the differences, and the views `consumer_records`,
+-- `snapshots` and `snapshot_offsets` restore the rest. A *run* is a sequence of snapshots in one
+-- file with consecutive revisions, the same partitions, and offsets and times that never go back.
+
+create table _histories ( -- What all snapshots of a group, topic, and epoch have in common.
+    history_id integer primary key, -- ID of the history.
+    group_name any not null, -- Name of the group.
+    topic any not null, -- Name of the topic.
+    epoch any not null, -- Lifecycle epoch of the group.
+    key any, -- Key of the records.
+    disposition text -- How a broker uses the snapshots that have no disposition of their own.
+) strict;
+
+create unique index _histories_by_group on _histories (group_name, topic, epoch);
+
+create table _consumer_records ( -- One row for each record of __consumer_offsets. The `consumer_records` and `snapshots` views explain the other columns.
+    file_id integer not null,
+    position integer not null,
+    history_id integer, -- ID of the history of a snapshot; null for any other record.
+    revision any,
+    committed_at text,
+    base integer, -- Position of the first snapshot of the run; null in this first snapshot.
+    moves blob, -- How far the offsets have moved since the first snapshot of the run, as decimal digits.
+    state text, -- Null means `live`.
+    disposition text, -- Null means the disposition of the history, or `evidence` in a deleted segment.
+    code text,
+    disputed integer not null default 0,
+    content integer,
+    length integer,
+    log_partition integer,
+    log_offset any,
+    last_revision any, -- In the first snapshot of a run: the revision of the last one.
+    type text,
+    generation text,
+    key any,
+    payload any,
     primary key (file_id, position)
 ) strict, without rowid;
+
+create index _consumer_records_by_history on _consumer_records (history_id, revision);
+create index _consumer_records_runs on _consumer_records (history_id, committed_at, last_revision)
+where last_revision is not null;
+create index _consumer_records_own on _consumer_records (disposition) where disposition is not null;
+create index _consumer_records_disputed on _consumer_records (history_id) where disputed = 1;
+
+create table _base_offsets ( -- The offsets in the first snapshot of each run.
+    file_id integer not null, -- ID of the segment file.
+    position integer not null, -- Byte position of the snapshot in the file.
+    partition integer not null, -- Partition of the topic.
+    committed_offset any not null, -- The next offset to read.
+    first_digit integer, -- Where the digits of this partition begin in `moves`; null if its offset does not move in this run.
+    digits integer, -- Number of these digits.
+    primary key (file_id, position, partition)
+) strict, without rowid;
+
+create view consumer_records ( -- Every record of __consumer_offsets, and how a broker uses it at startup.
+    file_id, -- ID of the segment file.
+    position, -- Byte position in the file.
+    length, -- Size of the record in bytes.
+    log_partition, -- Partition of __consumer_offsets.
+    log_offset, -- Offset of the record in that partition.
+    state, -- State of the record: `live`, `unreachable`, or `deleted`. The `records` view explains these states.
+    disposition, -- How a broker uses the record, for example `lifecycle_current`, `snapshot_superseded`, or `rejected`.
+    code, -- Why a broker rejects the record; null if the record is not rejected. The `finding_codes` table explains each code.
+    type, -- Type of the record: `offset_snapshot`, `group_registration`, or `group_tombstone`; null if the record cannot be decoded.
+    generation, -- Format of the record, if this release does not support it: `single`, `bulk`, `unrecognised`, `invalid_json`, or `version` and a number.
+    key, -- Key of the record.
+    payload, -- Beginning of the payload, if the record cannot be decoded, or if its key does not match the group or topic in its payload.
+    shape, -- Deprecated: use `generation`.
+    newer_version -- Deprecated: use `generation`.
+) as
+select
+    r.file_id,
+    r.position,
+    r.length,
+    r.log_partition,
+    r.log_offset,
+    coalesce(r.state, 'live'),
+    coalesce(r.disposition, iif(r.state = 'deleted', 'evidence', h.disposition)),
+    r.code,
+    coalesce(r.type, iif(r.history_id is null, null, 'offset_snapshot')),
+    r.generation,
+    coalesce(r.key, h.key),
+    r.payload,
+    iif(r.generation glob 'version *', null, r.generation),
+    iif(r.generation glob 'version *', cast(substr(r.generation, 9) as integer), null)
+from _consumer_records as r
+left join _histories as h on h.history_id = r.history_id
+where r.length is not null;
 
 create table lifecycle_records ( -- Registrations and tombstones of groups, including records that a broker ignores or rejects.
     group_name any not null, -- Name of the group.
@@ -53,32 +126,97 @@ create table lifecycle_records ( -- Registrations and tombstones of groups, incl
 
 create index lifecycle_records_by_group on lifecycle_records (group_name, epoch);
 
-create table snapshots ( -- Offset snapshots. Each snapshot contains all committed offsets of a group for a topic.
-    group_name any not null, -- Name of the group.
-    topic any not null, -- Name of the topic.
-    epoch any not null, -- Lifecycle epoch of the group.
-    revision any not null, -- Revision of the snapshot. Revisions are counted separately for each combination of group, topic, and epoch.
-    committed_at text, -- Timestamp of the record, in UTC. A broker does not use this timestamp.
-    state text not null, -- State of the record: `live`, `unreachable`, or `deleted`. The `records` view explains these states.
-    disposition text not null, -- How a broker uses the snapshot, for example `snapshot_current`, `snapshot_superseded`, or `rejected`.
-    code text, -- Why a broker rejects the record; null if the record is not rejected.
-    disputed integer not null, -- 1 if the group has another snapshot on disk with the same topic, epoch, and revision, but different offsets.
-    content integer not null, -- Digest of the offsets. If two snapshots have the same group, topic, epoch, and revision but different digests, their offsets differ.
-    file_id integer not null references files (file_id), -- ID of the segment file.
-    position integer not null, -- Byte position in the file.
-    primary key (file_id, position)
-) strict;
+create view snapshots ( -- Offset snapshots. Each snapshot contains all committed offsets of a group for a topic.
+    group_name, -- Name of the group.
+    topic, -- Name of the topic.
+    epoch, -- Lifecycle epoch of the group.
+    revision, -- Revision of the snapshot. Revisions are counted separately for each combination of group, topic, and epoch.
+    committed_at, -- Timestamp of the record, in UTC. A broker does not use this timestamp.
+    state, -- State of the record: `live`, `unreachable`, or `deleted`. The `records` view explains these states.
+    disposition, -- How a broker uses the snapshot, for example `snapshot_current`, `snapshot_superseded`, or `rejected`.
+    code, -- Why a broker rejects the record; null if the record is not rejected.
+    disputed, -- 1 if the group has another snapshot on disk with the same topic, epoch, and revision, but different offsets.
+    content, -- Digest of the offsets. If two snapshots have the same group, topic, epoch, and revision but different digests, their offsets differ.
+    file_id, -- ID of the segment file.
+    position -- Byte position in the file.
+) as
+select
+    h.group_name,
+    h.topic,
+    h.epoch,
+    r.revision,
+    r.committed_at,
+    coalesce(r.state, 'live'),
+    coalesce(r.disposition, iif(r.state = 'deleted', 'evidence', h.disposition)),
+    r.code,
+    r.disputed,
+    r.content,
+    r.file_id,
+    r.position
+from _histories as h
+join _consumer_records as r on r.history_id = h.history_id;
 
-create index snapshots_by_group on snapshots (group_name, topic, epoch, revision);
-create index snapshots_disputed on snapshots (group_name, topic) where disputed = 1;
+create view snapshot_offsets ( -- The offsets in each snapshot. The `offset_history` view also shows the group and the time of each offset.
+    file_id, -- ID of the segment file.
+    position, -- Byte position of the snapshot in the file.
+    partition, -- Partition of the topic.
+    committed_offset -- The next offset to read.
+) as
+select
+    r.file_id,
+    r.position,
+    b.partition,
+    iif(
+        b.digits is null or r.moves is null,
+        b.committed_offset,
+        b.committed_offset + cast(substr(r.moves, b.first_digit, b.digits) as integer)
+    )
+from _consumer_records as r
+cross join _base_offsets as b on b.file_id = r.file_id and b.position = coalesce(r.base, r.position);
 
-create table snapshot_offsets ( -- The offsets in each snapshot. The `offset_history` view also shows the group and the time of each offset.
-    file_id integer not null references files (file_id), -- ID of the segment file.
-    position integer not null, -- Byte position of the snapshot in the file.
-    partition integer not null, -- Partition of the topic.
-    committed_offset any not null, -- The next offset to read.
-    primary key (file_id, position, partition)
-) strict, without rowid;
+-- A program can insert into the three views as if they were tables, in any order. Each snapshot is
+-- then a run of its own.
+
+create trigger _insert_consumer_record instead of insert on consumer_records
+begin
+    insert into _consumer_records (
+        file_id, position, length, log_partition, log_offset, state, disposition, code, type,
+        generation, key, payload
+    )
+    values (
+        new.file_id, new.position, new.length, new.log_partition, new.log_offset, new.state,
+        new.disposition, new.code, new.type, new.generation, new.key, new.payload
+    )
+    on conflict do update set (length, log_partition, log_offset, type, generation, key, payload) = (
+        new.length, new.log_partition, new.log_offset, new.type, new.generation, new.key, new.payload
+    );
+end;
+
+create trigger _insert_snapshot instead of insert on snapshots
+begin
+    insert into _histories (group_name, topic, epoch)
+    values (new.group_name, new.topic, new.epoch)
+    on conflict do nothing;
+    insert into _consumer_records (file_id, position)
+    values (new.file_id, new.position)
+    on conflict do nothing;
+    update _consumer_records
+    set history_id = (
+            select history_id
+            from _histories
+            where (group_name, topic, epoch) = (new.group_name, new.topic, new.epoch)
+        ),
+        (revision, last_revision, committed_at) = (new.revision, new.revision, new.committed_at),
+        (state, disposition, code) = (new.state, new.disposition, new.code),
+        (disputed, content) = (new.disputed, new.content)
+    where (file_id, position) = (new.file_id, new.position);
+end;
+
+create trigger _insert_snapshot_offset instead of insert on snapshot_offsets
+begin
+    insert into _base_offsets (file_id, position, partition, committed_offset)
+    values (new.file_id, new.position, new.partition, new.committed_offset);
+end;
 
 create table initial_offsets ( -- Initial offsets in the registrations of groups. Only some older releases wrote initial offsets.
     file_id integer not null references files (file_id), -- ID of the segment file.
@@ -176,23 +314,28 @@ create view offset_history ( -- Every committed offset that is still on disk, in
     position -- Byte position of the snapshot in the file.
 ) as
 select
-    s.group_name,
-    s.topic,
-    o.partition,
-    s.epoch,
-    s.revision,
-    o.committed_offset,
-    s.committed_at,
-    s.disposition,
-    s.code,
-    s.disputed,
-    s.state,
+    h.group_name,
+    h.topic,
+    b.partition,
+    h.epoch,
+    r.revision,
+    iif(
+        b.digits is null or r.moves is null,
+        b.committed_offset,
+        b.committed_offset + cast(substr(r.moves, b.first_digit, b.digits) as integer)
+    ),
+    r.committed_at,
+    coalesce(r.disposition, iif(r.state = 'deleted', 'evidence', h.disposition)),
+    r.code,
+    r.disputed,
+    coalesce(r.state, 'live'),
     f.path,
-    s.file_id,
-    s.position
-from snapshots as s
-join snapshot_offsets as o on o.file_id = s.file_id and o.position = s.position
-join files as f on f.file_id = s.file_id;
+    r.file_id,
+    r.position
+from _histories as h
+join _consumer_records as r on r.history_id = h.history_id
+join files as f on f.file_id = r.file_id
+cross join _base_offsets as b on b.file_id = r.file_id and b.position = coalesce(r.base, r.position);
 
 create view group_partitions ( -- Every partition of every existing group, with or without a committed offset, and what the group still has to read there.
     group_name, -- Name of the group.

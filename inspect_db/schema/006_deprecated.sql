@@ -57,9 +57,11 @@ where code glob 'index_*';
 create view record_rows as
 select r.file_id, r.position, r.length,
     iif(r.position < s.reachable_bytes, r.header_id, -r.header_id) as shape_id, r.record_offset,
-    r.sequence, r.aggregate_version, r.key, r.payload_bytes, cast(r.payload as blob) as payload
+    r.sequence, r.aggregate_version, coalesce(r.key, h.shared_key) as key, r.payload_bytes,
+    cast(r.payload as blob) as payload
 from segments as s
-join _record_rows as r on r.file_id = s.file_id;
+join _record_rows as r on r.file_id = s.file_id
+left join _record_headers as h on h.header_id = r.header_id;
 
 create view record_shapes as
 select u.shape_id, named_topic as topic, named_partition as partition, producer,

@@ -354,7 +354,7 @@ def test_documents_keep_hostile_names_whole(forged: Site) -> None:
         "update partitions set log_start = x'00', log_end = 'y'",
         "update partitions set log_start = 1.5, hwm_effective = -1",
         "update consumer_groups set epoch = '99999999999999999999', topic = 5",
-        "update snapshot_offsets set committed_offset = '-0000000000000000001'",
+        "update _base_offsets set committed_offset = '-0000000000000000001'",
         "update _record_rows set record_offset = 'abc', key = 12",
         "update finding_codes set severity = 'info', meaning = '<b>'",
         "delete from build",

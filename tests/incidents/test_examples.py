@@ -158,7 +158,7 @@ def test_offsets_from_damaged_metadata_are_not_saved(logs, save):
     assert "committed offsets are not saved" in save()[1]
     report = json.loads((logs.parent / "saved/salvage.json").read_bytes())
     assert not report["offsets_replayed"]
-    assert {"group": "g", "topic": "t", "offsets": {}} in report["groups"]
+    assert {"group": "g", "topic": "t", "offsets": {}, "partitions": 1} in report["groups"]
 
 
 def test_the_shop_is_saved_with_all_that_a_new_broker_needs(tmp_path):

@@ -77,10 +77,10 @@ crash: setup
 
 # A broker and its clients on virtual time, with power cuts and failing disks. MINUTES=60 runs for
 # an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats one seed. ENGINE=1 runs only the
-# storage engine.
+# storage engine, and BANK=1 transactions and event streams.
 simulate: setup
 	@cd tests && ../$(BIN)/python -m simulation.campaign --jobs $(JOBS) $(if $(ENGINE),--engine) \
-		$(if $(MINUTES),--minutes $(MINUTES)) \
+		$(if $(BANK),--bank) $(if $(MINUTES),--minutes $(MINUTES)) \
 		$(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000) --from $(or $(FROM),1000))
 
 # Kill a storage engine 200 times and a broker 20 times, under load. With MINUTES=60 every command
@@ -88,7 +88,7 @@ simulate: setup
 soak: setup
 	@$(BIN)/python -m pytest -s $(if $(MINUTES),tests/evidence/test_beside_a_broker.py \
 		--minutes $(MINUTES),tests/broker/test_kill.py --kill-rounds 200 \
-		tests/server/test_kill.py --server-kill-rounds 20)
+		tests/server/test_kill.py tests/simulation/test_bank_processes.py --server-kill-rounds 20)
 
 # Producers and groups beside a broker that restarts twenty times, with fifty members that come
 # and go, and a handler that takes a minute; minutes.

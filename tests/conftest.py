@@ -68,7 +68,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--server-kill-rounds",
         type=int,
         default=3,
-        help="times that a broker with clients is killed in tests/server/test_kill.py",
+        help="times that a broker with clients is killed (make soak: 20)",
     )
     parser.addoption(
         "--full-size",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Sized
 from contextlib import suppress
 from multiprocessing.connection import Connection
 
@@ -19,8 +20,11 @@ from cursus.storage.durable import Durable, Operation
 async def serve(port: int, added: float, log_dir: str, owner: Connection) -> None:
     """Run a broker on a log directory until ``owner`` closes the connection."""
 
+    fsyncs: list[None] = []  # several threads can append to a list safely
+
     def observer(operation: Operation) -> None:
         if operation.kind == "fsync":
+            fsyncs.append(None)
             time.sleep(added)
 
     loop = asyncio.get_running_loop()
@@ -33,7 +37,7 @@ async def serve(port: int, added: float, log_dir: str, owner: Connection) -> Non
     interpreter.opened()
     serving = await Serving.open(config, runtime.storage, loop)
     serving.accept()
-    await _until_closed(owner)
+    await _until_closed(owner, fsyncs)
     await serving.close()
     await runtime.close()
     serving.release()
@@ -47,10 +51,13 @@ async def echo(port: int, owner: Connection) -> None:
     server.close()
 
 
-async def _until_closed(owner: Connection) -> None:
+async def _until_closed(owner: Connection, fsyncs: Sized = ()) -> None:
+    """Answer each message of ``owner`` with the number of fsyncs so far."""
     owner.send("ready")
     with suppress(EOFError):
-        await asyncio.to_thread(owner.recv)
+        while True:
+            await asyncio.to_thread(owner.recv)
+            owner.send(len(fsyncs))
 
 
 def run(port: int, added: float, log_dir: str | None, owner: Connection) -> None:

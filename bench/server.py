@@ -85,6 +85,12 @@ class Server:
         fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / TICKS
 
+    @property
+    def fsyncs(self) -> int:
+        """The number of fsyncs so far, if the server has a slow disk."""
+        self._end.send("fsyncs")
+        return int(self._end.recv())
+
     def close(self) -> None:
         """Stop the server."""
         self._end.close()

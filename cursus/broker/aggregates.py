@@ -127,7 +127,8 @@ class PartitionAggregates:
         #: Events that the index file does not contain yet.
         self._unwritten: list[Event] = []
         self._snapshots: dict[bytes, Saved] = {}
-        self._saving = asyncio.Lock()
+        #: The last write of a snapshot of each key, while it runs.
+        self._storing: dict[bytes, asyncio.Task[None]] = {}
         #: Keys whose last snapshot is stale.
         self._stale: set[bytes] = set()
         #: The error about a missing version in the log, or ``None`` if none was found.
@@ -294,14 +295,17 @@ class PartitionAggregates:
 
     async def _store(self, key: bytes, version: int, payload: bytes) -> None:
         async def stored() -> None:
-            async with self._saving:
-                if payload or key in self._stale:  # a new snapshot needs no withdrawal
-                    job = partial(self._files.save_snapshot, key, version, payload)
-                    self._snapshots[key] = await self._log.alone(job)
-                    self._stale.discard(key)
+            try:
+                job = partial(self._files.save_snapshot, key, version, payload)
+                self._snapshots[key] = await self._log.alone(job)
+                self._stale.discard(key)
+            finally:
+                if self._storing.get(key) is task:
+                    del self._storing[key]
 
         # The table must match the file even if the client disconnects.
-        await unaffected(asyncio.get_running_loop().create_task(stored()))
+        task = self._storing[key] = asyncio.get_running_loop().create_task(stored())
+        await unaffected(task)
 
     def has_stale_snapshot(self, key: bytes) -> bool:
         """Must :meth:`withdraw_snapshots` be called before the next event of this key?"""
@@ -310,8 +314,11 @@ class PartitionAggregates:
     async def withdraw_snapshots(self, keys: Iterable[bytes]) -> None:
         """Supersede the stale snapshots of these keys durably. Raises :class:`StoreError`."""
         for key in keys:
-            if key in self._stale:
-                await self._store(key, 0, b"")
+            while key in self._stale:
+                if key in self._storing:  # a withdrawal must not supersede a new snapshot
+                    await asyncio.wait([self._storing[key]])
+                else:
+                    await self._store(key, 0, b"")
 
     def usable_snapshot(self, key: bytes) -> Saved | None:
         """Return the version and the place of the latest snapshot, unless it is stale."""

@@ -43,11 +43,6 @@ class Visibility:
         #: The offset of the first record that a commit has added since startup.
         self._added_from: int | None = None
 
-    @property
-    def holds_transactions(self) -> bool:
-        """Does the partition have transactions? If not, every record is visible."""
-        return self._added_from is not None or bool(self._index.open or self._index.markers)
-
     def added(self, records: Iterable[Record], first: int) -> None:
         """Record that a commit has added records to the log from offset ``first`` onwards."""
         if self._added_from is None:

@@ -6,8 +6,8 @@ the error, and the latest states are reset to the durable states. The next write
 the failed write left in the file.
 
 Each frame is a complete state, so a frame for each record of a transaction would write the first
-record again and again. The states from :meth:`Journal.add_measured` are therefore encoded when the
-write begins, and only if no later state of the same ID is in this write.
+record again and again. A state from :meth:`Journal.add_measured` therefore replaces an open state
+of its ID that still waits for its write, and is encoded only when the write begins.
 
 After a crash, the journal can contain any state from the durable state to the latest state. Before
 a caller deletes a topic or group, it therefore waits for :meth:`Journal.settle`. The caller then
@@ -93,14 +93,7 @@ class Journal:
 
     def _write(self, items: Sequence[_Item]) -> None:
         """Write states. This runs as a file job."""
-        last = {state.id: state for state, _ in items}
-        self._store.append_all(
-            [
-                (state, frame or encoded(state))
-                for state, frame in items
-                if frame is not None or state is last[state.id]
-            ]
-        )
+        self._store.append_all([(state, frame or encoded(state)) for state, frame in items])
 
     def _look(self) -> None:
         """Update the durable states. The queue calls this method between two jobs."""
@@ -196,7 +189,10 @@ class Journal:
 
     def _add(self, state: Transaction, frame: bytes | None) -> int:
         refuse_to_take_back(self.latest(state.id), state)
-        end = self._queue.add((state, frame))
+        waiting, end = self._coming.get(state.id, (None, 0))
+        replaces = frame is None and waiting is not None and waiting.state == "open"
+        if not replaces or not self._queue.replace(end, (state, frame)):
+            end = self._queue.add((state, frame))
         self._coming[state.id] = (state, end)
         return end
 

@@ -48,6 +48,8 @@ from cursus.storage.errors import StoreError, reason
 #: If this many superseded frames or bytes exist, the next append compacts the journal first.
 MAX_SUPERSEDED_FRAMES: Final = 256
 MAX_SUPERSEDED_BYTES: Final = 16_777_216
+#: Up to this size of all current states, a compaction is cheap enough whenever it is due.
+SMALL_JOURNAL_BYTES: Final = 1 << 20
 
 
 def compaction_due(frames: int, ids: int, size: int, live_bytes: int) -> bool:
@@ -56,6 +58,14 @@ def compaction_due(frames: int, ids: int, size: int, live_bytes: int) -> bool:
     ``live_bytes`` is the size of the last frames of all IDs.
     """
     return frames - ids >= MAX_SUPERSEDED_FRAMES or size - live_bytes >= MAX_SUPERSEDED_BYTES
+
+
+def compaction_pays(size: int, live_bytes: int) -> bool:
+    """Does a compaction free enough to justify writing all current states again?
+
+    Without this condition, a journal with many IDs would be rewritten every few transactions.
+    """
+    return live_bytes <= SMALL_JOURNAL_BYTES or size - live_bytes >= live_bytes // 2
 
 
 class JournalStore:
@@ -165,9 +175,8 @@ class JournalStore:
 
         After a :class:`StoreError`, none of the states is stored.
         """
-        if self._name_uncertain or compaction_due(
-            self._frames, len(self._states), self._end, self._live
-        ):
+        due = compaction_due(self._frames, len(self._states), self._end, self._live)
+        if self._name_uncertain or (due and compaction_pays(self._end, self._live)):
             self._rewrite(self._states)
         try:
             self._write(b"".join(frame for _, frame in items))

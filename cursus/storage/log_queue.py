@@ -146,6 +146,17 @@ class LogQueue(Generic[Item]):
             self._loop.call_soon(self._begin)
         return self.next
 
+    def replace(self, end: int, item: Item) -> bool:
+        """Replace the item for which :meth:`add` returned ``end``. Every item must have count 1.
+
+        Returns False if it is too late, because the write or a later job has been queued.
+        """
+        write = self._gathering
+        if write is None or end <= write.end - len(write.items):
+            return False
+        write.items[end - write.end - 1] = item
+        return True
+
     def _begin_write(self) -> _Write[Item]:
         write = self._gathering = _Write(self.next)
         self._put(write)

@@ -56,7 +56,7 @@ def decoded(frame: bytes) -> dict[str, Any]:
 
 
 def _as_decided(reply: dict[str, Any]) -> dict[str, Any]:
-    """Turn a recorded error of READ_STREAM into an error frame (decision 83)."""
+    """Turn a recorded error of READ_STREAM into a frame (docs/spec/README.md, decision 83)."""
     text = reply.get("text")
     if reply["command"] != Command.READ_STREAM or not text or text["status"] != "ERROR":
         return reply

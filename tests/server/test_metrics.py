@@ -86,3 +86,28 @@ def test_metrics_tell_what_was_restored_and_what_happened(tmp_path: Path) -> Non
 
     run_process(tmp_path / "logs", first)
     run_process(tmp_path / "logs", second)
+
+
+def test_metrics_count_transactions_and_their_records(tmp_path: Path) -> None:
+    def work(port: int) -> None:
+        with Client(port) as client:
+            client.ask("CREATE", topic="orders")
+            for name in ("done", "open"):
+                owner = client.values("INIT_PRODUCER_ID", transactional_id=name)
+                client.ask("BEGIN_TXN", **owner)
+                client.ask("TXN_PUBLISH", **owner, topic="orders", seqNum=1, message="x" * 5000)
+                if name == "done":
+                    client.ask("END_TXN", **owner)
+
+    async def look(process: Process) -> None:
+        begun = time.time()
+        await asyncio.to_thread(work, process.config.broker_port)
+        _, found = await samples(process)
+        for state, count in {"open": 1, "committing": 0, "committed": 1, "aborted": 0}.items():
+            assert found["cursus_transactions", frozenset({("state", state)})] == count
+        plain = {name: value for (name, labels), value in found.items() if not labels}
+        assert 0 < plain["cursus_transaction_oldest_active_seconds"] <= time.time() - begun
+        assert 10_000 < plain["cursus_transaction_retained_bytes"] < 12_000
+        assert plain["broker_messages_processed_total"] == 1
+
+    run_process(tmp_path / "logs", look)

@@ -76,15 +76,17 @@ class Listing:
             os.close(self.held.popitem()[1])
 
 
-def take_listing(log_dir: int, *, hold: bool) -> Listing:
+def take_listing(log_dir: int, *, hold: bool, topic: str | None = None) -> Listing:
     """List everything below the open directory ``log_dir``.
 
-    Set ``hold`` if a broker may be writing. The files then remain open. Raises ``OSError`` if
-    ``log_dir`` itself cannot be listed.
+    Set ``hold`` if a broker may be writing. The files then remain open. With ``topic``, the open
+    directory is listed as the folder of this topic. Raises ``OSError`` if ``log_dir`` itself cannot
+    be listed.
     """
     patience = time.monotonic() + PATIENCE
     while True:
-        listing = _Walk(hold).root(log_dir)
+        walk = _Walk(hold)
+        listing = walk.root(log_dir) if topic is None else walk.as_topic(log_dir, topic)
         if listing.steady or time.monotonic() > patience:
             return listing
         listing.release()
@@ -112,11 +114,13 @@ def _entry(path: str, name: Name | Entry, found: os.stat_result) -> Entry:
 class _Walk:
     """A walk through the whole directory.
 
-    ``room`` is the number of additional files that can be held open.
+    ``room`` is the number of additional files that can be held open. ``top`` is the path of the
+    directory at which the walk begins.
     """
 
     def __init__(self, hold: bool) -> None:
         self.room = _room() if hold else 0
+        self.top: tuple[str, ...] = ()
 
     def root(self, log_dir: int) -> Listing:
         names = os.listdir(log_dir)
@@ -125,11 +129,18 @@ class _Walk:
             listing.steady = False
         return listing
 
+    def as_topic(self, folder: int, name: str) -> Listing:
+        self.top = (name,)
+        listing = self._directory(folder, self.top)
+        entry = _entry(name, layout.classify((name,), directory=True), os.fstat(folder))
+        listing.entries[name], listing.children[""] = entry, [entry]
+        return listing
+
     def _directory(self, parent: int, parts: tuple[str, ...]) -> Listing:
         path = "/".join(parts)
         listing = Listing()
         try:
-            fd = open_untouched(parts[-1], DIRECTORY_FLAGS, parent)
+            fd = open_untouched("." if parts == self.top else parts[-1], DIRECTORY_FLAGS, parent)
         except FileNotFoundError:
             changed = changed_while_reading(path, "removed")
             return Listing(findings=[changed], steady=False)

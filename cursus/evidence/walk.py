@@ -23,8 +23,9 @@ from typing import Final, Self
 from cursus import layout
 from cursus.evidence.entry_findings import changed_while_reading, findings_of_names, unreadable
 from cursus.evidence.files import DIRECTORY_FLAGS, FILE_FLAGS, EvidenceFile, open_untouched
-from cursus.evidence.in_use import is_in_use
+from cursus.evidence.in_use import is_in_use, is_path_in_use
 from cursus.evidence.listing import Listing, take_listing
+from cursus.evidence.location import Location
 from cursus.evidence.segment_scan import DEFAULT, scan_segment
 from cursus.evidence.small_segments import SmallSegments
 from cursus.evidence.window import OnBytes, OnHole
@@ -81,10 +82,16 @@ def _changed(path: str, what: str) -> UnreadableError:
 
 
 class LogDirectory:
-    """Read-only access to a log directory. Implements ``cursus.replay.interfaces.Evidence``."""
+    """Read-only access to a log directory. Implements ``cursus.replay.interfaces.Evidence``.
 
-    def __init__(self, log_dir: str, fd: int, *, walk: bool = True, held: bool = False) -> None:
-        self.log_dir = log_dir
+    ``log_dir`` is the name for messages. Use ``location`` to open the directory again.
+    """
+
+    def __init__(
+        self, log_dir: str | Location, fd: int, *, walk: bool = True, held: bool = False
+    ) -> None:
+        self.location = Location(log_dir, log_dir) if isinstance(log_dir, str) else log_dir
+        self.log_dir = self.location.name
         self._fd = fd
         self._listing = Listing(children={"": []})
         self._open_directory: tuple[str, int] | None = None
@@ -95,11 +102,12 @@ class LogDirectory:
             self._walk(held)
 
     def _walk(self, held: bool) -> None:
-        self.in_use = False if held else is_in_use(self._fd)
-        listing = take_listing(self._fd, hold=self.in_use is not False)
-        if self.in_use is False and not held and is_in_use(self._fd) is not False:
-            self.in_use = is_in_use(self._fd)  # a broker started during the walk
-            listing = take_listing(self._fd, hold=True)
+        topic = self.location.topic
+        self.in_use = False if held else self._is_in_use()
+        listing = take_listing(self._fd, hold=self.in_use is not False, topic=topic)
+        if self.in_use is False and not held and self._is_in_use() is not False:
+            self.in_use = self._is_in_use()  # a broker started during the walk
+            listing = take_listing(self._fd, hold=True, topic=topic)
         self._listing = listing
         self.entries = _in_byte_order(listing.entries.values())
         for path, children in listing.children.items():
@@ -108,18 +116,23 @@ class LogDirectory:
             {entry.path: entry for entry in self.entries}, self.in_use
         )
 
+    def _is_in_use(self) -> bool | None:
+        if self.location.topic is None:
+            return is_in_use(self._fd)
+        return is_path_in_use(os.path.dirname(self.location.path))
+
     @classmethod
-    def at(cls, log_dir: str, *, walk: bool = True, held: bool = False) -> Self:
+    def at(cls, log_dir: str | Location, *, walk: bool = True, held: bool = False) -> Self:
         """Open and walk ``log_dir``. Raises :class:`LogDirectoryError`.
 
         Without ``walk``, nothing is listed, because the caller knows the paths. ``held`` means that
         the caller holds the lock of the directory.
         """
-        if not log_dir.strip():
+        path = log_dir if isinstance(log_dir, str) else log_dir.path
+        if not path.strip():
             raise LogDirectoryError("log_dir_blank", "the log directory is not given")
-        path = log_dir
         try:
-            path = layout.absolute(log_dir)
+            path = layout.absolute(path)
             found = os.lstat(path)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
@@ -134,7 +147,7 @@ class LogDirectory:
         try:
             fd = open_untouched(path, DIRECTORY_FLAGS)
             try:
-                return cls(path, fd, walk=walk, held=held)
+                return cls(path if isinstance(log_dir, str) else log_dir, fd, walk=walk, held=held)
             except BaseException:
                 os.close(fd)
                 raise
@@ -204,12 +217,15 @@ class LogDirectory:
 
         The last directory remains open, because files are read directory by directory.
         """
-        if not path:
+        topic = self.location.topic
+        if topic is not None and path.partition("/")[0] != topic:
+            raise OSError(errno.ENOENT, f"only the folder of topic {topic} was given")
+        if path == (topic or ""):
             return self._fd
         if self._open_directory is not None and self._open_directory[0] == path:
             return self._open_directory[1]
         fd = self._fd
-        for part in path.split("/"):
+        for part in path.split("/")[topic is not None :]:
             try:
                 inner = open_untouched(part, DIRECTORY_FLAGS, fd)
             finally:

@@ -86,7 +86,7 @@ def scan_shared(
     headers.know(connection)
     handles = evidence.handles()
     setups = [
-        Setup(evidence.log_dir, f"{shards}-{at}", options, headers.next + at, jobs, handles)
+        Setup(evidence.location, f"{shards}-{at}", options, headers.next + at, jobs, handles)
         for at in range(1, jobs)
     ]
     with _started(setups) as workers:

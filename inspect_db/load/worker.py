@@ -23,6 +23,7 @@ from typing import IO, Any, Final
 import apsw
 
 from cursus.evidence.collector import collect_rarely
+from cursus.evidence.location import Location
 from cursus.evidence.walk import LogDirectoryError
 from inspect_db.database import empty_database
 from inspect_db.load.digests import DigestingDirectory
@@ -46,7 +47,7 @@ class Setup:
     worker can open the files that the parent keeps open.
     """
 
-    log_dir: str
+    log_dir: Location
     shards: str
     options: BuildOptions
     first_header: int

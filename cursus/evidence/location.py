@@ -1,0 +1,23 @@
+"""Where the files of a log directory are, and what the user calls them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """Files are read below ``path``. Messages and databases use ``name``. Both are absolute.
+
+    The two differ for a log directory that was unpacked from an archive. If ``topic`` is set,
+    ``path`` is the folder of this topic. It is read as a log directory that contains nothing else.
+    """
+
+    path: str
+    name: str
+    topic: str | None = None
+
+    @property
+    def is_copy(self) -> bool:
+        """Are the files a temporary copy, whose inodes say nothing about the original?"""
+        return self.path != self.name

@@ -30,7 +30,7 @@ from cursus import __version__
 from cursus.broker.runtime import Progress, Runtime
 from cursus.evidence.walk import LogDirectoryError
 from cursus.formats.terminal import counted
-from cursus.replay.verdict_text import page
+from cursus.replay.verdict_text import headline, page, signs_of_loss
 from cursus.server import health, interpreter, listener, metrics
 from cursus.server.clients import Clients
 from cursus.server.http import HttpServer
@@ -127,11 +127,13 @@ class Process:
             counted(len(plan.topics.topics), "topic"),
             counted(records, "record"),
             seconds,
-            plan.verdict.replace("_", " "),
+            headline(plan.verdict, plan.findings)[0].lower(),
         )
         if runtime.storage is None:
             await self._diagnose(runtime)
         else:
+            if plan.verdict == "starts_with_damage" or signs_of_loss(plan.findings):
+                log.warning("%s", "\n".join(page(plan)))
             interpreter.opened()
             await self._open(loop, runtime)
             log.info("ready after %.1f s", time.monotonic() - started)

@@ -69,3 +69,18 @@ def test_a_directory_is_served_or_explained(
         assert now.verdict == found.verdict
     else:
         assert now.verdict in STARTS
+
+
+def test_the_log_warns_of_a_log_directory_inside_the_served_one(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def nothing(_: Process) -> None:
+        pass
+
+    inner = fixtures.materialise(fixtures.load(ROOT / "small-healthy"), tmp_path / "copy")
+    (tmp_path / "parent").mkdir()
+    inner.rename(tmp_path / "parent" / "cursus")
+    with caplog.at_level("INFO"):
+        run_process(tmp_path / "parent", nothing)
+    assert "cursus/ is a log directory" in caplog.text
+    assert "starts clean" not in caplog.text

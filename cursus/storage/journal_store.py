@@ -229,6 +229,9 @@ class JournalStore:
         if changed:
             self._rewrite(states)
         self._due_at = min(map(self._expires_at, states.values()), default=NEVER)
+        if changed and self._live > SMALL_JOURNAL_BYTES:
+            # IDs expire one by one, and each would cause a rewrite of the whole journal.
+            self._due_at = max(self._due_at, moment + self._expiration_ms * 1_000_000 // 100)
         return changed
 
     def _expires_at(self, state: Transaction) -> int:

@@ -338,6 +338,17 @@ def test_a_finished_transaction_lives_twice_its_expiration(tmp_path: Path) -> No
     assert set(on_disk(tmp_path)) == {"going", "deciding"} == set(store.transactions)
 
 
+def test_a_large_journal_is_not_rewritten_for_a_small_gain(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    append(store, state("large", what="open", messages=[staged(payload="x" * (2 << 20))]))
+    store.append_all([(state("small"), journal_store.encoded(state("small")))] * 300)
+    append(store, state("later", at=NOW + timestamps.SECOND))
+    assert store.frames == 302
+    assert store.expire(NOW + WEEK + 1) == ("small",)
+    assert store.expire(NOW + WEEK + 2 * timestamps.SECOND) == ()
+    assert store.expire(NOW + WEEK + WEEK // 50) == ("later",)
+
+
 def test_expiry_is_tried_after_each_append_and_never_fails_it(tmp_path: Path) -> None:
     now = NOW
     tape = Tape()

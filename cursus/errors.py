@@ -129,7 +129,7 @@ def official(error: CursusError, *, refusals: bool = True) -> CursusError:
         isinstance(error, client.AuthenticationFailed) and error.code != "authentication_required"
     )
     if login or error.code in {"not_a_broker", "bad_answer"}:
-        found = ProtocolError(str(error), code=error.code, fields=error.fields, host=error.host)
+        found = ProtocolError(error.message, code=error.code, fields=error.fields, host=error.host)
     elif isinstance(error, client.TransactionAborted) and refusals:
         kind, _ = classify(error.code)
         found = BrokerError(

@@ -81,6 +81,7 @@ def append(
 
     \b
         cursus aggregate append accounts alice '{"cents":500}' --type Opened --version 1
+        cursus aggregate append accounts alice --type Paid -- -20
     """
     data = _value(value)
 
@@ -109,7 +110,7 @@ def append(
     run(target, work)
 
 
-@aggregate.command()
+@aggregate.command(short_help="Print the snapshot and the events of an aggregate.")
 @_topic_and_key
 @click.option(
     "--from", "first", type=_VERSION, default=1, metavar="N", help="First version. Default: 1."
@@ -176,7 +177,7 @@ def _rows(history: History) -> list[list[object]]:
     return rows
 
 
-@aggregate.command()
+@aggregate.command(short_help="Print the version of an aggregate.")
 @_topic_and_key
 @target_options
 def version(topic: str, key: str, target: Target) -> None:
@@ -194,7 +195,7 @@ def version(topic: str, key: str, target: Target) -> None:
     run(target, work)
 
 
-@aggregate.command()
+@aggregate.command(short_help="Print or save the snapshot of an aggregate.")
 @_topic_and_key
 @click.argument("value", required=False)
 @click.option(

@@ -12,6 +12,7 @@ from cursus.client.errors import (
     ClientClosed,
     ConnectionFailed,
     CursusError,
+    InvalidRequest,
     OutcomeUnknown,
     unsendable,
 )
@@ -163,6 +164,16 @@ def sendable(command: Command, fields: Mapping[str, object]) -> CommandPayload:
         return command_payload(command, given)
     except WireError as error:
         raise unsendable(error) from error
+
+
+def exact(value: bytes | str) -> bytes:
+    """Return the bytes of a key or a value. Raises ``TypeError`` for a number or another object."""
+    if isinstance(value, str):
+        try:
+            return value.encode("utf-8", "surrogateescape")
+        except UnicodeEncodeError as error:
+            raise InvalidRequest(str(error), code="invalid_field_value") from error
+    return bytes(memoryview(value))
 
 
 def _text(value: object) -> str:

@@ -197,6 +197,7 @@ _BY_CLASS: Final[Mapping[ErrorClass, type[NotAccepted]]] = {
     ErrorClass.INTERNAL: BrokerFailed,
 }
 _LOGIN: Final = frozenset({"authentication_required", "authentication_failed", "invalid_auth"})
+_SHOWN: Final = 100
 _SECRET: Final = frozenset({"token", "auth_token", "message", "payload"})
 
 
@@ -227,6 +228,9 @@ def recast(error: CursusError, kind: type[_Error], message: str = "") -> _Error:
 
 def unsendable(error: WireError) -> InvalidRequest:
     """Return the exception for a value that cannot be encoded. The request was not sent."""
-    found = InvalidRequest(error.message, code=error.code)
+    text = error.message
+    if len(text) > 2 * _SHOWN:  # the message quotes the value, which can have megabytes
+        text = f"{text[:_SHOWN]}…{text[-_SHOWN:]}"
+    found = InvalidRequest(text, code=error.code)
     found.__cause__ = error
     return found

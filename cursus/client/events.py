@@ -21,7 +21,7 @@ import msgspec
 
 from cursus.client import answers
 from cursus.client.batches import Fetched, Record
-from cursus.client.calls import Attempts, sendable
+from cursus.client.calls import Attempts, exact, sendable
 from cursus.client.client import Client
 from cursus.client.errors import (
     CursusError,
@@ -122,16 +122,16 @@ class EventStore:
         """
         given = {
             "topic": self.topic,
-            "key": key,
+            "key": exact(key),
             "version": version,
             "event_type": event_type or None,
             "schema_version": schema_version,
-            "metadata": metadata or None,
-            "message": value,
+            "metadata": exact(metadata) or None,
+            "message": exact(value),
         }
         payload = sendable(Command.APPEND_STREAM, given)
         attempts = Attempts(self.client, timeout)
-        content = (_bytes(value), event_type, schema_version or 1, _bytes(metadata))
+        content = (exact(value), event_type, schema_version or 1, exact(metadata))
         while True:
             try:
                 return await self._append(payload, content, unique, attempts)
@@ -214,7 +214,7 @@ class EventStore:
         """
         given = {
             "topic": self.topic,
-            "key": key,
+            "key": exact(key),
             "from_version": from_version,
             "snapshot": with_snapshot,
             "max_events": most,
@@ -239,7 +239,7 @@ class EventStore:
 
     async def version(self, key: bytes | str, *, timeout: float | None = None) -> int:
         """Return the version of an aggregate's last event, or 0 if it has no events."""
-        given = {"topic": self.topic, "key": key}
+        given = {"topic": self.topic, "key": exact(key)}
         answer = await self.client.ask(Command.STREAM_VERSION, given, timeout=timeout)
         return answers.converted(answers.fields(answer), _Version).version
 
@@ -252,18 +252,23 @@ class EventStore:
         protocol returns snapshots as JSON text, so ``value`` must be valid UTF-8.
         """
         try:
-            _bytes(value).decode()
+            exact(value).decode()
         except UnicodeError as error:
             text = f"a snapshot must be valid UTF-8: {error}"
             raise InvalidRequest(text, code="invalid_field_value") from error
-        given = {"topic": self.topic, "key": key, "version": version, "message": value}
+        given = {
+            "topic": self.topic,
+            "key": exact(key),
+            "version": version,
+            "message": exact(value),
+        }
         await self.client.ask(Command.SAVE_SNAPSHOT, given, timeout=timeout)
 
     async def snapshot(
         self, key: bytes | str, *, timeout: float | None = None
     ) -> AggregateSnapshot | None:
         """Return the newest snapshot of an aggregate, or ``None``."""
-        given = {"topic": self.topic, "key": key}
+        given = {"topic": self.topic, "key": exact(key)}
         answer = await self.client.ask(Command.READ_SNAPSHOT, given, timeout=timeout)
         if answer == _SNAPSHOT + b"null":
             return None
@@ -280,7 +285,3 @@ def _may_be_written(fields: Mapping[str, str]) -> bool:
 
 def _content(event: Record) -> _Content:
     return event.value, event.event_type, event.schema_version or 1, event.metadata
-
-
-def _bytes(value: bytes | str) -> bytes:
-    return value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value

@@ -28,7 +28,7 @@ from typing import Final, Literal, NamedTuple, Protocol, Self
 import msgspec
 
 from cursus.client import answers
-from cursus.client.calls import Attempts, Caller, Shared, sendable
+from cursus.client.calls import Attempts, Caller, Shared, exact, sendable
 from cursus.client.errors import (
     BrokerFailed,
     ClientClosed,
@@ -227,8 +227,8 @@ class Transaction:
             "topic": topic,
             "partition": partition,
             "seqNum": len(self._steps),
-            "key": key or None,
-            "message": value,
+            "key": exact(key) or None,
+            "message": exact(value),
         }
         self._add(Command.TXN_PUBLISH, given)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -69,6 +70,11 @@ def test_what_cannot_be_stored_exactly_is_refused(served: BrokerProcess) -> None
             for key, value in [("a b", "x"), ("a", "x\n"), ("a", ""), ("", "x")]:
                 with pytest.raises(InvalidRequest):
                     await store.append(key, value, version=1)
+            with pytest.raises(TypeError):
+                await store.append("a", {"cents": 5}, version=1)
+            with pytest.raises(InvalidRequest) as refusal:
+                await store.append("a", "x" * 100_000 + " ", version=1)
+            assert len(str(refusal.value)) < 300
             assert await store.version("a") == 0
             with pytest.raises(InvalidRequest, match="UTF-8"):
                 await store.save_snapshot("a", b"\xff", version=1)
@@ -126,5 +132,31 @@ def test_an_append_without_an_answer_is_stored_once(served: BrokerProcess) -> No
 
             assert await values(store, "a") == [b"one", b"two", b"rival", b"+5"]
             assert not faults.planned
+
+    run(main())
+
+
+def test_a_lost_answer_stays_unknown_if_the_broker_goes_away(served: BrokerProcess) -> None:
+    async def main() -> None:
+        faults, away = Faults(), False
+
+        async def go_away() -> None:
+            nonlocal away
+            away = True
+            raise ConnectionRefusedError
+
+        async def dial(*arguments: Any) -> None:
+            await (go_away() if away else faults.dial(*arguments))
+
+        async with Client(served.address, tls=served.tls, dial=dial) as client:
+            store = await accounts(client)
+            faults.lose_answer(Command.APPEND_STREAM, go_away)
+            with pytest.raises(OutcomeUnknown):
+                await store.append("a", "one", version=1, unique=True, timeout=1)
+            away = False
+            assert await store.version("a") == 1
+            faults.lose_answer(Command.SAVE_SNAPSHOT, go_away)
+            with pytest.raises(OutcomeUnknown):
+                await store.save_snapshot("a", "state", version=1, timeout=1)
 
     run(main())

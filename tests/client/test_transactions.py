@@ -57,7 +57,9 @@ def test_commit_and_abort(served: BrokerProcess) -> None:
         async with clients(served) as (client, _, other):
             async with client.transaction("t") as transaction:
                 await transaction.put("out", "a", key="k")
-                await transaction.send("out", "a", key="k")
+                await transaction.send("out", bytearray(b"a"), key="k")
+                with pytest.raises(TypeError):
+                    await transaction.put("out", 5)
                 with pytest.raises(InvalidRequest):
                     await transaction.put("out", "never sent ")
                 status = await other.transaction_status("t")

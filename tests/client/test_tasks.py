@@ -20,8 +20,8 @@ from cursus.client import (
     Consumer,
     CursusError,
     Producer,
+    calls,
 )
-from cursus.client import client as client_module
 
 
 def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) -> None:
@@ -136,7 +136,7 @@ def test_the_first_record_after_an_idle_time_is_there_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The broker closes idle connections; the client has let go of them before."""
-    monkeypatch.setattr(client_module, "_IDLE_SECONDS", 0.2)
+    monkeypatch.setattr(calls, "_IDLE_SECONDS", 0.2)
 
     async def main() -> None:
         async with Client(f"127.0.0.1:{broker.port}") as client, Producer(client, acks="1") as p:

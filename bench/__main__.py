@@ -24,7 +24,17 @@ from bench.harness import Benchmark, Scale
 from cursus.evidence.collector import collect_rarely
 
 #: Modules of this package with a ``benchmarks()`` function.
-GROUPS: Final = ("scan", "index", "storage", "pages", "crowd", "wire", "server", "client")
+GROUPS: Final = (
+    "scan",
+    "index",
+    "storage",
+    "pages",
+    "crowd",
+    "wire",
+    "server",
+    "client",
+    "transactions",
+)
 
 
 def all_benchmarks() -> list[Benchmark]:

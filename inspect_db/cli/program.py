@@ -41,7 +41,7 @@ COMMANDS: Final = {
     "salvage": "Save every record that can still be read.",
     "bootstrap-plan": "Print the steps to delete all data and restart the broker.",
     "bootstrap-check": "Check a new broker before and after a restart.",
-    "fixture": "Turn a log directory into a regression test.",
+    "fixture": "Turn a log directory into a regression test, and run it.",
     "completion": "Print the completion script for a shell.",
 }
 INTERRUPTED: Final = 130

@@ -23,7 +23,6 @@ from simulation.bank_clients import Staff, open_bank
 
 T = TypeVar("T")
 SETTINGS = {
-    "log_level": "error",
     "consumer_session_timeout_ms": 1000,
     "consumer_heartbeat_check_ms": 200,
     "transaction_timeout_ms": 1000,

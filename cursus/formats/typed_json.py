@@ -33,8 +33,9 @@ def decode(data: bytes, kind: type[_Value], what: str) -> _Value:
 def _without_contradiction(members: list[tuple[str, Any]]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for key, value in members:
-        if found.setdefault(key, value) != value:
+        if key in found and found[key] != value:
             raise ValueError(f"an object has two different values for {json.dumps(key)}")
+        found[key] = value
     return found
 
 

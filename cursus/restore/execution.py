@@ -62,6 +62,7 @@ async def _fill(client: Client, plan: Plan, topic: TopicPlan, progress: Progress
         if item.snapshots.count:
             await item.snapshots.send(client, progress)
     if removed:
+        plan.whole = False
         plan.notes.append(
             f"{topic.wanted.name}: retention or compaction has already removed "
             f"{counted(removed, 'restored record')}"

@@ -206,6 +206,11 @@ class _Planner:
                         "would look for its aggregates in the wrong ones"
                     )
             given |= self._expected[name]
+            if saved is None:
+                notes.append(
+                    f"{name}: the salvage lacks its settings, so it gets those of the file of "
+                    f"expectations, with auth_policy {given['auth_policy']}"
+                )
         elif saved is None:
             given = self._without_settings(name, existing)
         if (minimum := given.get("min_in_sync_replicas", 1)) > 1:

@@ -7,17 +7,22 @@ topic. That is not enough to delete something, so every entry that is in doubt i
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats import checkpoints
+from cursus.formats.record_columns import record_prefix
 from cursus.layout import FileKind
-from cursus.replay.interfaces import Entry, Evidence
+from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 
 _TOPICS: Final = frozenset({FileKind.TOPIC_DIRECTORY, FileKind.RAFT_DIRECTORY})
 #: Kinds that also match the names of other programs' files, such as ``partition_manager.log``.
 _VAGUE: Final = frozenset({FileKind.UNKNOWN, FileKind.RAFT_FILE, FileKind.NONCANONICAL_LOG})
+#: The number of bytes at the start of a log in which a record must begin.
+_LOOKED_AT: Final = 1 << 16
 
 
 @dataclass(slots=True)
@@ -75,11 +80,38 @@ def _is_ours(evidence: Evidence, entry: Entry, declared: Collection[str]) -> boo
     return (
         entry.path in declared
         or entry.path == layout.INTERNAL_TOPIC
-        or any(
-            child.base is not None or child.kind is FileKind.LIFECYCLE_EPOCH
-            for child in evidence.children(entry.path)
+        or (
+            any(
+                child.base is not None or child.kind is FileKind.LIFECYCLE_EPOCH
+                for child in evidence.children(entry.path)
+            )
+            and _has_our_content(evidence, evidence.children(entry.path))
         )
     )
+
+
+def _has_our_content(evidence: Evidence, children: Sequence[Entry]) -> bool:
+    """Names prove nothing. One valid file does, because the others may be damaged."""
+    files = [child for child in children if child.type == "file" and child.size]
+    return not files or any(_is_valid(evidence, child) for child in files)
+
+
+def _is_valid(evidence: Evidence, entry: Entry) -> bool:
+    decoders = {
+        FileKind.HWM: checkpoints.decode_hwm,
+        FileKind.LIFECYCLE_EPOCH: checkpoints.decode_lifecycle_epoch,
+    }
+    try:
+        if entry.kind in decoders:
+            decoders[entry.kind](evidence.read(entry.path, checkpoints.MAX_NUMBER_BYTES))
+            return True
+        if entry.kind not in {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}:
+            return False
+        # Records of every format begin with their topic and partition, after an optional magic.
+        address = record_prefix(os.fsencode(entry.topic or ""), entry.partition or 0)[4:]
+        return address in evidence.read(entry.path, _LOOKED_AT)
+    except (UnreadableError, FormatError):
+        return False
 
 
 def _is_litter(entry: Entry) -> bool:

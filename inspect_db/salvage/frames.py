@@ -61,6 +61,8 @@ class Segment:
         self.ref = ref
         self.repaired: list[int] = []
         self.undecoded = self._undecoded_bytes = 0
+        #: The end of each hole that has records of a later release.
+        self._later_holes: set[int] = set()
         self._number = number
         self._topic = os.fsencode(ref.topic)
         self._found: list[Frames] = []
@@ -78,12 +80,16 @@ class Segment:
         unread = ref.size - int(self.frames["length"].sum()) - self._undecoded_bytes
         self.unread_bytes = 0 if self.scan.end == "in_progress" else unread
 
-    def damaged_offsets(self) -> Iterator[tuple[int, int]]:
-        """The start and stop of each range of offsets that holes or doubtful records may hold."""
+    def damaged_offsets(self) -> Iterator[tuple[int, int, bool]]:
+        """The start and stop of each range of offsets that holes or doubtful records may hold.
+
+        The third value tells whether the hole has records of a later release.
+        """
         good = self.frames[~self.frames["doubtful"]]
-        for row, _, _ in _holes(good, self.ref.size):
+        for row, _, end in _holes(good, self.ref.size):
             start = int(good["offset"][row - 1]) + 1 if row else self.ref.base
-            yield start, int(good["offset"][row]) if row < len(good) else MAX_OFFSET + 1
+            stop = int(good["offset"][row]) if row < len(good) else MAX_OFFSET + 1
+            yield start, stop, end in self._later_holes
 
     def _visit(self, batch: RecordBatch) -> None:
         columns = batch.columns()
@@ -145,13 +151,19 @@ class Segment:
             start = end
 
     def _count_undecoded(self, window: Window, start: int, stop: int) -> None:
+        prefix = record_prefix(self._topic, self.ref.partition)
+        address = prefix[4:].lstrip(b"\0")
+        before = 4 + len(prefix) - len(address)
         while start + 8 <= stop:
             head = window.get(start, 8)
             length = 4 + int.from_bytes(head[:4], "big")
-            if not (b"CDM5" <= head[4:] <= b"CDM9" and 8 <= length <= stop - start):
-                return
+            if not (b"CDM3" <= head[4:] <= b"CDM9" and 8 <= length <= stop - start):
+                found = window.find(address, start + before + 1)
+                start = stop if found is None else found - before
+                continue
             self.undecoded += 1
             self._undecoded_bytes += length
+            self._later_holes.add(stop)
             start += length
 
     def _doubt_offsets(self, hwm: int) -> None:

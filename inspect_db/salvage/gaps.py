@@ -70,5 +70,5 @@ class Gaps:
         damaged = self._damaged[base]
         after = bisect_right(damaged, offset, key=lambda span: span[0])
         if after and offset < damaged[after - 1][1]:
-            return "later_release" if segment.undecoded else "damaged"
+            return "later_release" if damaged[after - 1][2] else "damaged"
         return "compacted" if segment.ref.gaps_allowed else "missing"

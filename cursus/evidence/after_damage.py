@@ -110,7 +110,7 @@ class FramesAfterDamage:
         need = 4 + len(self._record_prefix) + 8
         if self.later is not None or position + need > self._window.size:
             return
-        head = self._window.get(position, need)
+        head = self._window.probe(position, need)
         (length,) = _U32.unpack_from(head, 0)
         if not b"CDM3" <= head[4:8] <= b"CDM9" or head[8:-8] != self._record_prefix[4:]:
             return
@@ -131,7 +131,7 @@ class FramesAfterDamage:
         need = 4 + len(self._record_prefix)
         if position + need > size:
             return None
-        head = self._window.get(position, need)
+        head = self._window.probe(position, need)
         (length,) = _U32.unpack_from(head, 0)
         if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES or position + 4 + length > size:
             return None

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,14 +27,17 @@ from cursus.formats.record_columns import SLACK
 from cursus.formats.text_column import Bytes, Int64s
 
 #: Maximum number of chains that are followed at once.
-LANES: Final = 512
+LANES: Final = 1024
+#: Maximum number of chains without an index. Each of them costs a search.
+_SEARCHED_LANES: Final = 384
 #: Minimum number of frames in each chain, estimated from the last window.
 _FRAMES_A_LANE: Final = 8
 #: When only this many chains remain, a plain loop follows each of them to its end.
 _FEW: Final = 8
 _U32 = struct.Struct(">I")
-_SHORTEST: Final = np.uint32(MIN_RECORD_BYTES)
-_RANGE: Final = np.uint32(MAX_RECORD_BYTES - MIN_RECORD_BYTES)
+#: Replaces all shorter lengths, so that a chain does not crawl through a stretch of zeros.
+_TOO_SHORT: Final = np.int64(MIN_RECORD_BYTES - 1)
+_RANGE: Final = np.uint64(MAX_RECORD_BYTES - MIN_RECORD_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,15 +108,16 @@ def _places(
 
     The first position is always 0.
     """
-    strip = filled // wanted
-    targets = np.arange(1, wanted, dtype=np.int64) * strip
-    if guesses is not None and len(guesses) >= wanted // 2:
-        near = np.searchsorted(guesses, targets)
-        places = np.unique(guesses[near[near < len(guesses)]])
-        if len(places) >= wanted // 2:
+    searched = min(wanted, _SEARCHED_LANES)
+    if guesses is not None and len(guesses) >= searched // 2:
+        near = np.searchsorted(guesses, np.arange(1, wanted) * (filled // wanted))
+        places = guesses[near[near < len(guesses)]]
+        places = places[np.diff(places, prepend=0) > 0]
+        if len(places) >= searched // 2:
             return np.concatenate((np.zeros(1, np.int64), places))
     found = [0]
-    for target in targets.tolist():
+    strip = filled // searched
+    for target in range(strip, strip * searched, strip):
         if target <= found[-1]:
             continue
         at = buffer.find(record_prefix, target + 4, filled)
@@ -131,53 +135,48 @@ def _lockstep(
     Returns the proven starts of frames, whether these frames cover the window, the position after
     the last frame, and whether an invalid length follows.
     """
+    starts, ends = _chains(buffer, data, places, np.append(places[1:], filled - 3))
+    # The numbers are unsigned. So if a length is too short, the subtraction wraps around to a very
+    # large number, which is outside the valid range.
+    invalid = (ends - starts - (4 + MIN_RECORD_BYTES)).view(np.uint64) > _RANGE
+    stops = invalid.copy()
+    stops[:-1] |= ends[:-1] != starts[1:]
+    stops[-1] = True
+    last = int(stops.argmax())
+    if invalid[last] or ends[last] > filled:
+        return starts[:last], True, int(starts[last]), bool(invalid[last])
+    return starts[: last + 1], last == len(starts) - 1, int(ends[last]), False
+
+
+def _chains(buffer: bytearray, data: Bytes, at: Int64s, goal: Int64s) -> tuple[Int64s, Int64s]:
+    """Follow each chain from ``at`` to the last frame that begins before its ``goal``.
+
+    Returns the starts and the ends of all frames, in ascending order. Lengths are not checked here,
+    because one check of all frames is much faster than a check in each step.
+    """
     prefixes: NDArray[np.uint32] = np.ndarray((len(data) - 3,), ">u4", data, strides=(1,))
-    lane = np.arange(len(places))
-    at = places
-    goal = np.append(places[1:], filled - 3)  # an incomplete length field is not a frame
-    landed = np.empty(len(places), np.int64)
-    invalid = np.zeros(len(places), np.bool_)
-    steps: list[Int64s] = []
+    lane = np.arange(len(at), dtype=np.min_scalar_type(len(at)))
+    steps: list[tuple[NDArray[Any], Int64s, Int64s]] = []
     while len(at) > _FEW:
         # Every chain is inside the window here, so its next length field is inside the buffer.
-        length = prefixes[at].astype(np.uint32)
-        following = at + length + 4
-        going = following < goal
-        # The numbers are unsigned. So if a length is too short, the subtraction wraps around to a
-        # very large number, which is outside the valid range.
-        valid = (length - _SHORTEST) <= _RANGE
-        if not valid.all():
-            bad = ~valid
-            invalid[lane[bad]] = True
-            landed[lane[bad]] = at[bad]
-            going &= valid
-            steps.append(at[valid])
-            arrived = valid & ~going
-        else:
-            steps.append(at)
-            if going.all():
-                at = following
-                continue
-            arrived = ~going
-        landed[lane[arrived]] = following[arrived]
-        lane, at, goal = lane[going], following[going], goal[going]
+        following = prefixes[at].astype(np.int64)
+        np.maximum(following, _TOO_SHORT, out=following)
+        following += at
+        following += 4
+        steps.append((lane, at, following))
+        at = following
+        going = at < goal
+        if np.count_nonzero(going) < len(at):
+            lane, at, goal = lane[going], at[going], goal[going]
     for number, begin, end in zip(lane.tolist(), at.tolist(), goal.tolist(), strict=True):
-        # The last frame of a chain may begin before its goal and end after it.
         walked = _chain(buffer, begin, end)
-        landed[number], invalid[number] = walked.stop, walked.invalid
-        steps.append(walked.starts)
-    missed = np.flatnonzero((landed[:-1] != places[1:]) | invalid[:-1])
-    starts = np.sort(np.concatenate(steps))
-    last = int(missed[0]) if len(missed) else len(places) - 1
-    if len(missed):
-        starts = starts[: np.searchsorted(starts, places[last + 1])]
-    stop = int(landed[last])
-    if stop > filled:
-        # The last frame extends past the end of the window, so it is incomplete.
-        stop, starts = int(starts[-1]), starts[:-1]
-        return starts, True, stop, False
-    ended = bool(invalid[last]) or last == len(places) - 1
-    return starts, ended, stop, bool(invalid[last])
+        # An invalid length field is listed as a frame without bytes.
+        bounds = np.append(walked.starts, [walked.stop] * (1 + walked.invalid))
+        steps.append((np.full(len(bounds) - 1, number, lane.dtype), bounds[:-1], bounds[1:]))
+    lanes, starts, ends = map(np.concatenate, zip(*steps, strict=True))
+    # A stable sort of 16-bit numbers is a radix sort, which is much faster than sorting positions.
+    order = np.argsort(lanes, kind="stable")
+    return starts[order], ends[order]
 
 
 def _chain(buffer: bytearray, begin: int, goal: int) -> Walked:

@@ -53,6 +53,7 @@ NUMBER_FIELDS: Final[dict[str, type[np.generic]]] = {
     "control_coordinator_epoch": np.int64,
 }
 _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transaction_marker")
+_CONTROL_FIELDS: Final = ("control_type", "control_key", "control_value")
 assert {*VALUES, *NUMBER_FIELDS} == set(Record.__struct_fields__)
 
 
@@ -155,15 +156,10 @@ SLACK: Final = 1 << 20
 assert 11 * (2 + MAX_TEXT) + 256 < SLACK
 
 _PREFIX_AT: Final = 4  # size of the length field, which is followed by magic, topic and partition
-_HEAD: Final = np.dtype([("partition", ">u4"), ("offset", ">u8"), ("size", ">u2")])
-_MIDDLE: Final = np.dtype([("sequence", ">u8"), ("epoch", ">i8"), ("size", ">u4")])
-_SCHEMA: Final = [("schema", ">u4"), ("aggregate", ">u8"), ("size", ">u2")]
-_EVENT: Final = np.dtype([("event", ">u2"), *_SCHEMA, ("key", ">u2")])
-_CONTROL: Final = np.dtype([("version", ">i2"), ("epoch", ">i8"), ("size", ">u2")])
-#: The last fields of a record without a transaction: 4 empty values, 2 numbers, 2 empty values.
-_PLAIN_TAIL: Final = np.dtype([("four", "u8"), ("version", ">i2"), ("epoch", ">i8"), ("two", "u4")])
-assert (_HEAD.itemsize, _MIDDLE.itemsize) == (14, 20)
-assert (_EVENT.itemsize, _CONTROL.itemsize, _PLAIN_TAIL.itemsize) == (18, 12, 22)
+#: Number of bytes that the decoder copies from each record at once.
+_BLOCK: Final = 64
+#: The last fields of a record without a transaction: 4 empty values, 2 zeros, 2 empty values.
+_PLAIN_TAIL: Final = bytes(4 * 2 + 2 + 8 + 2 * 2)
 
 
 def record_prefix(topic: bytes, partition: int) -> bytes:
@@ -204,10 +200,13 @@ class _NotGoodError(Exception):
 
 
 class _Decoder:
-    """Decodes all records in parallel. ``at`` is the position of the next field of each record.
+    """Decodes all records in parallel, field by field.
 
-    Reading 2 bytes takes as long as reading 20 bytes. So neighbouring fields of fixed size are read
-    together as one structure.
+    Copying 2 bytes of each record takes as long as copying 64 bytes. So the decoder copies a block
+    from each record, and reads as many fields from these blocks as it can. It needs new blocks
+    after a value that is long, or whose length differs between the records.
+
+    The next field of each record is at ``base + skip``. ``block`` contains the bytes at ``base``.
     """
 
     def __init__(self, data: Bytes, start: Int64s, length: Int64s, position: Int64s) -> None:
@@ -216,23 +215,22 @@ class _Decoder:
         self.length = length
         self.position = position
         self.end = start + length
-        self.at = start
-        self.nothing = np.zeros(len(start), np.int64)
+        self.base, self.skip = start, _PREFIX_AT
+        self.block: NDArray[Any] | None = None
+        self.empty = TextColumn(data, start, np.zeros(len(start), np.int64))
         if len(start) and (int(start.min()) < 0 or int(self.end.max()) + SLACK > len(data)):
             raise ValueError("a frame lies outside of the window")
 
     def decode(self, begins: bytes) -> tuple[RecordColumns, bool]:
         self._demand(self.length >= 4 + MIN_RECORD_BYTES)
-        alike, topic, partition, offset, size = self._head(begins)
-        producer = self._value(size)
-        middle = self._read(_MIDDLE)
-        epoch = middle["epoch"].astype(np.int64)
+        alike, topic, partition = self._address(begins)
+        offset = self._number(">u8", np.uint64)
+        producer = self._text()
+        sequence = self._number(">u8", np.uint64)
+        epoch = self._number(">i8", np.int64)
         self._demand(epoch >= 0)  # a negative number means that the unsigned number is above 2^63-1
-        payload = self._value(middle["size"])
-        self._demand(self.at <= self.end)
-        event, schema, aggregate, metadata, key = self._event()
-        tail = self._tail()
-        self._demand(self.at == self.end)
+        payload = self._text(">u4")
+        self._demand(self._at() <= self.end)
         columns = RecordColumns(
             data=self.data,
             position=self.position,
@@ -241,126 +239,100 @@ class _Decoder:
             partition=partition,
             offset=offset,
             producer_id=producer,
-            sequence=middle["sequence"].astype(np.uint64),
+            sequence=sequence,
             epoch=epoch,
             payload=payload,
-            event_type=event,
-            schema_version=schema,
-            aggregate_version=aggregate,
-            metadata=metadata,
-            key=key,
-            **tail,
+            event_type=self._text(),
+            schema_version=self._number(">u4", np.uint32),
+            aggregate_version=self._number(">u8", np.uint64),
+            metadata=self._text(),
+            key=self._text(),
+            **self._tail(),
         )
+        self._demand(self._at() == self.end)
         return columns, alike
 
     def _demand(self, good: Mask) -> None:
         if not good.all():
             raise _NotGoodError(int(np.argmin(good)))
 
-    def _read(self, kind: np.dtype[Any]) -> NDArray[Any]:
-        """Read a structure at the current position of each record, and advance the position."""
-        found = self._look(kind)
-        self.at = self.at + kind.itemsize
-        return found
+    def _at(self) -> Int64s:
+        return self.base + self.skip if self.skip else self.base
 
-    def _look(self, kind: np.dtype[Any]) -> NDArray[Any]:
-        # SLACK ensures that all positions are inside the buffer. ``take`` would copy the whole
-        # view. The type ``V`` copies each element in one step, and a structure type would copy it
-        # field by field.
-        size = len(self.data) - kind.itemsize + 1
-        view: NDArray[Any] = np.ndarray((size,), f"V{kind.itemsize}", self.data, strides=(1,))
-        found: NDArray[Any] = view[self.at].view(kind)
-        return found
+    def _look(self, kind: str, ahead: int = 0) -> NDArray[Any]:
+        """Return the number that is ``ahead`` bytes after the current position of each record."""
+        size = ahead + np.dtype(kind).itemsize
+        if self.block is None or self.skip + size > self.block.itemsize:
+            # SLACK ensures that all positions are inside the buffer. ``take`` would copy the whole
+            # view. The type ``V`` copies each element in one step.
+            size = max(size, _BLOCK)
+            blocks: NDArray[Any] = np.ndarray(
+                (len(self.data) - size + 1,), f"V{size}", self.data, strides=(1,)
+            )
+            self.base, self.skip = self._at(), 0
+            self.block = blocks[self.base]
+        block = self.block
+        if not len(block):
+            return np.empty(0, kind)
+        return np.ndarray(block.shape, kind, block, self.skip + ahead, block.strides)
 
-    def _value(self, size: NDArray[Any]) -> TextColumn:
-        """Read a value of ``size`` bytes."""
-        length = size.astype(np.int64)
-        start = self.at
-        self.at = start + length
+    def _number(self, stored: str, wanted: type[np.generic]) -> NDArray[Any]:
+        """Read a number at the current position of each record, and advance the position."""
+        found = self._look(stored)
+        self.skip += found.itemsize
+        return found.astype(wanted)
+
+    def _text(self, stored: str = ">u2") -> TextColumn:
+        """Read a length field, and then a value of that length."""
+        length = self._number(stored, np.int64)
+        longest = int(length.max(initial=0))
+        if not longest:
+            return self.empty
+        start = self._at()
+        if length[0] == longest and length.min() == longest:
+            self.skip += longest
+        else:
+            self.base, self.skip, self.block = start + length, 0, None
         return TextColumn(self.data, start, length)
 
-    def _text(self) -> TextColumn:
-        """Read a 2-byte length field, and then a value of that length."""
-        return self._value(self._read(np.dtype(">u2")))
+    def _skip_over(self, expected: bytes) -> bool:
+        """Advance past these bytes if all records continue with them. They must be at least 8.
 
-    def _empty(self) -> TextColumn:
-        return TextColumn(self.data, self.start, self.nothing)
+        The bytes are compared in words of 8 bytes. The last word overlaps the previous word.
+        """
+        size = len(expected)
+        for at in (size - 8, *range(0, size - 8, 8)):
+            if not (self._look("u8", at) == np.frombuffer(expected, np.uint64, 1, at)[0]).all():
+                return False
+        self.skip += size
+        return True
 
-    def _head(self, begins: bytes) -> tuple[bool, TextColumn, Int64s, UInt64s, NDArray[Any]]:
-        """Read topic, partition, offset, and the length of the producer ID."""
-        topic_size = len(begins) - 10
-        kind = np.dtype([("begins", f"V{len(begins)}"), ("offset", ">u8"), ("size", ">u2")])
-        self.at = self.start + _PREFIX_AT
-        found = self._look(kind)
-        if _all_equal(found, begins):
-            partition = int.from_bytes(begins[-4:], "big")
-            topic = TextColumn(
-                self.data, self.at + 6, np.full(len(self.start), topic_size, np.int64)
-            )
-            self.at = self.at + kind.itemsize
-            partitions = np.full(len(self.start), partition, np.int64)
-            return True, topic, partitions, found["offset"].astype(np.uint64), found["size"]
-        magic = self._read(np.dtype(">u4"))
-        self._demand(magic == int.from_bytes(MAGIC, "big"))
+    def _address(self, begins: bytes) -> tuple[bool, TextColumn, Int64s]:
+        """Read magic, topic and partition. The first result is True if they equal ``begins``."""
+        if self._skip_over(begins):
+            count = len(self.start)
+            size = np.full(count, len(begins) - 10, np.int64)
+            topic = TextColumn(self.data, self.start + (_PREFIX_AT + 6), size)
+            return True, topic, np.full(count, int.from_bytes(begins[-4:], "big"), np.int64)
+        self._demand(self._number(">u4", np.uint32) == int.from_bytes(MAGIC, "big"))
         topic = self._text()
-        head = self._read(_HEAD)
-        partitions = head["partition"].astype(np.int64)
-        self._demand(partitions <= MAX_PARTITION)
-        return False, topic, partitions, head["offset"].astype(np.uint64), head["size"]
-
-    def _event(
-        self,
-    ) -> tuple[TextColumn, NDArray[np.uint32], UInt64s, TextColumn, TextColumn]:
-        """Read event type, schema version, aggregate version, metadata and key."""
-        found = self._look(_EVENT)
-        if not found["event"].any() and not found["size"].any():
-            event = metadata = self._empty()
-            self.at = self.at + _EVENT.itemsize
-            key = self._value(found["key"])
-        else:
-            event = self._text()
-            found = self._read(np.dtype(_SCHEMA))
-            metadata = self._value(found["size"])
-            key = self._text()
-        return (
-            event,
-            found["schema"].astype(np.uint32),
-            found["aggregate"].astype(np.uint64),
-            metadata,
-            key,
-        )
+        partition = self._number(">u4", np.int64)
+        self._demand(partition <= MAX_PARTITION)
+        return False, topic, partition
 
     def _tail(self) -> dict[str, Any]:
         """Read all fields after the key."""
-        found = self._look(_PLAIN_TAIL)
-        if not found["four"].any() and not found["two"].any():
-            self.at = self.at + _PLAIN_TAIL.itemsize
-            values = [self._empty()] * 6
-        else:
-            values = [self._text() for _ in range(4)]
-            found = self._read(_CONTROL)
-            values.append(self._value(found["size"]))
-            values.append(self._text())
-        names = (*_TRANSACTION_FIELDS, "control_type", "control_key", "control_value")
-        tail: dict[str, Any] = dict(zip(names, values, strict=True))
-        tail["control_version"] = found["version"].astype(np.int16)
-        tail["control_coordinator_epoch"] = found["epoch"].astype(np.int64)
-        return tail
-
-
-def _all_equal(found: NDArray[Any], begins: bytes) -> bool:
-    """Check whether each structure begins with these bytes.
-
-    The bytes are compared in words of 8 bytes. The last word overlaps the previous word.
-    """
-    if not len(found):
-        return True
-    size = len(begins)
-    starts = [*range(0, size - 8, 8), size - 8]
-    raw = found.view(np.uint8)
-    stride = found.dtype.itemsize
-    for at in starts:
-        word = np.ndarray((len(found),), np.uint64, raw, at, (stride,))
-        if not (word == np.frombuffer(begins, np.uint64, 1, at)[0]).all():
-            return False
-    return True
+        if self._skip_over(_PLAIN_TAIL):
+            return {
+                **dict.fromkeys((*_TRANSACTION_FIELDS, *_CONTROL_FIELDS), self.empty),
+                "control_version": np.zeros(len(self.start), np.int16),
+                "control_coordinator_epoch": np.zeros(len(self.start), np.int64),
+            }
+        return {
+            **{name: self._text() for name in _TRANSACTION_FIELDS},
+            "control_type": self._text(),
+            "control_version": self._number(">i2", np.int16),
+            "control_coordinator_epoch": self._number(">i8", np.int64),
+            "control_key": self._text(),
+            "control_value": self._text(),
+        }

@@ -125,6 +125,8 @@ class TextColumn:
             return list(known), np.array(codes, np.int64)
         if self._common_length() is None:
             words.append(self.length.astype(np.uint64))
+        if all(word[0] == word[-1] and (word == word[0]).all() for word in words):
+            return [self.at(0)], np.zeros(count, np.int64)
         first = _first_rows(np.stack(words))
         heads = np.flatnonzero(first == np.arange(count))
         numbers = np.empty(count, np.int64)
@@ -141,16 +143,21 @@ class TextColumn:
             return None
         if int(self.start.min(initial=0)) < 0:
             return None
-        view: UInt64s = np.ndarray((len(self.data) - 7,), np.uint64, self.data, strides=(1,))
+        if not longest:
+            return []
+        # Copying all words of a value at once takes as long as copying one of them.
+        size = -(-longest // _WORD) * _WORD
+        view: NDArray[np.void] = np.ndarray(
+            (len(self.data) - size + 1,), f"V{size}", self.data, strides=(1,)
+        )
+        matrix = view[self.start].view(np.uint64).reshape(len(self), -1)
+        shortest = int(self.length.min())
         words = []
-        even = bool((self.length == longest).all())
-        for at in range(0, longest, _WORD):
-            word = view[self.start + at]
-            if not even:
-                word &= _MASKS[np.clip(self.length - at, 0, _WORD)]
-            elif longest - at < _WORD:
-                word &= _MASKS[longest - at]
-            words.append(word)
+        for at, word in zip(range(0, longest, _WORD), matrix.T, strict=True):
+            if shortest == longest or shortest >= at + _WORD:
+                words.append(word & _MASKS[min(shortest - at, _WORD)])
+            else:
+                words.append(word & _MASKS.take(self.length - at, mode="clip"))
         return words
 
     def _common_length(self) -> int | None:
@@ -196,10 +203,12 @@ def _first_rows(words: UInt64s) -> NDArray[np.intp]:
         mixed = part[0] * factor
         for word in part[1:]:
             mixed = (mixed ^ (mixed >> _HALF) ^ word) * factor
-        slots = (mixed >> bits).astype(np.intp)
+        slots = (mixed >> bits).view(np.int64)
         table[slots[::-1]] = left[::-1]
         found = table[slots]
-        same = (words[:, found] == part).all(axis=0)
+        same = (words.take(found, axis=1) == part).all(axis=0)
+        if part is words and same.all():
+            return found
         first[left] = np.where(same, found, left)
         left = left[~same]
         if not len(left):

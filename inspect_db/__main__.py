@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 
@@ -9,6 +10,9 @@ def main() -> None:
     """Run the command. Ctrl-C never causes a traceback, not even during the imports."""
     from cursus.cli.installed import require_own_files
 
+    # No command uses linear algebra. NumPy would start threads for it, which use processor time and
+    # prevent a scan on several cores (cursus/evidence/forked_scan.py).
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"
     try:
         require_own_files()
         from inspect_db.cli.program import main as command

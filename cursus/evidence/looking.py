@@ -24,13 +24,13 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
 from cursus import layout
+from cursus.evidence.forked_scan import plan
 from cursus.evidence.inventory import InventoryError
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, finding
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry
 from cursus.replay.plan import Plan, reconsidered
-from cursus.replay.startup import plan
 from cursus.replay.startup_config import StartupConfig
 
 #: Maximum number of checks of a directory that keeps changing.

@@ -40,6 +40,8 @@ from cursus.findings import FormatError
 from cursus.formats import canonical_json, json_members, timestamps
 from cursus.formats.canonical_json import JsonError, Writable
 from cursus.formats.json_members import U64, Member, Reader, Table
+from cursus.formats.packed import Packed
+from cursus.formats.typed_members import TypedReader
 
 MAX_PAYLOAD_BYTES: Final = 33_554_432
 OVERHEAD: Final = 8
@@ -256,6 +258,7 @@ def _misspelt(name: str, table: Table) -> FormatError | None:
 
 
 _READER: Final = Reader("journal_payload_json_invalid", _misspelt)
+_TYPED_READER: Final = TypedReader(_ENVELOPE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,23 +289,35 @@ def decode(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Enve
     rules of later releases. Raises :class:`FormatError` with the codes of docs/spec/journal.md,
     section 2.
     """
+    found = _TYPED_READER.read(payload)
+    if found is None:
+        return decode_strictly(payload, versions=versions)
+    return _envelope(found, (), versions)
+
+
+def decode_strictly(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Envelope:
+    """Decode a payload in any spelling. This is slow, and defines the result of :func:`decode`."""
     try:
         value = canonical_json.parse(payload)
     except JsonError as error:
         raise error.with_code("journal_payload_json_invalid") from None
     if not isinstance(value, dict):
         raise FormatError("journal_payload_json_invalid", "the payload is not an object")
-    later = versions != frozenset({1})
-    found = _READER.object(value, _ENVELOPE if later else _OWN_ENVELOPE)
+    found = _READER.object(value, _OWN_ENVELOPE if versions == {VERSION} else _ENVELOPE)
+    unknown = tuple(name for name in value if name not in _ENVELOPE.members)
+    return _envelope(found, unknown, versions)
+
+
+def _envelope(found: Values, unknown: tuple[str, ...], versions: frozenset[int]) -> Envelope:
+    later = versions != {VERSION}
     version = found["version"]
     if version not in versions:
-        note = " (a bare snapshot without envelope)" if "id" in value else ""
+        note = " (a bare snapshot without envelope)" if "id" in unknown else ""
         raise FormatError(
             "journal_version_unsupported",
             f"payload version {version} is not supported{note}",
             version=version,
         )
-    unknown = tuple(name for name in value if name not in _ENVELOPE.members)
     delta, watermark = (found["delta"], found["next_producer_epoch"]) if later else (None, None)
     return _body(version, found["transaction"], delta, watermark, unknown, later)
 
@@ -366,6 +381,43 @@ def merge(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
     return structs.replace(metadata, **merged)
 
 
+def packed(state: Transaction) -> Transaction:
+    """Return an equal state whose staged records and offsets need a fraction of the memory."""
+    if not state.messages and not state.offsets:
+        return state
+    return structs.replace(
+        state,
+        messages=state.messages and _PackedRecords(state.messages),
+        offsets=state.offsets and _PackedOffsets(state.offsets),
+    )
+
+
+class _PackedRecords(Packed[StagedRecord]):
+    __slots__ = ()
+
+    @staticmethod
+    def flatten(item: StagedRecord) -> Sequence[Any]:
+        topic, partition, message, *request = structs.astuple(item)
+        return topic, partition, structs.astuple(message), *request
+
+    @staticmethod
+    def restore(row: Sequence[Any]) -> StagedRecord:
+        topic, partition, message, *request = row
+        return StagedRecord(topic, partition, Message(*message), *request)
+
+
+class _PackedOffsets(Packed[StagedOffset]):
+    __slots__ = ()
+
+    @staticmethod
+    def flatten(item: StagedOffset) -> Sequence[Any]:
+        return structs.astuple(item)
+
+    @staticmethod
+    def restore(row: Sequence[Any]) -> StagedOffset:
+        return StagedOffset(*row)
+
+
 # -- writing -------------------------------------------------------------------
 
 
@@ -380,7 +432,7 @@ def encode_payload(state: Transaction) -> bytes:
     # give the member its place among the others.
     members: dict[str, object] = {**written(structs.replace(state, messages=state.messages[:1]))}
     if state.messages:
-        members["messages"] = state.messages
+        members["messages"] = list(state.messages)
     data = canonical_json.quickly({"version": VERSION, "transaction": members})
     data = data or canonical_json.compact({"version": VERSION, "transaction": written(state)})
     if len(data) > MAX_PAYLOAD_BYTES:
@@ -395,7 +447,7 @@ def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
     if not items:
         return 0
     table = _MESSAGES if isinstance(items[0], StagedRecord) else _OFFSETS
-    data = canonical_json.quickly(items)
+    data = canonical_json.quickly(list(items))
     return len(data or canonical_json.compact([json_members.written(i, table) for i in items])) - 1
 
 

@@ -9,7 +9,6 @@ Source: docs/spec/journal.md, sections 1 and 5.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -38,16 +37,15 @@ def load_transactions(
 ) -> None:
     """Write the journal and the records of its transactions."""
     journal = judged.journal
-    frames = {frame.position: frame for frame in (*journal.frames, *journal.salvage)}
+    frames = (*journal.frames, *journal.salvage)  # in the order of the file
+    writer.insert("journal_frames", (_frame(evidence, frame) for frame in frames))
+    last = {frame.transactional_id: frame for frame in frames if frame.transactional_id}
+    states = dict(_last_states(evidence, journal, last))
     writer.insert(
-        "journal_frames", (_frame(evidence, frame) for _, frame in sorted(frames.items()))
+        "transactions", (_transaction(evidence, last[name], item) for name, item in states.items())
     )
-    last = list(_last_states(evidence, journal, frames.values()))
-    writer.insert("transactions", (_transaction(evidence, frame, state) for frame, state in last))
-    states = {state.id: state for _, state in last}
     writer.insert("staged_offsets", _staged_offsets(states.values()))
-    written = _written(judged, summaries)
-    writer.insert("transaction_partitions", _partitions(states, written))
+    writer.insert("transaction_partitions", _partitions(states, _written(judged, summaries)))
 
 
 # -- the journal ---------------------------------------------------------------------------
@@ -71,27 +69,24 @@ def _frame(evidence: Evidence, frame: JournalFrame) -> Row:
 
 
 def _last_states(
-    evidence: Evidence, journal: JournalReplay, frames: Iterable[JournalFrame]
-) -> Iterator[tuple[JournalFrame, Transaction]]:
-    """The last frame of each transactional ID, and the transaction in that frame."""
-    last: dict[str, JournalFrame] = {}
-    for frame in frames:
-        held = last.get(frame.transactional_id)
-        if frame.transactional_id and (held is None or frame.position > held.position):
-            last[frame.transactional_id] = frame
-    for name, frame in sorted(last.items()):
+    evidence: Evidence, journal: JournalReplay, last: Mapping[str, JournalFrame]
+) -> Iterator[tuple[str, Transaction]]:
+    """Each transactional ID, and the transaction in its ``last`` frame."""
+    for name in sorted(last):
+        frame = last[name]
         state = _read(evidence, frame) if frame.salvage else journal.transactions.get(name)
         if state is not None:
-            yield frame, state
+            yield name, state
 
 
 def _read(evidence: Evidence, frame: JournalFrame) -> Transaction | None:
     """The transaction in a frame that the replay did not read."""
     try:
         payload = _payload(evidence, frame)
-        return transaction_journal.decode(payload, versions=VERSIONS["B"]).transaction
+        state = transaction_journal.decode(payload, versions=VERSIONS["B"]).transaction
     except (OSError, FormatError):
         return None  # the journal has changed since it was scanned
+    return None if state is None else transaction_journal.packed(state)
 
 
 def _written_time(evidence: Evidence, frame: JournalFrame, member: str, moment: int) -> str | None:
@@ -219,35 +214,48 @@ def _take(
 
 def _partitions(
     states: Mapping[str, Transaction],
-    written: Mapping[tuple[TransactionKey, PartitionKey], _Written],
+    written: dict[tuple[TransactionKey, PartitionKey], _Written],
 ) -> Iterator[Row]:
-    staged: dict[tuple[TransactionKey, PartitionKey], Counter[str]] = {}
+    """The rows of each transaction and partition. Removes entries from ``written``."""
     for state in states.values():
+        staged: dict[PartitionKey, dict[str, int]] = {}
         for what, items in (("staged_records", state.messages), ("staged_offsets", state.offsets)):
             for item in items:
-                key = (item.topic, item.partition)
-                staged.setdefault(((state.id, state.epoch), key), Counter())[what] += 1
+                counts = staged.setdefault((item.topic, item.partition), {})
+                counts[what] = counts.get(what, 0) + 1
+        transaction = (state.id, state.epoch)
+        for key, counts in staged.items():
+            records = written.pop((transaction, key), None)
+            rows = _written_rows(state, transaction, key, records, counts) if records else []
+            yield from rows or [_row(transaction, key, "staged", counts)]
     for (transaction, key), records in written.items():
-        rows: dict[str, list[tuple[int, int]]] = {}
-        markers: dict[str, str | None] = {}
-        for marker, ranges in records.split():
-            if ranges:
-                outcome = _outcome(states.get(transaction[0]), transaction[1], marker)
-                rows[outcome] = [*rows.get(outcome, ()), *ranges]
-                markers.setdefault(outcome, marker)
-        counts = staged.pop((transaction, key), Counter()) if rows else Counter[str]()
-        for outcome, ranges in rows.items():
-            marked = markers[outcome] is not None
-            yield _row(transaction, key, outcome, counts) | {
-                "written_records": sum(last - first + 1 for first, last in ranges),
-                "first_offset": min(first for first, _ in ranges),
-                "last_offset": max(last for _, last in ranges),
-                "marker": markers[outcome],
-                "marker_offset": records.marker_offset if marked else None,
-            }
-            counts = Counter()  # report the staged records in one row only
-    for (transaction, key), counts in staged.items():
-        yield _row(transaction, key, "staged", counts)
+        yield from _written_rows(states.get(transaction[0]), transaction, key, records, {})
+
+
+def _written_rows(
+    state: Transaction | None,
+    transaction: TransactionKey,
+    key: PartitionKey,
+    records: _Written,
+    staged: Mapping[str, int],
+) -> list[Row]:
+    """One row for each outcome of the records. Only the first row reports what is ``staged``."""
+    outcomes: dict[str, tuple[str | None, list[tuple[int, int]]]] = {}
+    for marker, ranges in records.split():
+        if ranges:
+            outcome = _outcome(state, transaction[1], marker)
+            outcomes.setdefault(outcome, (marker, []))[1].extend(ranges)
+    return [
+        _row(transaction, key, outcome, {} if number else staged)
+        | {
+            "written_records": sum(last - first + 1 for first, last in ranges),
+            "first_offset": min(first for first, _ in ranges),
+            "last_offset": max(last for _, last in ranges),
+            "marker": marker,
+            "marker_offset": None if marker is None else records.marker_offset,
+        }
+        for number, (outcome, (marker, ranges)) in enumerate(outcomes.items())
+    ]
 
 
 def _row(

@@ -3,7 +3,7 @@
 At startup, the broker removes the last frame if it is incomplete or has a wrong checksum. If there
 is any other problem, it refuses to start. It also refuses to start if the length field of the last
 frame is wrong, or if a valid frame follows the problem. Valid frames after a problem are listed in
-``salvage``. Only the current frame is in memory.
+``salvage``. The scan keeps a short row for each frame, and the packed last state of each ID.
 
 Source: docs/spec/journal.md, sections 1 and 2; docs/spec/README.md, decisions 3 and 10.
 """
@@ -199,7 +199,10 @@ def _frame(source: ByteSource, scan: JournalScan, position: int, profile: Profil
 def _take(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) -> None:
     state = envelope.transaction
     if envelope.kind == "delta" and envelope.delta is not None:
+        # Not packed, because the next delta would have to unpack all records again.
         state = tj.merge(scan.latest, envelope.delta)
+    elif state is not None:
+        state = tj.packed(state)
     if envelope.watermark is not None:
         scan.watermark = max(scan.watermark or 0, envelope.watermark)
         scan.next_epoch = max(scan.next_epoch, envelope.watermark)
@@ -390,15 +393,15 @@ def import_problem(state: Transaction, profile: Profile = "A") -> tuple[str, str
 
 def _times_problem(created: int, updated: int) -> str:
     """Describe a problem with the times of a transaction. The result is empty if they are valid."""
-    zero = timestamps.ZERO
-    times = f"created {_moment(created)}, updated {_moment(updated)}"
-    if zero in {created, updated}:
-        return f"a time is missing ({times})"
-    if updated < created:
-        return f"it was updated before it was created ({times})"
-    if not timestamps.is_writable(created) or not timestamps.is_writable(updated):
-        return f"a time is outside the years 0 to 9999 in UTC ({times})"
-    return ""
+    if timestamps.ZERO in {created, updated}:
+        problem = "a time is missing"
+    elif updated < created:
+        problem = "it was updated before it was created"
+    elif not timestamps.is_writable(created) or not timestamps.is_writable(updated):
+        problem = "a time is outside the years 0 to 9999 in UTC"
+    else:
+        return ""
+    return f"{problem} (created {_moment(created)}, updated {_moment(updated)})"
 
 
 def _moment(value: int) -> str:

@@ -1,0 +1,131 @@
+"""The typed reader of journal payloads agrees with the strict reader, and packing loses nothing."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from random import Random
+
+import pytest
+from support.journal_vectors import GOLDEN
+
+from cursus.findings import FormatError
+from cursus.formats import canonical_json
+from cursus.formats import transaction_journal as tj
+
+PROFILES = (frozenset({1}), frozenset({1, 2, 3}))
+LIMITS = [2**15, 2**32, 2**63, 2**64]
+VALUES = [
+    *(b"%d" % (sign * limit + step) for limit in LIMITS for sign in (1, -1) for step in (-1, 0)),
+    *b"0 1 2 3 -1 -0 01 1.0 1e0 1E400 NaN true false null [] {} [null] [{}] [1]".split(),
+    *rb'"" "1" "<" "\u003c" "\u003C" "\/" "\u0041" "\ud800" "\ud83d\ude00" "\u0000" "\x"'.split(),
+    *b'"QQ==" "QR==" "QQ" "QQ=\\n=" "-_-_" "\xff" "\xed\xa0\x80" "\xe2\x80\xa8" "\x7f"'.split(),
+    *b'"2026-02-30T00:00:00Z" "0000-01-01T00:00:00+01:00" "2026-09-14t08:30:00z"'.split(),
+    *(b'{"a":1,"a":1}', b'{"b":1,"a":2}', b"9" * 5000, b"[" * 70 + b"]" * 70, b"[" * 5000),
+]
+#: A member whose value is not an object or an array.
+MEMBER = re.compile(rb'("\w+":)("(?:[^"\\]|\\.)*"|[\w.+-]+)')
+NAME = re.compile(rb'"\w+":')
+STATE = tj.Transaction(
+    id="a<b",
+    producer="p\u2028é",
+    revision=3,
+    state="open",
+    messages=[
+        tj.StagedRecord("t", 1, tj.Message(payload='"&\n', control_batch_key=b"\0\xff"), 7, True),
+        tj.StagedRecord("u", 0, tj.Message(sequence=9, retry=True, control_batch_value=b"")),
+    ],
+    offsets=[
+        tj.StagedOffset("t", "g", "m", -1, 0, 5, 0),
+        tj.StagedOffset("t", "g", "", 1, 1, 6, 2),
+    ],
+)
+
+
+def payloads() -> list[bytes]:
+    """The small payloads of all vectors, and one with every member that this broker writes."""
+    found = set()
+    for path in (GOLDEN / "journal").rglob("*.journal"):
+        data = path.read_bytes()
+        while data[4:].startswith(tj.PAYLOAD_START):
+            length = int.from_bytes(data[:4], "big")
+            found.add(data[4 : 4 + length])
+            data = data[tj.OVERHEAD + length :]
+    return [*sorted(item for item in found if len(item) < 2500), *[tj.encode_payload(STATE)] * 20]
+
+
+def mutated(dice: Random, data: bytes) -> bytes:
+    members = list(MEMBER.finditer(data))
+    at = dice.randrange(len(data) + 1)
+    if not members or dice.random() < 0.15:
+        return data[:at] + dice.choice([b"", b" ", b'"', b",", b"}", b"\\"]) + data[at + at % 2 :]
+    member, other = dice.choice(members), dice.choice(members)
+    name = dice.choice(NAME.findall(data))
+    replacement = dice.choice(
+        [
+            *[member[1] + dice.choice(VALUES)] * 6,
+            member[1] + other[2],
+            member[0] + b"," + member[0],
+            member[0] + b"," + other[0],
+            member[0] + b"," + name + dice.choice(VALUES),
+            member[1].swapcase() + member[2],
+            b'"\\u%04x' % member[1][1] + member[0][2:],
+            b'"unknown":' + dice.choice(VALUES),
+            b"",
+        ]
+    )
+    after = data[member.end() :]
+    return data[: member.start()] + replacement + (after if replacement else after.lstrip(b","))
+
+
+def outcome(decode, data: bytes, versions: frozenset[int]) -> str:
+    """The value or the error as text, in which 1 and True differ."""
+    try:
+        return repr(decode(data, versions=versions))
+    except FormatError as error:
+        return f"error {error.code} {error.message} {error.position} {error.detail}"
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_both_readers_give_the_same_value_or_error(seed: int) -> None:
+    dice, originals, seen = Random(seed), payloads(), Counter()
+    for _ in range(1000):
+        data = dice.choice(originals)
+        for _ in range(dice.choice([0, 1, 1, 1, 2])):
+            data = mutated(dice, data)
+        versions = dice.choice(PROFILES)
+        expected = outcome(tj.decode_strictly, data, versions)
+        assert outcome(tj.decode, data, versions) == expected, data
+        seen[tj._TYPED_READER.read(data) is None, expected.startswith("error")] += 1
+    assert len(seen) == 4, "each reader must see valid and invalid payloads"
+    assert min(seen.values()) > 30
+
+
+@pytest.mark.parametrize(
+    "member", [b"epoch", b"revision", b"SchemaVersion", b"ControlBatchVersion"]
+)
+def test_both_readers_agree_on_every_limit(member: bytes) -> None:
+    for value in VALUES:
+        data = re.sub(rb'(?<="%b":)\d+' % member, lambda _, v=value: v, tj.encode_payload(STATE))
+        assert outcome(tj.decode, data, PROFILES[0]) == outcome(
+            tj.decode_strictly, data, PROFILES[0]
+        )
+
+
+def test_what_brokers_write_needs_no_strict_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(canonical_json, "parse")
+    own = tj.encode_payload(STATE)
+    assert tj.decode(own).transaction == STATE
+    older = own.replace(b'"EventID":"","PayloadDigest":"",', b"")
+    assert older != own
+    assert tj.decode(older).transaction == STATE
+    assert tj.decode(b'{"version":3,"next_producer_epoch":0}', versions=PROFILES[1]).watermark == 0
+
+
+def test_a_packed_state_is_the_same_state() -> None:
+    packed = tj.packed(STATE)
+    assert (packed, repr(packed)) == (STATE, repr(STATE))
+    assert packed.messages != STATE.messages[:1]
+    assert (packed.messages[-1], packed.offsets[:1]) == (STATE.messages[-1], STATE.offsets[:1])
+    assert tj.encode_frame(packed) == tj.encode_frame(STATE)
+    assert tj.staged_size(packed.messages) == tj.staged_size(STATE.messages)

@@ -26,9 +26,11 @@ from typing import Final, TypeVar
 from cursus import layout
 from cursus.evidence.forked_scan import plan
 from cursus.evidence.inventory import InventoryError
+from cursus.evidence.location import Location
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, finding
 from cursus.layout import FileClass, FileKind
+from cursus.replay import partial
 from cursus.replay.interfaces import Entry
 from cursus.replay.plan import Plan, reconsidered
 from cursus.replay.startup_config import StartupConfig
@@ -111,7 +113,7 @@ def until_certain(look: Callable[[Looks], T]) -> T:
 
 @contextmanager
 def judged(
-    log_dir: str, config: StartupConfig | None = None, as_of: int = 0
+    log_dir: str | Location, config: StartupConfig | None = None, as_of: int = 0
 ) -> Iterator[tuple[LogDirectory, Plan]]:
     """Open a log directory, and yield it with its startup plan.
 
@@ -136,6 +138,8 @@ def settled(found: Plan, evidence: LogDirectory, looks: Looks) -> Plan:
 
     Raises :class:`LookAgain` if another check can help.
     """
+    if evidence.location.topic is not None:
+        found = partial.of_one_topic(found, evidence.location.topic)
     concerns = {_concern(item) for step in found.steps for item in step.findings if _grave(item)}
     doubtful = looks.doubtful(evidence, concerns)
     if not doubtful:
@@ -243,7 +247,7 @@ def _only_grown(before: Mapping[str, Stamp], now: Mapping[str, Stamp]) -> bool:
 def _unchanged_since(evidence: LogDirectory, found: Mapping[Concern, Mapping[str, Stamp]]) -> bool:
     """Is the directory still unused, and are all relevant files unchanged?"""
     try:
-        with LogDirectory.at(evidence.log_dir) as again:
+        with LogDirectory.at(evidence.location) as again:
             return again.in_use is False and all(
                 _what_matters(again, item.path) == stamps for item, stamps in found.items()
             )

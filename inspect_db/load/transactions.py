@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 import numpy as np
 
@@ -23,13 +24,16 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.journal_scan import VERSIONS, JournalFrame
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import Evidence
-from cursus.replay.plan import Plan
+from cursus.replay.plan import Partition, Plan
 from inspect_db.load.offset_runs import OffsetRuns
 from inspect_db.load.scan_cache import Summary
 from inspect_db.load.writer import Row, Writer
 
 #: A transactional ID and a producer epoch.
 TransactionKey = tuple[str, int]
+#: The numbers of staged records and of staged offsets.
+_Staged = tuple[int, int]
+_NOTHING: Final[_Staged] = (0, 0)
 
 
 def load_transactions(
@@ -45,7 +49,7 @@ def load_transactions(
         "transactions", (_transaction(evidence, last[name], item) for name, item in states.items())
     )
     writer.insert("staged_offsets", _staged_offsets(states.values()))
-    writer.insert("transaction_partitions", _partitions(states, _written(judged, summaries)))
+    writer.insert("transaction_partitions", _partitions(states, judged, summaries))
 
 
 # -- the journal ---------------------------------------------------------------------------
@@ -180,21 +184,18 @@ def _merge(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def _written(
-    judged: Plan, summaries: Mapping[str, Summary]
-) -> dict[tuple[TransactionKey, PartitionKey], _Written]:
-    """The records of transactions in the live segments of each partition."""
-    found: dict[tuple[TransactionKey, PartitionKey], _Written] = {}
-    for key, partition in judged.partitions.items():
-        for scan in partition.log.segments:
-            summary = summaries[scan.segment.path]
-            if summary.transactional:
-                _take(found, key, summary.runs)
+    partition: Partition, summaries: Mapping[str, Summary]
+) -> dict[TransactionKey, _Written]:
+    """The records of transactions in the live segments of a partition."""
+    found: dict[TransactionKey, _Written] = {}
+    for scan in partition.log.segments:
+        summary = summaries[scan.segment.path]
+        if summary.transactional:
+            _take(found, summary.runs)
     return found
 
 
-def _take(
-    found: dict[tuple[TransactionKey, PartitionKey], _Written], key: PartitionKey, runs: OffsetRuns
-) -> None:
+def _take(found: dict[TransactionKey, _Written], runs: OffsetRuns) -> None:
     names = [kind.transactional_id.decode("utf-8", "surrogateescape") for kind in runs.kinds]
     chosen = np.flatnonzero(np.array([bool(name) for name in names])[runs.kind])
     for code, first, last in zip(
@@ -204,7 +205,7 @@ def _take(
         strict=True,
     ):
         kind = runs.kinds[code]
-        written = found.setdefault(((names[code], kind.epoch), key), _Written())
+        written = found.setdefault((names[code], kind.epoch), _Written())
         if not kind.control:
             written.records.append((first, last))
         elif last > written.marker_offset:
@@ -212,24 +213,39 @@ def _take(
             written.marker_offset = last
 
 
+def _staged(states: Iterable[Transaction]) -> dict[PartitionKey, dict[str, _Staged]]:
+    """What each transactional ID has staged, by partition."""
+    found: dict[PartitionKey, dict[str, _Staged]] = {}
+    for state in states:
+        for item in state.messages:
+            ids = found.setdefault((item.topic, item.partition), {})
+            records, offsets = ids.get(state.id, _NOTHING)
+            ids[state.id] = records + 1, offsets
+        for held in state.offsets:
+            ids = found.setdefault((held.topic, held.partition), {})
+            records, offsets = ids.get(state.id, _NOTHING)
+            ids[state.id] = records, offsets + 1
+    return found
+
+
 def _partitions(
-    states: Mapping[str, Transaction],
-    written: dict[tuple[TransactionKey, PartitionKey], _Written],
+    states: Mapping[str, Transaction], judged: Plan, summaries: Mapping[str, Summary]
 ) -> Iterator[Row]:
-    """The rows of each transaction and partition. Removes entries from ``written``."""
-    for state in states.values():
-        staged: dict[PartitionKey, dict[str, int]] = {}
-        for what, items in (("staged_records", state.messages), ("staged_offsets", state.offsets)):
-            for item in items:
-                counts = staged.setdefault((item.topic, item.partition), {})
-                counts[what] = counts.get(what, 0) + 1
-        transaction = (state.id, state.epoch)
-        for key, counts in staged.items():
-            records = written.pop((transaction, key), None)
-            rows = _written_rows(state, transaction, key, records, counts) if records else []
-            yield from rows or [_row(transaction, key, "staged", counts)]
-    for (transaction, key), records in written.items():
-        yield from _written_rows(states.get(transaction[0]), transaction, key, records, {})
+    """The rows of each transaction and partition. Only one partition is in memory at a time."""
+    staged = _staged(states.values())
+    for key, partition in judged.partitions.items():
+        ids = staged.get(key, {})
+        for (name, epoch), records in _written(partition, summaries).items():
+            state = states.get(name)
+            current = state is not None and state.epoch == epoch
+            counts = ids.get(name, _NOTHING) if current else _NOTHING
+            rows = _written_rows(state, (name, epoch), key, records, counts)
+            if rows and current:
+                ids.pop(name, None)
+            yield from rows
+    for key, ids in staged.items():
+        for name, counts in ids.items():
+            yield _row((name, states[name].epoch), key, "staged", counts)
 
 
 def _written_rows(
@@ -237,7 +253,7 @@ def _written_rows(
     transaction: TransactionKey,
     key: PartitionKey,
     records: _Written,
-    staged: Mapping[str, int],
+    staged: _Staged,
 ) -> list[Row]:
     """One row for each outcome of the records. Only the first row reports what is ``staged``."""
     outcomes: dict[str, tuple[str | None, list[tuple[int, int]]]] = {}
@@ -246,7 +262,7 @@ def _written_rows(
             outcome = _outcome(state, transaction[1], marker)
             outcomes.setdefault(outcome, (marker, []))[1].extend(ranges)
     return [
-        _row(transaction, key, outcome, {} if number else staged)
+        _row(transaction, key, outcome, _NOTHING if number else staged)
         | {
             "written_records": sum(last - first + 1 for first, last in ranges),
             "first_offset": min(first for first, _ in ranges),
@@ -259,7 +275,7 @@ def _written_rows(
 
 
 def _row(
-    transaction: TransactionKey, key: PartitionKey, outcome: str, staged: Mapping[str, int]
+    transaction: TransactionKey, key: PartitionKey, outcome: str, staged: _Staged
 ) -> dict[str, object]:
     return {
         "transactional_id": transaction[0],
@@ -268,8 +284,8 @@ def _row(
         "partition": key[1],
         "outcome": outcome,
         "written_records": 0,
-        "staged_records": staged.get("staged_records", 0),
-        "staged_offsets": staged.get("staged_offsets", 0),
+        "staged_records": staged[0],
+        "staged_offsets": staged[1],
     }
 
 

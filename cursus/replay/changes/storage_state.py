@@ -8,6 +8,7 @@ Source: docs/spec/journal.md, section 2.2; docs/spec/README.md, decisions 59 and
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -118,11 +119,12 @@ class JournalState:
 
         Raises :class:`FormatError`.
         """
-        frames = {name: _frame(states[name]) for name in sorted(states, key=layout.name_order)}
+        data = io.BytesIO()  # needs no second copy of the journal
+        ordered = sorted(states, key=layout.name_order)
+        self.lengths = {name: data.write(_frame(states[name])) for name in ordered}
         self.transactions = dict(states)
-        self.lengths = {name: len(frame) for name, frame in frames.items()}
-        self.frames, self.size = len(frames), sum(self.lengths.values())
-        return b"".join(frames.values())
+        self.frames, self.size = len(ordered), data.tell()
+        return data.getvalue()
 
 
 @dataclass(slots=True)

@@ -278,6 +278,7 @@ def expire(
     """
     kept = dict(states)
     changed = []
+    cleared = {"messages": [], "offsets": [], "ready": False, "expired": True}
     for name in sorted(states, key=layout.name_order):
         state = states[name]
         if now < expires_at(state, expiration_ms):
@@ -285,7 +286,6 @@ def expire(
         if state.expired:
             del kept[name]
         elif state.revision < UINT64[1]:
-            cleared = {"messages": [], "offsets": [], "ready": False, "expired": True}
             kept[name] = _changed(state, **cleared, updated_at=now)
         else:
             continue

@@ -14,7 +14,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -42,8 +42,10 @@ def benchmarks() -> list[Benchmark]:
     small = (Goal("verdict_mib", at_most=500), Goal("build_mib", at_most=500))
     return [
         Benchmark("verdict records", records, (Goal("verdict_to_yardstick", at_least=5),)),
-        Benchmark("verdict journal of few IDs", partial(journal, frames_per_id=2000), small),
-        Benchmark("verdict journal of many IDs", partial(journal, frames_per_id=1), small),
+        Benchmark("verdict journal of few IDs", partial(journal, ids=100), small),
+        Benchmark("verdict journal of many IDs", partial(journal, logs=False), small),
+        Benchmark("verdict journal of expired IDs", partial(journal, logs=False, days=30), small),
+        Benchmark("verdict journal and logs of many IDs", journal),
     ]
 
 
@@ -95,32 +97,34 @@ def _decode(log_dir: Path, count: int) -> None:
 # -- the journal ---------------------------------------------------------------------------
 
 
-def write_journal(log_dir: Path, frames: int, frames_per_id: int, age: int = _DAY) -> None:
-    """Write a committed transaction for each frame, with its two records and its marker.
+def write_journal(log_dir: Path, states: Iterable[tj.Transaction], *, logs: bool) -> None:
+    """Write a frame for each committed transaction.
 
-    ``age`` is the number of nanoseconds since the first commit.
+    With ``logs``, also write its records and its marker. Otherwise, retention has removed them.
     """
     (log_dir / TOPIC).mkdir(parents=True)
     _declare(log_dir)
     encoders = [FrameEncoder(TOPIC.encode(), partition) for partition in range(PARTITIONS)]
+    ends = [0 if logs else RECORDS] * PARTITIONS
     with ExitStack() as files:
         journal = files.enter_context((log_dir / layout.JOURNAL).open("wb"))
-        logs = [
-            files.enter_context((log_dir / TOPIC / layout.segment_log(partition, 0)).open("wb"))
-            for partition in range(PARTITIONS)
+        segments = [
+            files.enter_context((log_dir / TOPIC / layout.segment_log(partition, end)).open("wb"))
+            for partition, end in enumerate(ends)
         ]
-        for number, state in enumerate(_transactions(frames, frames // frames_per_id or 1, age)):
+        for state in states:
             journal.write(tj.encode_frame(state))
-            (((_, partition), staged),) = staged_records(state).items()
             marker = Record(
                 epoch=state.epoch, transactional_id=state.id.encode(), transaction_marker=b"commit"
             )
-            offset = number // PARTITIONS * (len(staged) + 1)
-            logs[partition].writelines(encoders[partition].frames([*staged, marker], offset))
+            for (_, at), staged in staged_records(state).items() if logs else ():
+                segments[at].writelines(encoders[at].frames([*staged, marker], ends[at]))
+                ends[at] += len(staged) + 1
 
 
-def _transactions(frames: int, ids: int, age: int) -> Iterator[tj.Transaction]:
-    begin = timestamps.from_unix_ns(time.time_ns()) - age
+def _transactions(frames: int, ids: int, days: int) -> Iterator[tj.Transaction]:
+    """Transactions of two records each, which were committed ``days`` ago."""
+    begin = timestamps.from_unix_ns(time.time_ns()) - days * _DAY
     for number in range(frames):
         epoch, owner = divmod(number, ids)
         name, producer = f"payments-{owner}", f"txn-{owner:016x}"
@@ -148,12 +152,12 @@ def _transactions(frames: int, ids: int, age: int) -> Iterator[tj.Transaction]:
         )
 
 
-def journal(scale: Scale, frames_per_id: int) -> Figures:
+def journal(scale: Scale, ids: int = FRAMES, days: int = 1, *, logs: bool = True) -> Figures:
     """Measure ``verdict`` and ``build``, and a plain loop that calls ``json.loads`` per frame."""
     frames = 200 if scale.quick else FRAMES
     with scale.place() as place:
         log_dir = place / "logs"
-        write_journal(log_dir, frames, frames_per_id)
+        write_journal(log_dir, _transactions(frames, ids, days), logs=logs)
         plain = seconds(lambda: _payloads_as_json(log_dir / layout.JOURNAL, frames))
         verdict, build = Command("verdict", str(log_dir)), built(log_dir, place / "logs.db")
     return {

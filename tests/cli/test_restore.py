@@ -251,6 +251,20 @@ def test_a_late_batch_of_a_killed_restore_is_not_stored_twice(broker, client, sa
     assert len(values(client, "carts")) == len(EVENTS)
 
 
+def test_a_restore_continues_after_the_broker_has_forgotten_its_producer(
+    cursus, broker, client, original, saved
+):
+    edit(saved / "orders-0.jsonl", lambda lines: lines[:2])
+    cursus("restore", str(saved), "--execute", "--edited")
+    producers = broker.storage.topics.partition("orders", 0).producers
+    broker.loop.call_soon_threadsafe(producers.forget, {"restore"})
+    shutil.copy(original / "saved" / "orders-0.jsonl", saved)
+    assert cursus("restore", str(saved), "--execute").status == 0
+    assert values(client, "orders") == ORDERS
+    with sync.Consumer(client, "orders", until="end") as consumer:
+        assert [record.sequence for record in consumer] == [1, 2, 1, 2, 3]
+
+
 def test_with_logins_only_the_principal_is_admitted(
     cursus, saved, tmp_path, transport, monkeypatch
 ):

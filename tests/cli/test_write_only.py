@@ -1,4 +1,7 @@
-"""Commands on a topic that the client may write but not read (decision 92)."""
+"""Commands on a topic that the client may write but not read.
+
+Source: docs/spec/README.md, decision 92.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import asyncio
 import json
 
 import pytest
+from server.running import RunningBroker
 
 from cursus.client import Client
 from cursus.formats import expectations
@@ -38,6 +42,20 @@ def test_produce_needs_no_read_access(cursus, file):
     assert "up to 2 records" in cursus("topic", "delete", "box").err
     assert cursus("topic", "alter", "box", "--auth-policy", "open").status == 0
     assert cursus("consume", "box", "--until", "end").out == b"a\nb\n"
+
+
+def test_with_logins_a_producer_needs_the_permission_but_not_the_list(
+    cursus, tmp_path, monkeypatch
+):
+    users = "root:t:*,ann:t:topic.read|topic.write,bob:t:topic.write"
+    with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users=users) as broker:
+        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{broker.port}")
+        monkeypatch.setenv("CURSUS_TOKEN", "t")
+        policy = ("--auth-policy=acl", "--write-acl=ann,bob", "--read-acl=root")
+        cursus("topic", "create", "box", *policy, "--principal=root")
+        assert cursus("produce", "box", "--principal=ann", stdin=b"a\n").status == 0
+        assert "topic.read" in cursus("produce", "box", "--principal=bob", stdin=b"b\n").err
+        assert cursus("consume", "box", "--until=end", "--principal=root").out == b"a\n"
 
 
 def test_the_other_groups_of_a_file_are_registered(cursus, file):

@@ -34,6 +34,7 @@ GROUPS: Final = (
     "server",
     "client",
     "transactions",
+    "verdict",
 )
 
 

@@ -67,7 +67,9 @@ async def outcome(services: Services, request: Request) -> object:
         except Exception as error:
             return failure(error, request.command)
     if isinstance(found, AfterDisk):
-        await found.accepted.durable()
+        written = services.loop.create_future()
+        found.accepted.when_durable(written.set_result)
+        assert await written is None
         return found.answer
     return found
 

@@ -12,7 +12,7 @@ import pytest
 from wire.vectors import GOLDEN
 
 from cursus.formats.topic_manifest import Policy, TopicDefinition
-from cursus.server.commands.publish import _partition
+from cursus.server.commands.publish import choose_partition
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.frame import Command
 from cursus.wire.record import WireRecord
@@ -26,15 +26,15 @@ def test_a_key_has_the_partition_of_the_reference(case: dict[str, Any]) -> None:
     services: Any = SimpleNamespace(turns=Counter())
     for count, partition in case["partition_for_count"].items():
         topic = TopicDefinition(name="t", partitions=int(count))
-        assert _partition(services, topic, -1, case["key"].encode()) == partition
+        assert choose_partition(services, topic, -1, case["key"].encode()) == partition
 
 
 def test_records_without_a_key_are_dealt_out_in_turn() -> None:
     services: Any = SimpleNamespace(turns=Counter())
     keyed = TopicDefinition(name="t", partitions=3)
     turning = TopicDefinition(name="u", partitions=3, policy=Policy(partitioner="round_robin"))
-    assert [_partition(services, keyed, -1, b"") for _ in range(4)] == [0, 1, 2, 0]
-    assert [_partition(services, turning, -1, b"same") for _ in range(4)] == [0, 1, 2, 0]
+    assert [choose_partition(services, keyed, -1, b"") for _ in range(4)] == [0, 1, 2, 0]
+    assert [choose_partition(services, turning, -1, b"same") for _ in range(4)] == [0, 1, 2, 0]
 
 
 def send(client: Client, first: int, last: int, epoch: int = 0) -> Any:

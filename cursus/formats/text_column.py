@@ -205,7 +205,7 @@ def _first_rows(words: UInt64s) -> NDArray[np.intp]:
             mixed = (mixed ^ (mixed >> _HALF) ^ word) * factor
         slots = (mixed >> bits).view(np.int64)
         table[slots[::-1]] = left[::-1]
-        found = table[slots]
+        found: NDArray[np.intp] = table[slots]
         same = (words.take(found, axis=1) == part).all(axis=0)
         if part is words and same.all():
             return found

@@ -59,6 +59,7 @@ _SIGNS: Final = frozenset(
         "nested_log_directory",
         "offsets_without_registration",
         "partition_log_missing",
+        "segment_ends_early",
         "topic_entry_symlink",
     }
 )

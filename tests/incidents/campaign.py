@@ -61,7 +61,8 @@ def _check(incident, healthy, work):
     laws.good_records_were_acknowledged(incident, saved, laws.lines_in(work / "saved/snapshots"))
     laws.visible_losses_are_reported(incident, healthy, saved, complete)
     if not all(complete.values()):
-        laws.a_loss_is_not_called_clean(found, headline)
+        doubtful = laws.lines_in(work / "saved/doubtful") if "CLEAN" in headline else {}
+        laws.a_loss_is_not_called_clean(found, headline, doubtful)
         return f"incomplete, {headline}"
     served = laws.served_from(logs)
     if served is not None:

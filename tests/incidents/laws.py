@@ -5,6 +5,8 @@ import re
 import struct
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.fetch import fetch
 from cursus.formats.record import decode
@@ -108,9 +110,11 @@ def _shown(files, topic, partition, offset):
     return offset < max(*bases, int(hwm) if hwm.isdigit() else 0)
 
 
-def a_loss_is_not_called_clean(incomplete, headline):
-    signs = [(item.gaps, item.problems) for item in incomplete if not item.complete]
-    assert "CLEAN" not in headline, f"called clean: {signs}"
+def a_loss_is_not_called_clean(found, headline, doubtful):
+    """The one exception is `record value`: only a salvage compares values with the journal."""
+    zeroed = doubtful and all(b"\0" in entry[3] for entry in doubtful)
+    signs = [item for item in found if not replace(item, doubtful=0).complete]
+    assert "CLEAN" not in headline or (zeroed and not signs), f"called clean: {signs}"
 
 
 def a_broker_serves_nothing_more(served, saved):

@@ -1,5 +1,7 @@
 """A small part of the campaign."""
 
+import pytest
+
 from incidents import campaign
 
 
@@ -8,3 +10,11 @@ def test_a_salvage_is_true_after_any_incident():
     assert broken == []
     assert outcomes["incomplete, REFUSES"]
     assert outcomes["complete, no loss, the broker starts"]
+
+
+@pytest.mark.slow
+def test_a_compacted_neighbour_does_not_hide_an_emptied_segment():
+    assert campaign.run(range(1724, 1725)) == (
+        {"incomplete, STARTS, BUT DATA MAY BE MISSING": 1},
+        [],
+    )

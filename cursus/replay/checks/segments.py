@@ -91,7 +91,8 @@ def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) 
         for base, entry in sorted(files.files.indexes.items())
         if base not in bases
     )
-    found.extend(_seams(scans, files.internal))
+    seams = list(_seams(scans, files.internal))
+    found.extend(seams or _short_segments(scans, step))
     gone = [item.scan for item in reports[len(live) :]]
     for scan in gone:
         found.extend(scan.findings)
@@ -205,6 +206,17 @@ def _seams(scans: Sequence[SegmentScan], internal: bool) -> Iterable[Finding]:
         if scan.last_offset is not None:
             last, before, may_gap = scan.last_offset, _name(scan), compacted
             damaged = scan.end == "damaged"
+
+
+def _short_segments(scans: Sequence[SegmentScan], step: Step) -> Iterable[Finding]:
+    """Report gaps that a broker accepts only because a neighbouring segment was compacted."""
+    for scan, following in pairwise(scans):
+        first, last = scan.expected_next, following.segment.base - 1
+        if scan.end == "clean" and not scan.segment.gaps_allowed and first <= last:
+            text = (
+                f"the segment has no compaction marker, but lacks {spanned('offset', first, last)}"
+            )
+            yield finding("segment_ends_early", scan.segment.path, message=text, step=step)
 
 
 def _is_misnamed(scan: SegmentScan) -> bool:

@@ -194,10 +194,11 @@ class LogDirectory:
             os.close(self._open_directory[1])
             self._open_directory = None
 
-    def stands_at(self, log_dir: str) -> bool:
+    def stands_at(self, log_dir: str | Location) -> bool:
         """Is the open directory still the one at ``log_dir``?"""
+        path = log_dir if isinstance(log_dir, str) else log_dir.path
         try:
-            found, own = os.lstat(log_dir), os.fstat(self._fd)
+            found, own = os.lstat(path), os.fstat(self._fd)
         except (OSError, ValueError):
             return False
         return (found.st_dev, found.st_ino) == (own.st_dev, own.st_ino)

@@ -1,0 +1,210 @@
+"""What a database knows if its evidence was less than a log directory.
+
+An empty table would read as "there are none". So each table that the evidence cannot fill is
+replaced by a view that fails with a message, in every SQLite client. Columns that the evidence does
+not have are null. :mod:`inspect_db.load.partial` makes both changes.
+
+Tables and named queries are listed if they *are* known. So a new one is refused until somebody has
+checked it. The first finding of the database records what the evidence was.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import apsw
+
+from cursus.layout import INTERNAL_TOPIC
+from cursus.replay.partial import ONE_TOPIC, REPORTS
+from inspect_db.reading import Rows
+
+_BUILT: Final = "This database was built from"
+_WHOLE: Final = "Build one from the whole log directory."
+#: SQLite quotes the message of a view in an error of its own, which depends on the version.
+_QUOTED: Final = re.compile(rf"({_BUILT} .+ {re.escape(_WHOLE)})")
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """The ``tables`` and ``queries`` that a part of the evidence provides.
+
+    ``unknown`` has the columns of tables and views that stay null even so.
+    """
+
+    tables: str = ""
+    queries: str = ""
+    unknown: tuple[tuple[str, str], ...] = ()
+
+
+_ALWAYS: Final = _Part(
+    "build files findings finding_codes recovery_steps _file_blocks _scans _batches",
+    "findings_by_code recovery_steps",
+)
+_TOPIC_FILES: Final = _Part(
+    "topics partitions segments damage largest_records _record_headers _record_rows producers "
+    "producer_gaps checkpoints aggregates aggregate_gaps aggregate_snapshots unreachable_runs "
+    "producer_runs",
+    "aggregate_gaps aggregate_snapshots_ahead changed_files checkpoints copies damage "
+    "keys_with_most_versions largest_records other_files payload_search producer_gaps "
+    "producers_only_in_checkpoint records_of_key segment_seams",
+)
+_GROUPS: Final = _Part(
+    "consumer_recovery _histories _consumer_records _base_offsets lifecycle_records "
+    "initial_offsets consumer_groups group_lives committed_offsets offset_losses",
+    "backup_offsets disputed_offsets group_lives ignored_commits offset_history offset_losses",
+    (
+        ("consumer_recovery", "ready phase failure failure_code corrupt_records"),
+        ("consumer_groups", "recovered"),
+        ("committed_offsets", "unread unreachable recovered"),
+        ("group_partitions", "unread unreachable"),
+    ),
+)
+_GROUP_FILES: Final = _Part(
+    "historical_offsets", "historical_offsets late_commits offsets_at rejected_records"
+)
+_WITHOUT_LOGS: Final = _Part(
+    unknown=(
+        ("committed_offsets", "place log_start log_end"),
+        ("group_partitions", "place lag log_start log_end"),
+    )
+)
+_REPORTED: Final = _Part(
+    unknown=(
+        ("build", "in_use"),
+        ("files", "changed_at ctime_ns mode device inode content sha256"),
+        ("_histories", "key"),
+        ("_consumer_records", "committed_at key"),
+        ("consumer_records", "length key payload"),
+        ("lifecycle_records", "written_at length"),
+        ("group_lives", "began ended last_commit"),
+        ("committed_offsets", "committed_at"),
+        ("offset_losses", "committed_before committed_after"),
+    )
+)
+_REPORTED_LOGS: Final = _Part(
+    "topics partitions segments",
+    unknown=(
+        (
+            "topics",
+            "declared_partitions missing_partitions undeclared_partitions lifecycle_epoch "
+            "marker_epoch revision replication_factor idempotent event_sourcing cleanup_policy "
+            "partitioner auth_policy retention_hours retention_bytes directory",
+        ),
+        (
+            "partitions",
+            "next_offset hwm_effective unreachable_records missing_offsets damaged_offsets "
+            "cut_position data_records unreachable_data_records damaged",
+        ),
+        (
+            "segments",
+            "compacted record_bytes reachable_bytes ends end_position seam previous_last "
+            "payload_bytes largest_record keyed_records transactional_records control_records "
+            "missing_offsets",
+        ),
+        ("orphan_directories", "files bytes"),
+    ),
+)
+_WITHOUT_SIZES: Final = _Part(unknown=(("files", "size modified_at mtime_ns"),))
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """The known tables and queries of a database. ``evidence`` says in words what was read."""
+
+    evidence: str
+    tables: frozenset[str]
+    queries: frozenset[str]
+    unknown: Mapping[str, frozenset[str]]
+
+    @classmethod
+    def of(cls, code: str, detail: Mapping[str, Any]) -> Coverage:
+        """The coverage for the finding ``only_reports`` or ``only_one_topic``."""
+        if code == ONE_TOPIC:
+            evidence, parts = "the folder of one topic", [_TOPIC_FILES]
+            if detail["topic"] == INTERNAL_TOPIC:
+                parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS]
+        else:
+            evidence, parts = "JSON reports", [_REPORTED]
+            parts += [_REPORTED_LOGS] * detail["topics"] + [_GROUPS] * detail["records"]
+            if not detail["inventory"]:
+                parts += [_WITHOUT_LOGS] + [_WITHOUT_SIZES] * detail["records"]
+            if detail["declared"] or (detail["topics"] and not detail["inventory"]):
+                parts.append(_Part(queries="orphan_directories"))
+            if detail["declared"] and detail["records"]:
+                parts.append(_Part(queries="groups_of_missing_topics"))
+        unknown: dict[str, frozenset[str]] = {}
+        for table, columns in (item for part in parts for item in part.unknown):
+            unknown[table] = unknown.get(table, frozenset()).union(columns.split())
+        return cls(
+            evidence,
+            frozenset(name for part in (_ALWAYS, *parts) for name in part.tables.split()),
+            frozenset(name for part in (_ALWAYS, *parts) for name in part.queries.split()),
+            unknown,
+        )
+
+    @property
+    def note(self) -> str:
+        """What a reader of any answer must know."""
+        return (
+            f"{_BUILT} {self.evidence}. Answers cover only that part of the log directory, and "
+            "null can mean unknown."
+        )
+
+    def lacks(self, what: str = "this data") -> str:
+        """The message for something that needs more evidence. It contains no quotes."""
+        return f"{_BUILT} {self.evidence}, so it lacks {what}. {_WHOLE}"
+
+    def refusal(self, query: str) -> str | None:
+        """Why a named query cannot be answered, or ``None`` if it can."""
+        return None if query in self.queries else self.lacks(f"data for the query {query}")
+
+
+def coverage_of(rows: Rows, schema: str = "main") -> Coverage | None:
+    """The coverage of a database, or ``None`` if it was built from a whole log directory."""
+    found = rows.execute(
+        f'select code, detail from "{schema}".findings where finding_id = 1 and code in (?, ?)',
+        (ONE_TOPIC, REPORTS),
+    ).fetchone()
+    return None if found is None else Coverage.of(found[0], json.loads(found[1]))
+
+
+def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:
+    """Why a statement cannot be answered, if it names an unknown column. It is not run.
+
+    A comparison with such a column would silently match nothing. ``select *`` shows null instead.
+    """
+    schemas = (name for name in connection.db_names() if name != "temp")
+    partial = {name: found for name in schemas if (found := coverage_of(connection, name))}
+    if not partial:
+        return None
+    words = set(re.findall(r"\w+", sql.lower()))
+    refusals = []
+    allowed = connection.authorizer
+
+    def look(operation: int, *what: str | None) -> int:
+        table, column, schema, _ = map(str, what)
+        found = partial.get(schema) if operation == apsw.SQLITE_READ else None
+        if found and column in words and column in found.unknown.get(table, ()):
+            refusals.append(found.lacks(f"values for the column {column}"))
+        return allowed(operation, *what) if allowed else apsw.SQLITE_OK
+
+    cursor = connection.cursor()
+    cursor.exec_trace = lambda *_: False
+    connection.authorizer = look
+    try:
+        with suppress(apsw.Error, ValueError):  # the real run reports a wrong statement
+            cursor.execute(sql, can_cache=False)
+    finally:
+        connection.authorizer = allowed
+    return next(iter(refusals), None)
+
+
+def lacking(error: Exception) -> str | None:
+    """The message of the view that has caused an error of SQLite, or ``None``."""
+    found = _QUOTED.search(str(error))
+    return found[1] if found else None

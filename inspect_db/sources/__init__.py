@@ -1,0 +1,186 @@
+"""Turn what the user names into evidence. Every command that reads evidence calls :func:`opened`.
+
+=================  ======================================================================
+``directory``      a log directory, on disk or at any depth of a tar or zip archive
+``topic``          the folder of one topic, on disk or in an archive
+``reports``        JSON reports of ``cursus-storage``: files, or a folder or archive of them
+``database``       a database of ``inspect-db build``
+=================  ======================================================================
+
+A path can continue inside an archive, as in ``logs.tar.gz/node2/data``. Messages and databases use
+such paths, and never the private folder into which the archive is unpacked.
+
+``archives`` reads archives, ``unpacking`` writes their members, ``folders`` finds the evidence in a
+folder, and ``reports`` decodes reports. docs/evidence.md describes the rules for users.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import Final
+
+from cursus import layout
+from cursus.evidence.location import Location
+from inspect_db.failure import Failure
+from inspect_db.sources import folders
+from inspect_db.sources.file_types import ARCHIVES, file_type
+from inspect_db.sources.source import Place, Source
+
+__all__ = ["Named", "Source", "archive_on", "kept", "opened", "opened_file"]
+
+#: One path, or the paths of several reports.
+Named = str | Sequence[str]
+#: A zip from a ticket system often contains the tarball that somebody has attached.
+MAX_NESTING: Final = 2
+
+
+@contextmanager
+def opened(named: Named) -> Iterator[Source]:
+    """Recognise the evidence. An unpacked copy is removed at the end. Raises :class:`Failure`."""
+    paths = [named] if isinstance(named, str) else list(named)
+    with ExitStack() as stack:
+        if len(paths) == 1:
+            yield _source(_resolved(paths[0], stack), stack)
+            return
+        if not paths:
+            raise Failure("the log directory is not given")
+        places = [_resolved(path, stack) for path in paths]
+        for place in places:
+            if os.path.isdir(place.location.path) or _type_of(place.location) not in {"json", None}:
+                raise Failure(
+                    f"{place.location.name} is not a JSON report. Only reports of "
+                    "`cursus-storage` can be named together"
+                )
+        yield folders.of_reports([place.location for place in places], places[0].archive)
+
+
+@contextmanager
+def opened_file(named: str) -> Iterator[Location]:
+    """Find one file, which may be inside an archive. Raises :class:`Failure`."""
+    with ExitStack() as stack:
+        place = _resolved(named, stack)
+        if _is_archive(place.location.path):
+            raise Failure(
+                f"{named} is an archive. Name one file in it, as in {named}/FOLDER/FILE. "
+                "`inspect-db inventory` lists the files"
+            )
+        yield place.location if place.archive else Location(named, named)
+
+
+def archive_on(named: str) -> str | None:
+    """The archive that a path names or leads into, or ``None``. Nothing is unpacked."""
+    path = _existing(_absolute(named))
+    return path if _is_archive(path) else None
+
+
+_kept: Final[dict[str, Source]] = {}
+_keeping: Final = threading.Lock()
+_until_exit: Final = ExitStack()
+atexit.register(_until_exit.close)
+
+
+def kept(named: str) -> Source:
+    """Like :func:`opened`, for a server: an archive is unpacked once, and removed at exit."""
+    with _keeping:
+        source = _kept.get(key := _absolute(named)) or _until_exit.enter_context(opened(named))
+        if source.archive is not None:
+            _kept[key] = source
+        return source
+
+
+def _source(place: Place, stack: ExitStack) -> Source:
+    location = place.location
+    if not os.path.isfile(location.path):
+        found = folders.source_in(place)
+        return found if isinstance(found, Source) else _source(found, stack)
+    kind = _type_of(location)
+    if kind in ARCHIVES:
+        return _source(_unpacked(place, stack), stack)
+    if kind == "database" and place.archive is None:
+        return Source("database", location)
+    if kind == "json" or location.name.lower().endswith(".json"):
+        return folders.of_reports([location], place.archive)
+    if kind == "database":
+        raise Failure(f"{location.name} is a database. Unpack it first")
+    if kind is not None:
+        raise Failure(f"{location.name} is a {kind} archive. Unpack it first, or use tar or zip")
+    if not os.path.getsize(location.path):
+        raise Failure(f"{location.name} is an empty file")
+    raise Failure(
+        f"{location.name} is not a database made by `inspect-db build`, a log directory, a tar or "
+        "zip archive, or a JSON report. `inspect-db dump` decodes one file of a log directory"
+    )
+
+
+def _resolved(named: str, stack: ExitStack) -> Place:
+    """Follow a path, and unpack each archive through which it leads."""
+    path = _absolute(named)
+    return _followed(Place(Location(path, path)), stack)
+
+
+def _followed(place: Place, stack: ExitStack) -> Place:
+    path = _existing(place.location.path)
+    rest = place.location.path.removeprefix(path)
+    name = place.location.name.removesuffix(rest)
+    if rest and _is_archive(path):
+        archive = _unpacked(replace(place, location=Location(path, name)), stack)
+        return _followed(archive.below(rest.lstrip("/")), stack)
+    if rest and place.archive is not None:
+        names = ", ".join(sorted(os.listdir(path))[:10]) if os.path.isdir(path) else ""
+        missing = rest.split("/")[1]
+        raise Failure(f"{name} contains no {missing}" + (f"; it has {names}" if names else ""))
+    return place
+
+
+def _existing(path: str) -> str:
+    """The longest beginning of an absolute path that exists."""
+    while not os.path.lexists(path):
+        path = os.path.dirname(path)
+    return path
+
+
+def _unpacked(place: Place, stack: ExitStack) -> Place:
+    from inspect_db.sources import archives, unpacking
+
+    location = place.location
+    if place.depth == MAX_NESTING:
+        raise Failure(f"{location.name} is inside {MAX_NESTING} other archives. Unpack it first")
+    try:
+        root = os.path.join(stack.enter_context(unpacking.private_folder()), "unpacked")
+    except OSError as error:
+        raise Failure(f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR") from None
+    members = archives.unpack(location.path, location.name, str(_type_of(location)), root)
+    return Place(
+        Location(root, location.name),
+        place.archive or location.name,
+        frozenset(os.path.normpath(os.path.join(root, path)) for path in members),
+        place.depth + 1,
+    )
+
+
+def _absolute(named: str) -> str:
+    if not named.strip():
+        raise Failure("the log directory is not given")
+    try:
+        return layout.absolute(named)
+    except OSError as error:
+        raise Failure(f"{named}: {error.strerror}") from None
+
+
+def _type_of(location: Location) -> str | None:
+    try:
+        return file_type(location.path)
+    except (OSError, ValueError) as error:
+        raise Failure(f"{location.name}: {getattr(error, 'strerror', None) or error}") from None
+
+
+def _is_archive(path: str) -> bool:
+    try:
+        return file_type(path) in ARCHIVES
+    except (OSError, ValueError):
+        return False

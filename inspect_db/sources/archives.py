@@ -1,0 +1,253 @@
+"""Read tar and zip archives. The content of a file decides its format, not its name.
+
+An archive is read to its very end. Otherwise, an interrupted download would look like a log
+directory that has lost its last files.
+"""
+
+from __future__ import annotations
+
+import bz2
+import errno
+import gzip
+import io
+import lzma
+import os
+import stat
+import struct
+import sys
+import tarfile
+import time
+import zipfile
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from decimal import Decimal
+from typing import IO, Any, Final, cast
+
+from inspect_db.failure import Failure
+from inspect_db.sources import unpacking
+from inspect_db.sources.unpacking import CHUNK_BYTES, Budget, Member, MemberType, Refused
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+_OPENERS: Final[dict[str, Callable[[IO[bytes]], Any]]] = {
+    "tar": lambda file: file,
+    "gz": gzip.open,
+    "bz2": bz2.open,
+    "xz": lzma.open,
+    "zst": zstd.open,
+}
+#: The libraries report damage in many ways. gzip and bz2 also raise ``OSError``.
+_DAMAGE: Final = (
+    *(tarfile.TarError, zipfile.BadZipFile, zlib.error, lzma.LZMAError, zstd.ZstdError),
+    *(struct.error, ValueError, IndexError, ArithmeticError, RecursionError, NotImplementedError),
+)
+_AGAIN: Final = "Ask for the archive again"
+_CUT_OFF: Final = f"ends too early, so files may be missing. {_AGAIN}"
+#: ``tarfile`` and ``zipfile`` read names and lists of any announced size into memory.
+_HEADER_PART_BYTES: Final = 64 << 10
+_HEADER_BYTES: Final = 4 << 20
+_ZIP_LIST_BYTES: Final = 64 << 20
+_PADDING_BYTES: Final = 64 << 20
+_UNIX: Final = 3
+_NTFS_1970: Final = 116_444_736_000_000_000
+
+
+def unpack(path: str, name: str, form: str, root: str) -> set[str]:
+    """Unpack the archive at ``path``; see :func:`unpacking.unpack`. Raises :class:`Failure`.
+
+    ``name`` is its name in messages.
+    """
+    try:
+        if form == "zip":
+            with _ZipSource(path) as listed, zipfile.ZipFile(listed) as archive:
+                return unpacking.unpack(_zip_members(archive), root)
+        with open(path, "rb") as file, closing(_OPENERS[form](file)) as stream:
+            return unpacking.unpack(_tar_members(_TarStream(stream)), root)
+    except Refused as error:
+        reason = str(error)
+    except EOFError:
+        reason = _CUT_OFF
+    except _DAMAGE as error:
+        reason = f"is damaged or incomplete ({error}). {_AGAIN}"
+    except OSError as error:  # its file name would show the private folder
+        if error.errno is None:
+            reason = f"is damaged or incomplete ({error}). {_AGAIN}"
+        elif error.errno in {errno.ENOSPC, errno.EDQUOT}:
+            reason = unpacking.NO_SPACE
+        else:
+            reason = f"cannot be unpacked: {error.strerror}"
+    raise Failure(f"{name} {reason}")
+
+
+# -- tar -------------------------------------------------------------------------------
+
+
+class _TarStream:
+    """The bytes of a tar archive. ``tarfile`` reads the headers, and :meth:`take` the data."""
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        self.last = b""
+        self._stream = stream
+        self._position = 0
+        self._header_bytes = 0
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, position: int) -> None:
+        if not 0 <= position - self._position <= CHUNK_BYTES:  # only padding is skipped
+            raise tarfile.ReadError("a member has a wrong size")
+        self.take(position - self._position)
+
+    def read(self, size: int) -> bytes:
+        self._header_bytes += size
+        if not 0 <= size <= _HEADER_PART_BYTES or self._header_bytes > _HEADER_BYTES:
+            raise tarfile.ReadError("a header is too large")
+        self.last = self._stream.read(size)
+        self._position += len(self.last)
+        return self.last
+
+    def take(self, size: int) -> bytes:
+        data = self._stream.read(size)
+        self._position += len(data)
+        if len(data) < size:
+            raise EOFError
+        return data
+
+    def begin_header(self) -> None:
+        self._header_bytes = 0
+
+    def finish(self) -> None:
+        """Check the end. ``tarfile`` also stops silently at a damaged or missing header."""
+        if len(self.last) < tarfile.BLOCKSIZE:
+            raise EOFError
+        rest = self.last
+        # The decompressor compares its checksum after the last byte.
+        for _ in range(_PADDING_BYTES // CHUNK_BYTES):
+            if rest.count(0) < len(rest):
+                break
+            if not (rest := self._stream.read(CHUNK_BYTES)):
+                return
+        raise tarfile.ReadError(f"no valid header at byte {self._position - tarfile.BLOCKSIZE:,}")
+
+
+def _tar_members(stream: _TarStream) -> Iterator[Member]:
+    try:
+        archive = tarfile.TarFile(fileobj=cast("IO[bytes]", stream))
+    except tarfile.ReadError:
+        if stream.tell() <= tarfile.BLOCKSIZE and stream.last[257:262] != b"ustar":
+            raise Refused("is compressed, but is not a tar archive. Decompress it first") from None
+        raise
+    with archive:
+        while (info := archive.next()) is not None:
+            stream.begin_header()
+            kind = _tar_type(info)
+            # pax headers have nanoseconds, which a float cannot hold.
+            seconds = Decimal(info.pax_headers.get("mtime", info.mtime))
+            yield Member(
+                info.name,
+                kind,
+                info.mode,
+                int(max(min(seconds, Decimal(1 << 40)), Decimal(-1 << 40)) * 10**9),
+                info.size if kind == "file" else 0,
+                info.linkname,
+                _tar_chunks(stream, info),
+            )
+            vars(archive)["members"].clear()  # tarfile would keep every header
+        stream.finish()
+
+
+def _tar_type(info: tarfile.TarInfo) -> MemberType:
+    if info.isreg():
+        return "file"
+    if info.isdir():
+        return "directory"
+    if info.issym():
+        return "symlink"
+    if info.islnk():
+        return "hardlink"
+    if info.isfifo():
+        return "fifo"
+    raise Refused(f"contains a device or another special entry: {info.name[:200]}")
+
+
+def _tar_chunks(stream: _TarStream, info: tarfile.TarInfo) -> Iterator[tuple[int, bytes]]:
+    ranges = cast("list[tuple[int, int]] | None", info.sparse)
+    end = 0
+    for start, size in [(0, info.size)] if ranges is None else ranges:
+        if not size:
+            continue
+        if not end <= start < start + size <= info.size:
+            raise tarfile.ReadError("the holes of a sparse file do not match its size")
+        end = start + size
+        for position in range(start, end, CHUNK_BYTES):
+            yield position, stream.take(min(CHUNK_BYTES, end - position))
+
+
+# -- zip -------------------------------------------------------------------------------
+
+
+class _ZipSource(io.BufferedReader):
+    def __init__(self, path: str) -> None:
+        super().__init__(io.FileIO(path))
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        if size is not None and size > _ZIP_LIST_BYTES:
+            raise Refused(f"has a list of files above the limit of {_ZIP_LIST_BYTES >> 20} MiB")
+        return super().read(size)
+
+
+def _zip_members(archive: zipfile.ZipFile) -> Iterator[Member]:
+    budget = Budget()
+    for info in archive.infolist():
+        budget.spend(info.filename, info.file_size)
+        if info.flag_bits & 1:
+            raise Refused("is encrypted. Unpack it with its password, and name the log directory")
+        # zipfile does not limit the memory of the other methods.
+        if info.compress_type not in {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}:
+            raise Refused("uses another compression than deflate. Unpack it first")
+    for info in archive.infolist():
+        name, mode, moment = _zip_name(info), info.external_attr >> 16, _zip_time(info)
+        if name.endswith("/") or stat.S_ISDIR(mode):
+            yield Member(name, "directory", mode or 0o700, moment)
+        elif stat.S_ISLNK(mode):
+            with archive.open(info) as link:
+                yield Member(name, "symlink", mode, moment, target=os.fsdecode(link.read(4096)))
+        else:
+            chunks = _zip_chunks(archive, info)
+            yield Member(name, "file", mode or 0o600, moment, info.file_size, chunks=chunks)
+
+
+def _zip_name(info: zipfile.ZipInfo) -> str:
+    if info.create_system != _UNIX:
+        return info.filename.replace("\\", "/")  # Compress-Archive of PowerShell 5
+    if info.flag_bits & 0x800 or info.filename != info.orig_filename:
+        return info.filename
+    return os.fsdecode(info.filename.encode("cp437"))  # zip stores the bytes of the name
+
+
+def _zip_time(info: zipfile.ZipInfo) -> int:
+    """Prefer the extra fields, because the standard field has no time zone (APPNOTE 4.5, 4.6)."""
+    extra = info.extra
+    while len(extra) >= 4:
+        tag, size = struct.unpack_from("<HH", extra)
+        field, extra = extra[4 : 4 + size], extra[4 + size :]
+        if tag == 0x5455 and len(field) >= 5 and field[0] & 1:
+            return int.from_bytes(field[1:5], "little") * 10**9
+        if tag == 0x000A and len(field) >= 16 and field[4:6] == b"\1\0":
+            return (int.from_bytes(field[8:16], "little") - _NTFS_1970) * 100
+    return int(time.mktime((*info.date_time, 0, 0, -1))) * 10**9
+
+
+def _zip_chunks(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> Iterator[tuple[int, bytes]]:
+    position = 0
+    with archive.open(info) as source:
+        while data := source.read(CHUNK_BYTES):
+            yield position, data
+            position += len(data)
+    if position != info.file_size:
+        raise zipfile.BadZipFile(f"{info.filename[:200]} is shorter than announced")

@@ -1,0 +1,158 @@
+"""Replay the consumer records of reports, and list what the reports prove.
+
+Each record is encoded again and passed to the replay of a broker, so both follow the same rules.
+A report has no byte positions. Its records get negative positions, which only give their order.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from cursus import layout
+from cursus.findings import Finding, FormatError, finding
+from cursus.formats import consumer_metadata
+from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, OffsetItem
+from cursus.formats.consumer_metadata import ConsumerRecord, TopicSnapshot
+from cursus.formats.record import Record
+from cursus.replay import partial
+from cursus.replay.batches import Batch
+from cursus.replay.checks.consumer_groups import ConsumerReplay
+from cursus.replay.checks.consumer_state import ConsumerResult
+from cursus.replay.interfaces import RowBatch, SegmentRef
+from cursus.replay.replay_rows import ScannedRecord
+from inspect_db.sources import reports
+from inspect_db.sources.reports import Reports
+
+_BATCH: Final = 10_000
+_SEGMENT: Final = attrgetter("log_partition", "segment_state", "segment_base")
+
+
+@dataclass(frozen=True, slots=True)
+class Replayed:
+    """``consumers`` is ``None`` without consumer records. ``findings`` begins with the cause."""
+
+    batches: Sequence[RowBatch]
+    consumers: ConsumerResult | None
+    findings: tuple[Finding, ...]
+
+
+def replay(found: Reports) -> Replayed:
+    """Replay the reports."""
+    findings = list(_listed(found))
+    batches: list[RowBatch] = []
+    consumers = None
+    if found.records is not None:
+        try:
+            batches = list(_batches(found.records))
+        except (FormatError, UnicodeError) as error:
+            text = f"groups are not shown, because this release cannot read a record: {error}"
+            findings.append(
+                finding("reported_problem", layout.INTERNAL_TOPIC, message=text, step=3)
+            )
+        else:
+            consumers = _consumers(found, batches)
+            findings += (
+                replace(item, position=None, length=None, step=item.step or 3)
+                for item in consumers.findings
+            )
+    names = ", ".join(map(os.path.basename, found.names))
+    cause = finding(
+        partial.REPORTS,
+        "",
+        message=f"only JSON reports were read ({names}), and no file of the log directory",
+        inventory=found.has_inventory,
+        declared=found.declared is not None,
+        topics=found.topics is not None,
+        records=consumers is not None,
+    )
+    return Replayed(batches, consumers, (cause, *findings))
+
+
+def _listed(found: Reports) -> Iterator[Finding]:
+    """The problems that the reports list, and those that their lists of topics show."""
+    logs = {topic for topic, partition in found.partitions() if partition.segments}
+    if found.has_inventory and found.declared is None:
+        if logs:
+            text = "the inventory lists topics with logs, but no manifest"
+            yield finding("reported_problem", layout.MANIFEST, message=text, step=1)
+    else:
+        for name in sorted(logs.difference(found.declared or ())):
+            yield finding("undeclared_persisted_topic", name, topic=name)
+    for name in sorted(set(found.declared or ()) - logs):
+        text = f'the manifest declares topic "{name}", but the inventory lists no log of it'
+        yield finding("reported_problem", name, message=text)
+    for item in dict.fromkeys(found.problems):
+        internal = item.path.startswith(f"{layout.INTERNAL_TOPIC}/")
+        yield finding(
+            "reported_problem", item.path, message=item.message, step=3 if internal else 2
+        )
+
+
+def _consumers(found: Reports, batches: Sequence[RowBatch]) -> ConsumerResult:
+    damaged = {item.path.partition("/")[0] for item in found.problems}
+    partitions = {(topic, item.id): item for topic, item in found.partitions()}
+    numbers = [number for topic, number in partitions if topic == layout.INTERNAL_TOPIC]
+    numbers += [batch.segment.partition for batch in batches]
+    consumers = ConsumerReplay(max(INTERNAL_PARTITIONS, max(numbers, default=0) + 1))
+    for batch in batches:
+        consumers.visit(batch)
+    return consumers.finish(
+        bounds={
+            key: (item.segments[0].base_offset, log_end(item))
+            for key, item in partitions.items()
+            if item.segments and key[0] not in damaged
+        }
+    )
+
+
+def log_end(partition: reports.Partition) -> int:
+    """The end of a log. Unlike the inventory, a broker counts an empty last segment."""
+    return max([partition.log_end, *(item.base_offset for item in partition.segments or ())])
+
+
+def _batches(records: Sequence[reports.Record]) -> Iterator[RowBatch]:
+    for (partition, state, base), same in groupby(sorted(records, key=_SEGMENT), _SEGMENT):
+        name = layout.segment_log(partition, base)
+        deleted = state == "deleted"
+        path = layout.topic_file(layout.INTERNAL_TOPIC, layout.deleted(name) if deleted else name)
+        segment = SegmentRef(
+            path, layout.INTERNAL_TOPIC, partition, base, 0, False, deleted, True, internal=True
+        )
+        entries = list(same)
+        for start in range(0, len(entries), _BATCH):
+            some = enumerate(entries[start : start + _BATCH], start - len(entries))
+            scanned = [ScannedRecord(position, 1, _record(entry)) for position, entry in some]
+            yield Batch(segment, scanned, reachable=True).to_rows(aggregates=False)
+
+
+def _record(entry: reports.Record) -> Record:
+    decoded = ConsumerRecord(
+        type=entry.record_type,
+        group=entry.group,
+        epoch=entry.lifecycle_epoch,
+        topic=entry.topic,
+        partition_count=entry.partition_count,
+        revision=entry.snapshot_revision,
+        offsets=_offsets(entry.offsets),
+        initial_offsets=tuple(
+            TopicSnapshot(item.topic, item.revision, _offsets(item.offsets))
+            for item in entry.initial_offsets or ()
+        ),
+        version=entry.version,
+    )
+    return Record(
+        topic=layout.INTERNAL_TOPIC.encode(),
+        partition=entry.log_partition,
+        offset=entry.record_offset,
+        key=decoded.key().encode(),
+        payload=consumer_metadata.encode(decoded),
+    )
+
+
+def _offsets(items: Sequence[reports.Offset] | None) -> tuple[OffsetItem, ...]:
+    return tuple(OffsetItem(item.partition, item.offset) for item in items or ())

@@ -1,0 +1,257 @@
+"""Decode the JSON reports of ``cursus-storage``, and combine them.
+
+The content of a file says which report it is. Unknown members are ignored, because later releases
+add some.
+
+Source: docs/spec/manifest.md, sections 8.2, 8.6 and 8.7.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Annotated, Final, Literal, TypeVar
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from cursus.evidence.files import open_file
+from cursus.evidence.location import Location
+from cursus.formats import canonical_json, typed_json
+from cursus.formats.typed_text import encoding_of
+from inspect_db.failure import Failure
+
+MAX_BYTES: Final = 512 << 20
+#: The names that the runbook gives to the reports.
+NAMES: Final = ("inventory.json", "consumer-records.json", "orphans.json")
+_WHAT: Final = "a report of `cursus-storage`"
+_BEGINNING: Final = re.compile(
+    r'\ufeff*\s*\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems)"'
+)
+
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+
+_Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+_Signed = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
+#: msgspec has no upper bound above 2**63-1, so :class:`_Checked` tests it.
+_Unsigned = Annotated[int, Meta(ge=0)]
+_TopicName = Annotated[str, Meta(pattern=r"\A[!-.0-~]+\Z")]
+_State = Literal["active", "deleted"]
+_T = TypeVar("_T")
+
+
+class _Checked(Struct, frozen=True, omit_defaults=True):
+    def __post_init__(self) -> None:
+        for value in msgspec.structs.astuple(self):
+            if isinstance(value, int) and value >= 2**64:
+                raise ValueError("a number has more than 64 bits")
+            if isinstance(value, str) and _SURROGATE.search(value):
+                raise ValueError("a text is not valid Unicode")
+
+
+class Segment(_Checked, frozen=True):
+    base_offset: _Unsigned
+    path: str
+    size: _Count
+    modified_unix_nano: _Signed
+    state: _State
+    active: bool
+    first_offset: _Unsigned
+    last_offset: _Unsigned
+    record_count: Annotated[int, Meta(ge=0, le=2**40)]
+
+
+class Partition(_Checked, frozen=True, kw_only=True):
+    id: _Count
+    segments: tuple[Segment, ...] | None
+    deleted_segments: tuple[Segment, ...] | None = None
+    log_start: _Unsigned
+    log_end: _Unsigned
+    hwm: _Unsigned | None
+
+    @property
+    def all_segments(self) -> tuple[Segment, ...]:
+        """The live segments, and then the deleted ones."""
+        return (*(self.segments or ()), *(self.deleted_segments or ()))
+
+
+class Topic(Struct, frozen=True):
+    name: _TopicName
+    partitions: tuple[Partition, ...] | None
+
+    def __post_init__(self) -> None:
+        _once("partition", [item.id for item in self.partitions or ()])
+
+
+class Offset(_Checked, frozen=True):
+    partition: _Signed
+    offset: _Unsigned
+
+
+class InitialOffsets(_Checked, frozen=True):
+    topic: str
+    revision: _Unsigned
+    offsets: tuple[Offset, ...] | None
+
+
+class Record(_Checked, frozen=True):
+    """A record of ``__consumer_offsets``, without its time, key and position."""
+
+    segment_state: _State
+    log_partition: _Count
+    segment_base: _Unsigned
+    record_offset: _Unsigned
+    record_type: str
+    version: _Signed
+    group: str = ""
+    topic: str = ""
+    partition_count: _Signed = 0
+    lifecycle_epoch: _Unsigned = 0
+    snapshot_revision: _Unsigned = 0
+    offsets: tuple[Offset, ...] | None = None
+    initial_offsets: tuple[InitialOffsets, ...] | None = None
+
+
+class Problem(_Checked, frozen=True):
+    path: str
+    message: str
+
+
+class _Document(Struct, frozen=True, omit_defaults=True):
+    """The members of all three reports."""
+
+    manifest_present: bool | UnsetType = UNSET
+    manifest_topics: tuple[_TopicName, ...] | None = None
+    topics: tuple[Topic, ...] | UnsetType = UNSET
+    consumer_metadata_records: tuple[Record, ...] | None = None
+    records: tuple[Record, ...] | UnsetType = UNSET
+    problems: tuple[Problem, ...] | None = None
+
+    def __post_init__(self) -> None:
+        topics = self.topics or ()
+        _once("topic", [topic.name for topic in topics])
+        parts = (item for topic in topics for item in topic.partitions or ())
+        _once("segment", [item.path for part in parts for item in part.all_segments])
+
+
+def _once(what: str, names: Sequence[object]) -> None:
+    for name, times in Counter(names).most_common(1):
+        if times > 1:
+            raise ValueError(f"{what} {name} is listed {times} times")
+
+
+@dataclass(frozen=True, slots=True)
+class Reports:
+    """What the reports say together. ``None`` means that none of them says it.
+
+    ``topics`` is complete only if there is an ``inventory``, which is that document in its
+    usual form. Otherwise it has only the orphans.
+    ``declared`` is also ``None`` if the log directory has no manifest.
+    """
+
+    names: tuple[str, ...]
+    inventory: bytes | None
+    declared: tuple[str, ...] | None
+    topics: tuple[Topic, ...] | None
+    records: tuple[Record, ...] | None
+    problems: tuple[Problem, ...]
+
+    @property
+    def has_inventory(self) -> bool:
+        """Are all topics listed?"""
+        return self.inventory is not None
+
+    def partitions(self) -> Iterator[tuple[str, Partition]]:
+        """Each listed partition, with the name of its topic."""
+        for topic in self.topics or ():
+            for partition in topic.partitions or ():
+                yield topic.name, partition
+
+
+def is_report(file: Location) -> bool:
+    """Is this file of a folder meant as a report?
+
+    A redirection leaves an empty file if ``cursus-storage`` fails. Such a file is no report.
+    """
+    name = os.path.basename(file.name).lower()
+    if not name.endswith((".json", ".txt")):
+        return False
+    try:
+        with open_file(file.path) as source:
+            head = source.pread(1024, 0)
+        text = head.decode(encoding_of(head), "replace")
+        if name in NAMES:
+            return bool(text.strip("\ufeff \r\n"))
+        # A damaged report must cause an error, but other files can also begin with "topics".
+        found = _BEGINNING.match(text)
+        return found is not None and (found[1] == "manifest_present" or bool(_read(file)))
+    except OSError:
+        return name in NAMES
+    except Failure:
+        return False
+
+
+def read_reports(files: Sequence[Location]) -> Reports:
+    """Read reports of one log directory. Raises :class:`Failure`, also if they disagree."""
+    said: dict[str, tuple[str, object]] = {}
+
+    def agreed(subject: str, name: str, value: _T) -> _T:
+        first, known = said.setdefault(subject, (name, value))
+        if known != value:
+            raise Failure(
+                f"{first} and {name} list different {subject}, so they show different log "
+                "directories or moments. Name one of them; an inventory contains the other reports"
+            )
+        return value
+
+    inventory: _Document | None = None
+    topics = records = None
+    problems: tuple[Problem, ...] = ()
+    for file in files:
+        name, found = file.name, _read(file)
+        problems = agreed("problems", name, found.problems or ())
+        if found.manifest_present is not UNSET:
+            inventory = agreed("contents", name, found)
+            topics = found.topics or ()
+            records = agreed("consumer records", name, found.consumer_metadata_records or ())
+            declared = set(found.manifest_topics or ())
+            agreed("orphans", name, tuple(item for item in topics if item.name not in declared))
+        elif found.records is not UNSET:
+            records = agreed("consumer records", name, found.records)
+        else:
+            orphans = agreed("orphans", name, found.topics or ())
+            topics = orphans if inventory is None else topics
+    return Reports(
+        names=tuple(item.name for item in files),
+        inventory=inventory and canonical_json.pretty(msgspec.to_builtins(inventory)),
+        declared=(inventory.manifest_topics or ())
+        if inventory and inventory.manifest_present
+        else None,
+        topics=topics,
+        records=records,
+        problems=problems,
+    )
+
+
+def _read(file: Location) -> _Document:
+    try:
+        with open_file(os.path.realpath(file.path)) as source:
+            if source.size > MAX_BYTES:
+                raise ValueError(f"a report can have at most {MAX_BYTES >> 20} MiB")
+            data = source.pread(source.size, 0)
+        if not data.strip(b"\xef\xbb\xbf\xff\xfe\0 \r\n"):
+            raise ValueError(
+                "the file is empty. `cursus-storage` prints no report if it fails; ask for its "
+                "error message, or for the log directory"
+            )
+        found = typed_json.decode(data, _Document, _WHAT)
+    except (OSError, ValueError) as error:
+        raise Failure(f"{file.name}: {getattr(error, 'strerror', None) or error}") from None
+    if (found.topics is UNSET) == (found.records is UNSET) or (
+        found.manifest_present is not UNSET and found.topics is UNSET
+    ):
+        raise Failure(f'{file.name}: not {_WHAT}: a report has either "topics" or "records"')
+    return found

@@ -1,0 +1,73 @@
+"""The result of recognising what the user has named."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Literal
+
+from cursus.evidence.location import Location
+from inspect_db.failure import Failure
+
+if TYPE_CHECKING:
+    from inspect_db.sources.reports import Reports
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """Recognised evidence.
+
+    ``archive`` is the user's archive, if the evidence comes from one. ``reports`` is the content of
+    reports. For a topic folder, ``instead`` says what to name to get a verdict, and ``within`` is
+    the log directory around it, if there is one.
+    """
+
+    kind: Literal["directory", "topic", "reports", "database"]
+    location: Location
+    archive: str | None = None
+    reports: Reports | None = None
+    instead: str = ""
+    within: str | None = None
+
+    @property
+    def name(self) -> str:
+        """The absolute path for messages and databases. It can lead into an archive."""
+        return self.location.name
+
+    def log_directory(self) -> Location:
+        """The location of a whole log directory. Raises :class:`Failure` for anything else."""
+        if self.kind == "topic":
+            raise Failure(self.instead)
+        return self.files()
+
+    def files(self) -> Location:
+        """The location of a log directory or a topic folder. Raises :class:`Failure`."""
+        if self.kind == "database":
+            raise Failure(f"{self.name} is a database. Name a log directory or an archive of one")
+        if self.kind == "reports":
+            raise Failure(
+                f"{self.name} is not a log directory: JSON reports contain no records. Name a log "
+                "directory or an archive of one, or load the reports with `inspect-db build`"
+            )
+        return self.location
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A file or folder that is not recognised yet. ``depth`` counts the archives around it.
+
+    ``members`` has the paths of the folders that are members of the innermost archive.
+    """
+
+    location: Location
+    archive: str | None = None
+    members: frozenset[str] = frozenset()
+    depth: int = 0
+
+    def below(self, path: str) -> Place:
+        """The place at a relative path."""
+        real = os.path.join(self.location.path, path)
+        if self.archive is not None:
+            real = os.path.realpath(real)  # no link leads out of an unpacked archive
+        name = os.path.normpath(os.path.join(self.location.name, path))
+        return replace(self, location=Location(os.path.normpath(real), name))

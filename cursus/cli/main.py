@@ -1,8 +1,8 @@
 """``cursus``: the broker, and a client for people and scripts.
 
-Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 outcome unknown, 130 after Ctrl-C, 141 if
-the program that reads the output has exited. The module of a command is imported when the command
-runs, so that help and completion are fast.
+Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 outcome unknown or something left out,
+130 after Ctrl-C, 141 if the program that reads the output has exited. The module of a command is
+imported when the command runs, so that help and completion are fast.
 """
 
 from __future__ import annotations

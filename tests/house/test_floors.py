@@ -149,7 +149,7 @@ REPLAY_ORDER = (
     {"scan", "index_check"},
     {"checks"},
     {"changes"},
-    {"startup", "plan", "cross_checks", "verdict_text"},
+    {"startup", "plan", "partial", "cross_checks", "verdict_text"},
 )
 
 

@@ -82,6 +82,8 @@ class _Staged:
 
     def __init__(self, messages: Sequence[StagedRecord]) -> None:
         self.messages = messages
+        #: Has this process checked every record? Another broker may have staged earlier ones.
+        self.checked = not messages
         self.size = tj.staged_size(messages)
         self.by_request: dict[Published, StagedRecord] = {}
         #: The last sequence number in each partition.
@@ -290,7 +292,7 @@ class Coordinator:
         Call ``Transactions.finish`` in the same callback.
         """
         state = self._next(self._open(owner), state="committing")
-        self._transactions.require_possible_now(state)
+        self._transactions.require_possible_now(state, checked=self._index(state).checked)
         self._journal.add_measured(state)
         self._staged.pop(owner.id, None)
 

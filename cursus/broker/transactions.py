@@ -113,10 +113,12 @@ class Transactions:
         there = StorageState(topics, logs, groups, {}, JournalState())
         CommitPlanner(there, written, self._clock()).writes(state)
 
-    def require_possible_now(self, state: Transaction) -> None:
+    def require_possible_now(self, state: Transaction, *, checked: bool) -> None:
         """Raise an error unless a startup and this process can both complete a commit.
 
         This also refuses offsets below the committed ones, and logs that cannot be written now.
+        ``checked`` means that every record is known to be valid and numbered from 1 in its
+        partition. The first record of each partition then stands for the others.
         """
         if self._closed:
             raise StoreError("storage_closed")
@@ -125,7 +127,9 @@ class Transactions:
             partition = self._topics.partition(*key)
             partition.log.require_room(size)
             self._require_unused_epoch(state, partition)
-        self._require_recoverable(state)
+            checked &= partition.log.next + len(state.messages) < layout.MAX_OFFSET
+        first = [item for item in state.messages if not checked or item.message.sequence == 1]
+        self._require_recoverable(structs.replace(state, messages=first))
         for (group, topic, _), offsets in staged_offsets(state).items():
             self._topics.refuse_if_marked(topic)
             self._groups.checked(group, topic, offsets.items())

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from cursus.evidence.walk import LogDirectory
-from cursus.layout import FileKind, file_class
+from cursus.layout import INTERNAL_TOPIC, FileKind, file_class
 from inspect_db import judging
 from inspect_db.database import reading
+from inspect_db.failure import Failure
 from inspect_db.reading import Rows, open_directory
 from inspect_db.values import DIGITS, from_name, from_number
 
@@ -16,6 +17,7 @@ COLUMNS: Final = (
     *("path", "type", "kind", "class", "size", "mtime_ns", "mode"),
     *("topic", "partition", "base_offset"),
 )
+_WITHOUT_RECORDS: Final = b'\n  "consumer_metadata_records": null'
 
 
 def inventory(path: str) -> list[dict[str, Any]]:
@@ -72,7 +74,24 @@ def _name_number(value: int | str | None) -> int | None:
     return int(value) if len(value) > DIGITS else from_number(value)
 
 
-def reference_inventory(rows: Rows) -> bytes | None:
-    """The output of ``cursus-storage manifest inspect``, or ``None`` if that command fails."""
+def reference_inventory(rows: Rows, *, most: int | None = None) -> bytes | None:
+    """The output of ``cursus-storage manifest inspect``, or ``None`` if that command fails.
+
+    Raises :class:`Failure` if ``__consumer_offsets`` has more than ``most`` bytes of records that
+    the stored document lacks.
+    """
     found: bytes | None = rows.execute("select inventory from build").fetchone()[0]
-    return found
+    if not isinstance(found, bytes) or _WITHOUT_RECORDS not in found:
+        return found
+    sql = "select total(record_bytes) from segments where topic = ?"
+    if most is not None and rows.execute(sql, (INTERNAL_TOPIC,)).fetchone()[0] > most:
+        raise Failure(
+            f"the inventory is too large, because {INTERNAL_TOPIC} has more than {most >> 20} MiB; "
+            "`cursus-storage manifest inspect` prints it"
+        )
+    from inspect_db.load.stored_inventory import completed  # imports the whole loader
+
+    try:
+        return completed(rows, found)
+    except (ValueError, TypeError, AttributeError, LookupError) as error:
+        raise Failure(f"the stored inventory is damaged ({error})") from None

@@ -66,13 +66,13 @@ _MORE: Final = re.compile(r"--   (.+)")
 _NAMED: Final[Mapping[str, tuple[str, str]]] = {
     "group": (
         "group",
-        "select group_name from group_lives union select group_name from offset_history "
+        "select group_name from group_lives union select group_name from _histories "
         "union select group_name from historical_offsets",
     ),
     "topic": (
         "topic",
         "select topic from topics union select topic from partitions "
-        "union select topic from group_lives union select topic from offset_history "
+        "union select topic from group_lives union select topic from _histories "
         "union select topic from historical_offsets union select topic from staged_offsets",
     ),
     "transaction": (

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final
@@ -33,7 +33,7 @@ from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import checkpoints, compaction_marker, consumer_metadata, topic_manifest
 from cursus.formats.consumer_metadata import ConsumerRecord
-from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, Record, decode
+from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, decode
 from cursus.layout import FileKind
 from cursus.replay.checks.segments import seam_problem
 from cursus.replay.interfaces import (
@@ -45,6 +45,7 @@ from cursus.replay.interfaces import (
     UnreadableError,
     Visit,
 )
+from cursus.replay.snapshot_runs import ConsumerBatch, Run
 from cursus.replay.survey.partition_files import segment_ref
 from cursus.replay.survey.topics import unreadable_entries
 
@@ -189,16 +190,19 @@ ScanSegment = Callable[[SegmentRef, Visit | None], SegmentScan]
 _Markers = dict[str, list[Entry]]
 
 
-def take_inventory(evidence: Evidence, scan: ScanSegment | None = None) -> Inventory:
+def take_inventory(
+    evidence: Evidence, scan: ScanSegment | None = None, *, with_records: bool = True
+) -> Inventory:
     """Take the inventory of a log directory. Raises :class:`InventoryError`.
 
-    If the caller already has the scan results, ``scan`` is a function that returns them.
+    If the caller already has the scan results, ``scan`` is a function that returns them. Without
+    ``with_records``, the inventory lists no consumer records, but it still has their problems.
     """
     unreadable = unreadable_entries(evidence)
     if message := unreadable.get(layout.MANIFEST):
         raise InventoryError("manifest_unreadable", f"{layout.MANIFEST}: {message}")
     definitions = _manifest(evidence)
-    collector = _Collector(evidence, scan or evidence.scan)
+    collector = _Collector(evidence, scan or evidence.scan, with_records=with_records)
     topics = collector.topics(unreadable)
     return Inventory(
         manifest_present=definitions is not None,
@@ -240,7 +244,8 @@ def _manifest(evidence: Evidence) -> tuple[topic_manifest.TopicDefinition, ...] 
 class _Collector:
     """Reads the topic directories and collects their contents."""
 
-    def __init__(self, evidence: Evidence, scan: ScanSegment) -> None:
+    def __init__(self, evidence: Evidence, scan: ScanSegment, *, with_records: bool) -> None:
+        self._with_records = with_records
         self.evidence = evidence
         self._scan = scan
         self._problems: Counter[Problem] = Counter()
@@ -257,8 +262,7 @@ class _Collector:
         return tuple(item for item in ordered for _ in range(self._problems[item]))
 
     def consumer_records(self) -> tuple[ConsumerEntry, ...]:
-        place = attrgetter("segment_state", "log_partition", "segment_base", "record_offset")
-        return tuple(sorted(self._consumer, key=place))
+        return in_inventory_order(self._consumer)
 
     def topics(self, unreadable: Mapping[str, str]) -> tuple[Topic, ...]:
         found = []
@@ -433,21 +437,22 @@ class _Collector:
             self.problem(ref.path, code, which, length=length, position=position, tail=tail)
 
     def _consumer_payloads(self, batch: RecordBatch) -> None:
-        for item in batch if batch.reachable else ():
-            self._consumer_payload(batch.segment, item.record)
-
-    def _consumer_payload(self, ref: SegmentRef, record: Record) -> None:
-        """Decode one payload of ``__consumer_offsets`` (docs/spec/manifest.md, section 8.6)."""
-        try:
-            decoded = consumer_metadata.decode(record.payload)
-        except FormatError as error:
-            if error.code == "unversioned_record":
-                self.problem(ref.path, "unversioned_record", offset=record.offset)
-            else:
-                self.problem(ref.path, "invalid_json", offset=record.offset, tail=error.message)
+        """Decode the payloads of ``__consumer_offsets`` (docs/spec/manifest.md, section 8.6)."""
+        ref = batch.segment
+        records = batch.to_rows(aggregates=False).consumers if batch.reachable else None
+        if records is None:
             return
         state = "deleted" if ref.deleted else "active"
-        self._consumer.append(ConsumerEntry(state, ref.partition, ref.base, record.offset, decoded))
+        for offset, found in decoded_records(records, snapshots=self._with_records):
+            if isinstance(found, ConsumerRecord):
+                if self._with_records:
+                    self._consumer.append(
+                        ConsumerEntry(state, ref.partition, ref.base, offset, found)
+                    )
+            elif found.code == "unversioned_record":
+                self.problem(ref.path, "unversioned_record", offset=offset)
+            else:
+                self.problem(ref.path, "invalid_json", offset=offset, tail=found.message)
 
     def _hwm(self, path: str) -> int | None:
         entry = self.evidence.get(path)
@@ -462,6 +467,27 @@ class _Collector:
         except FormatError:
             self.problem(path, "hwm_checkpoint_invalid")
             return None
+
+
+def decoded_records(
+    records: ConsumerBatch, *, snapshots: bool = True
+) -> Iterator[tuple[int, ConsumerRecord | FormatError]]:
+    """The offset and the content of each record. ``snapshots=False`` omits the valid snapshots."""
+    for item in records.in_file_order(records.runs() if snapshots else ()):
+        try:
+            found = (
+                item.record() if isinstance(item, Run) else consumer_metadata.decode(item.payload)
+            )
+        except FormatError as error:
+            yield item.address.offset, error
+        else:
+            yield item.address.offset, found
+
+
+def in_inventory_order(entries: Iterable[ConsumerEntry]) -> tuple[ConsumerEntry, ...]:
+    """Sort records as an inventory lists them."""
+    place = attrgetter("segment_state", "log_partition", "segment_base", "record_offset")
+    return tuple(sorted(entries, key=place))
 
 
 def _decoder_text(data: bytes) -> str:

@@ -30,14 +30,14 @@ def inventory_document(inventory: Inventory) -> dict[str, Writable]:
     found["topics"] = [_topic(topic) for topic in inventory.topics]
     if inventory.consumer_metadata_records:
         found["consumer_metadata_records"] = [
-            _consumer(item) for item in inventory.consumer_metadata_records
+            consumer_entry(item) for item in inventory.consumer_metadata_records
         ]
     return _with_problems(found, inventory.problems)
 
 
 def consumer_document(inventory: Inventory) -> dict[str, Writable]:
     """Create the document of ``consumer-metadata inspect`` (docs/spec/manifest.md, section 8.6)."""
-    records = [_consumer(item) for item in inventory.consumer_metadata_records]
+    records = [consumer_entry(item) for item in inventory.consumer_metadata_records]
     return _with_problems({"records": records}, inventory.problems)
 
 
@@ -109,7 +109,8 @@ def _segment(segment: Segment) -> Writable:
     }
 
 
-def _consumer(entry: ConsumerEntry) -> Writable:
+def consumer_entry(entry: ConsumerEntry) -> Writable:
+    """Create an element of ``consumer_metadata_records``."""
     record = entry.record
     found: dict[str, Writable] = {
         "segment_state": entry.segment_state,

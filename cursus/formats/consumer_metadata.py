@@ -32,14 +32,12 @@ Source: docs/spec/consumer-metadata.md, sections 1.1, 2, 3, 4, 12 and 13.
 from __future__ import annotations
 
 import itertools
-import operator
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.formats import canonical_json, consumer_evidence, timestamps
+from cursus.formats import canonical_json, consumer_evidence, consumer_written, timestamps
 from cursus.formats.canonical_json import INT64, JsonError, JsonValue, Number
 from cursus.formats.consumer_keys import (
     REGISTRATION,
@@ -179,52 +177,27 @@ def decode(payload: bytes) -> ConsumerRecord:
     a :class:`LaterRecord` in ``detail["later"]``. For a record without a version, it contains an
     :class:`UnversionedRecord` in ``detail["unversioned"]``.
     """
-    return _written_snapshot(payload) or _decode(payload)
+    return _as_written(payload) or _decode(payload)
 
 
-#: The usual form of a snapshot: names without escapes, and numbers within their range.
-_WRITTEN: Final = re.compile(
-    rb'\{"version":1,"type":"offset_snapshot","group":"([ !#-\[\]-~]+)","topic":"([ !#-\[\]-~]+)"'
-    rb',"epoch":([1-9][0-9]{0,18}),"revision":([1-9][0-9]{0,18}),"offsets":\[('
-    rb'\{"partition":(?:0|[1-9][0-9]{0,8}),"offset":(?:0|[1-9][0-9]{0,18})\}'
-    rb'(?:,\{"partition":(?:0|[1-9][0-9]{0,8}),"offset":(?:0|[1-9][0-9]{0,18})\})*'
-    rb')\],"timestamp":"([0-9TZ:.+-]+)"\}'
-)
-_NUMBERS: Final = re.compile(rb"[0-9]+")
-
-
-def _written_snapshot(payload: bytes) -> ConsumerRecord | None:
-    """Decode a snapshot with a regular expression, ten times faster than with the JSON parser.
-
-    Returns ``None`` if the payload does not have the usual form. In that case, the caller must use
-    :func:`_decode`.
-    """
-    match = _WRITTEN.fullmatch(payload)
-    if match is None:
+def _as_written(payload: bytes) -> ConsumerRecord | None:
+    """Decode a payload with the fast reader, or return ``None`` if it needs :func:`_decode`."""
+    found = consumer_written.read(payload)
+    if found is None:
         return None
-    group, topic, epoch, revision, items, moment = match.groups()
-    numbers = list(map(int, _NUMBERS.findall(items)))
-    partitions = numbers[::2]
-    if any(map(operator.ge, partitions, partitions[1:])):
-        return None  # not in order, so _decode must sort or refuse the offsets
-    text = moment.decode("ascii")
-    try:
-        timestamp = timestamps.parse(text)
-    except ValueError:
-        return None
-    return ConsumerRecord(
-        SNAPSHOT,
-        group.decode("ascii"),
-        int(epoch),
-        topic.decode("ascii"),
-        0,
-        int(revision),
-        tuple(map(OffsetItem, partitions, numbers[1::2])),
-        (),
-        timestamp,
-        VERSION,
-        text,
-    )
+    record = ConsumerRecord(
+        found.type,
+        found.group,
+        found.epoch,
+        found.topic,
+        found.partition_count,
+        found.revision,
+        tuple([OffsetItem(item.partition, item.offset) for item in found.offsets]),
+        timestamp=timestamps.parse(found.timestamp),
+        timestamp_text=found.timestamp,
+    ).canonical()
+    validate(record)
+    return record
 
 
 def _decode(payload: bytes) -> ConsumerRecord:

@@ -11,11 +11,10 @@ from collections.abc import Iterator, Sequence
 from cursus.formats.record_columns import (
     RecordColumns,
 )
-from cursus.replay import replay_rows
+from cursus.replay import replay_rows, snapshot_runs
 from cursus.replay.interfaces import RowBatch, SegmentRef
 from cursus.replay.replay_rows import (
     NO_EVENTS,
-    Frames,
     ScannedRecord,
     scanned,
 )
@@ -45,17 +44,27 @@ class Batch:
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return a batch with only the data that the replay needs."""
-        records = tuple(self._records) if self.segment.internal else None
+        consumers = self._consumers() if self.segment.internal else None
         if not self.reachable or self.segment.deleted:
-            return RowBatch(self.segment, self.reachable, len(self), records)
+            return RowBatch(self.segment, self.reachable, len(self), consumers)
         return RowBatch(
             self.segment,
             self.reachable,
             len(self),
-            records,
+            consumers,
             tuple(replay_rows.transaction_rows_of(self._records)),
             replay_rows.producer_runs_of(self._records),
             replay_rows.aggregate_events_of(self._records) if aggregates else NO_EVENTS,
+        )
+
+    def _consumers(self) -> snapshot_runs.ConsumerBatch:
+        items = self._records
+        return snapshot_runs.reduce(
+            [item.position for item in items],
+            [item.length for item in items],
+            [item.record.offset for item in items],
+            [item.record.key for item in items],
+            [item.record.payload for item in items],
         )
 
 
@@ -85,23 +94,15 @@ class ColumnBatch:
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return a batch with only the data that the replay needs."""
-        records = self._frames() if self.segment.internal else None
+        consumers = snapshot_runs.of_columns(self._columns) if self.segment.internal else None
         if not self.reachable or self.segment.deleted:
-            return RowBatch(self.segment, self.reachable, len(self), records)
+            return RowBatch(self.segment, self.reachable, len(self), consumers)
         return RowBatch(
             self.segment,
             self.reachable,
             len(self),
-            records,
+            consumers,
             tuple(replay_rows.transaction_rows(self._columns)),
             replay_rows.producer_runs(self._columns),
             replay_rows.aggregate_events(self._columns) if aggregates else NO_EVENTS,
         )
-
-    def _frames(self) -> Frames:
-        columns = self._columns
-        if not len(columns):
-            return Frames(0, b"", ())
-        first, base = self._start, int(columns.position[0])
-        end = first + int(columns.position[-1]) + int(columns.length[-1]) - base
-        return Frames(base, columns.data[first:end].tobytes(), tuple(columns.length.tolist()))

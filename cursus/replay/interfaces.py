@@ -19,12 +19,11 @@ from cursus.replay.replay_rows import (
     NO_EVENTS,
     NO_PRODUCERS,
     AggregateEvents,
-    Frames,
     ProducerRuns,
     ScannedRecord,
     TransactionRow,
-    columns_of,
 )
+from cursus.replay.snapshot_runs import ConsumerBatch
 
 EntryType = Literal["file", "directory", "symlink", "fifo", "socket", "device", "gone"]
 
@@ -195,15 +194,15 @@ class RowBatch:
     send it to the process that runs the replay. There are no rows if ``reachable`` is False or the
     segment is deleted.
 
-    ``count`` is the number of records in the original batch. Only batches of ``__consumer_offsets``
-    still contain their records, because the replay needs all records of this topic. For any other
-    batch, iterating and :meth:`columns` raise ``TypeError``.
+    ``count`` is the number of records in the original batch. A batch of ``__consumer_offsets``
+    always has ``consumers``, because the inspector shows even the records that no broker reads.
+    Iterating and :meth:`columns` raise ``TypeError``.
     """
 
     segment: SegmentRef
     reachable: bool
     count: int
-    records: Frames | tuple[ScannedRecord, ...] | None
+    consumers: ConsumerBatch | None
     transactions: tuple[TransactionRow, ...] = ()
     producers: ProducerRuns = NO_PRODUCERS
     aggregates: AggregateEvents = NO_EVENTS
@@ -215,19 +214,14 @@ class RowBatch:
     def is_empty(self) -> bool:
         """Can the replay skip this batch?"""
         rows = self.transactions or len(self.producers) or len(self.aggregates)
-        return self.records is None and not rows
+        return self.consumers is None and not rows
 
     def __iter__(self) -> Iterator[ScannedRecord]:
-        if self.records is None:
-            raise TypeError("a reduced batch has no records")
-        return iter(self.records)
+        raise TypeError("a reduced batch has no records")
 
     def columns(self) -> RecordColumns:
-        """Return the columns of a batch of ``__consumer_offsets``.
-
-        Raises ``TypeError`` for any other batch.
-        """
-        return columns_of(list(self))
+        """Raises ``TypeError``."""
+        raise TypeError("a reduced batch has no records")
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return this batch, because it is already reduced."""

@@ -22,14 +22,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.record import Record, decode
-from cursus.formats.record_columns import (
-    SLACK,
-    RecordColumns,
-    decode_frames,
-    from_records,
-    record_prefix,
-)
+from cursus.formats.record import Record
+from cursus.formats.record_columns import RecordColumns, from_records
 from cursus.formats.text_column import Int64s, Mask, UInt64s
 
 #: Maximum number of addresses to store for the records of one :class:`OpenRun`.
@@ -57,35 +51,6 @@ def columns_of(items: Sequence[ScannedRecord]) -> RecordColumns:
         [item.position for item in items],
         [item.length for item in items],
     )
-
-
-@dataclass(frozen=True, slots=True)
-class Frames:
-    """Consecutive complete frames. They are decoded when a caller iterates over them."""
-
-    position: int
-    data: bytes
-    lengths: tuple[int, ...]
-
-    def __len__(self) -> int:
-        return len(self.lengths)
-
-    def __iter__(self) -> Iterator[ScannedRecord]:
-        if not self.lengths:
-            return
-        lengths = np.array(self.lengths, np.int64)
-        starts = np.cumsum(lengths) - lengths
-        first = decode(self.data, 4, self.lengths[0])
-        data = np.frombuffer(self.data + bytes(SLACK), np.uint8)
-        begins = record_prefix(first.topic, first.partition)
-        columns, _ = decode_frames(data, starts, lengths, starts + self.position, begins)
-        yield from scanned(columns)
-        for start, length in zip(
-            starts[len(columns) :].tolist(), self.lengths[len(columns) :], strict=True
-        ):
-            # This record has changed since the scan. The decoder raises an error that explains why.
-            record = decode(self.data, start + 4, start + length)
-            yield ScannedRecord(self.position + start, length, record)
 
 
 class OpenRun(msgspec.Struct, tag=True, array_like=True):

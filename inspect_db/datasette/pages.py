@@ -31,6 +31,7 @@ from inspect_db.datasette import databases, drawing, releases
 from inspect_db.datasette.addresses import addresses_in, decode
 from inspect_db.datasette.show import FILTERS, finalize
 from inspect_db.documents import Object, groups, overview, records, topics
+from inspect_db.failure import Failure
 from inspect_db.inventory import reference_inventory
 from inspect_db.judging import stored_judgement
 from inspect_db.reading import EvidenceReader, Rows
@@ -234,7 +235,10 @@ def _verdict(page: Page) -> Any:
 
 
 def _inventory(page: Page) -> Any:
-    text = reference_inventory(page.rows)
+    try:
+        text = reference_inventory(page.rows, most=databases.MAX_VALUE)
+    except Failure as failure:
+        raise _Absent(str(failure)) from None
     if text is None:
         error = page.rows.execute("select inventory_error from build").fetchone()[0]
         shown = safe_text(str(error)) if error is not None else "the manifest was refused"

@@ -1,15 +1,14 @@
-"""Load the records of ``__consumer_offsets``, and the groups and offsets that result from them."""
+"""Load the result of replaying ``__consumer_offsets``: dispositions, groups and offsets.
+
+The snapshots themselves are already in the database (:mod:`inspect_db.load.snapshots`).
+"""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 
-import msgspec
-
-from cursus.formats.consumer_keys import REGISTRATION, SNAPSHOT, TOMBSTONE
+from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_groups import ConsumerReplay
@@ -17,15 +16,15 @@ from cursus.replay.checks.consumer_state import (
     ConsumerResult,
     ConsumerRow,
     GroupState,
+    Snapshots,
 )
 from cursus.replay.survey.survey import Survey
+from inspect_db.load.histories import Commits, Summaries, summarise
 from inspect_db.load.logs import Logs
 from inspect_db.load.partition_offsets import NO_LOG, PartitionOffsets, Reached
 from inspect_db.load.scan_cache import KnownSegments
+from inspect_db.load.snapshots import content_digest, stored_name
 from inspect_db.load.writer import Row, Writer
-
-#: Group, topic, epoch and revision of a snapshot.
-_Revision = tuple[str, str, int, int]
 
 
 def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> ConsumerResult:
@@ -48,7 +47,7 @@ def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> 
 
 @dataclass(frozen=True, slots=True)
 class _Read:
-    """A decoded record. ``content`` is a digest of its type, topic, partition count and offsets."""
+    """A decoded registration or tombstone. ``content`` is its digest."""
 
     row: ConsumerRow
     record: ConsumerRecord
@@ -61,18 +60,20 @@ def load_consumers(
     result: ConsumerResult,
     logs: Logs,
 ) -> None:
-    """Write the records of ``__consumer_offsets`` and the result of their replay."""
-    states = {id(row): _state(row, logs.reached) for row in result.rows}
+    """Write the result of the replay, and the records that are not snapshots."""
     read = [
-        _Read(row, row.decoded, states[id(row)], _digest(row.decoded))
-        for row in result.rows
+        _Read(row, row.decoded, _state(row, logs.reached), _digest(row.decoded))
+        for row in result.others
         if row.decoded is not None
     ]
-    _load_recovery(writer, result)
-    writer.insert("consumer_records", (_consumer_row(row, states[id(row)]) for row in result.rows))
     on_disk = [item for item in read if item.state != "deleted"]
-    disputed = _disputed(on_disk)
-    _load_records(writer, read, disputed)
+    summaries = summarise(result.snapshots, _registered(on_disk))
+    _load_recovery(writer, result)
+    _load_dispositions(writer, result.snapshots, summaries)
+    rows = (_consumer_row(row, _state(row, logs.reached)) for row in result.others)
+    writer.insert("consumer_records", rows)
+    writer.insert("lifecycle_records", map(_lifecycle_row, read))
+    writer.insert("initial_offsets", (row for item in read for row in _initial(item)))
     writer.insert(
         "historical_offsets",
         (
@@ -85,9 +86,10 @@ def load_consumers(
             for (group, topic, partition), offset in sorted(result.historical.items())
         ),
     )
-    _load_groups(writer, result, {group for group, *_ in disputed}, _contradicted(on_disk))
-    writer.insert("group_lives", _lives(on_disk))
-    writer.insert("offset_losses", _losses(on_disk, disputed))
+    disputed = summaries.two_histories
+    _load_groups(writer, result, {group for group, _ in disputed}, _contradicted(on_disk))
+    writer.insert("group_lives", _lives(on_disk, summaries))
+    writer.insert("offset_losses", _losses(summaries))
     writer.insert("committed_offsets", _committed(result, disputed, logs.offsets))
 
 
@@ -100,9 +102,7 @@ def _state(row: ConsumerRow, reached: Mapping[str, Reached]) -> str:
 def _digest(record: ConsumerRecord) -> int:
     # The group, epoch and revision are compared separately.
     content = (record.type, record.topic, record.partition_count)
-    data = msgspec.msgpack.encode((*content, record.offsets, record.initial_offsets))
-    digest = hashlib.blake2b(data, digest_size=8).digest()
-    return int.from_bytes(digest, "big", signed=True)
+    return content_digest((*content, record.offsets, record.initial_offsets))
 
 
 def _load_recovery(writer: Writer, result: ConsumerResult) -> None:
@@ -145,54 +145,47 @@ def _consumer_row(row: ConsumerRow, state: str) -> Row:
     }
 
 
-def _load_records(writer: Writer, read: Sequence[_Read], disputed: set[_Revision]) -> None:
-    def common(item: _Read) -> dict[str, object]:
-        return {
-            **_address(item.row),
-            "group_name": item.record.group,
-            "topic": item.record.topic,
-            "epoch": item.record.epoch,
-            "state": item.state,
-            "disposition": item.row.disposition,
-            "code": item.row.code,
-            "content": item.content,
-        }
+def _lifecycle_row(item: _Read) -> Row:
+    return {
+        **_address(item.row),
+        "group_name": item.record.group,
+        "topic": item.record.topic,
+        "epoch": item.record.epoch,
+        "state": item.state,
+        "disposition": item.row.disposition,
+        "code": item.row.code,
+        "content": item.content,
+        "type": item.record.type,
+        "partition_count": item.record.partition_count,
+        "written_at": item.record.timestamp,
+    }
 
-    snapshots = [item for item in read if item.record.type == SNAPSHOT]
-    writer.insert(
-        "lifecycle_records",
-        (
-            common(item)
-            | {
-                "type": item.record.type,
-                "partition_count": item.record.partition_count,
-                "written_at": item.record.timestamp,
-            }
-            for item in read
-            if item.record.type != SNAPSHOT
-        ),
+
+def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summaries) -> None:
+    """Mark the snapshots. An update first removes what the previous replay has written."""
+    connection = writer.connection
+    connection.execute(
+        "delete from _consumer_records where history_id is null;"
+        "update _consumer_records indexed by _consumer_records_own "
+        "set disposition = null, code = null where disposition is not null;"
+        "update _consumer_records indexed by _consumer_records_disputed "
+        "set disputed = 0 where disputed = 1;"
+        "delete from _histories as h "
+        "where not exists (select 1 from _consumer_records where history_id = h.history_id)"
     )
-    writer.insert(
-        "snapshots",
-        (
-            common(item)
-            | {
-                "revision": item.record.revision,
-                "committed_at": item.record.timestamp,
-                "disputed": item.state != "deleted" and _revision(item.record) in disputed,
-            }
-            for item in snapshots
-        ),
+    connection.executemany(
+        "update _histories set disposition = ? where (group_name, topic, epoch) = (?, ?, ?)",
+        ((usual, *stored_name(history)) for history, usual in snapshots.usual.items()),
     )
-    writer.insert(
-        "snapshot_offsets",
-        (
-            _address(item.row) | {"partition": held.partition, "committed_offset": held.offset}
-            for item in snapshots
-            for held in item.record.offsets
-        ),
+    ids = [writer.ids[segment.path] for segment in snapshots.segments]
+    connection.executemany(
+        "update _consumer_records set disposition = ?, code = ? where file_id = ? and position = ?",
+        ((*own, ids[segment], position) for (segment, position), own in snapshots.own.items()),
     )
-    writer.insert("initial_offsets", (row for item in read for row in _initial(item)))
+    connection.executemany(
+        "update _consumer_records set disputed = 1 where file_id = ? and position = ?",
+        ((ids[segment], position) for segment, position in summaries.disputed),
+    )
 
 
 def _initial(item: _Read) -> Iterator[Row]:
@@ -207,19 +200,13 @@ def _initial(item: _Read) -> Iterator[Row]:
 # -- groups --------------------------------------------------------------------------------
 
 
-def _revision(record: ConsumerRecord) -> _Revision:
-    return record.group, record.topic, record.epoch, record.revision
-
-
-def _disputed(read: Iterable[_Read]) -> set[_Revision]:
-    """Revisions that have several snapshots with different offsets."""
-    seen: dict[_Revision, int] = {}
-    return {
-        _revision(item.record)
-        for item in read
-        if item.record.type == SNAPSHOT
-        and seen.setdefault(_revision(item.record), item.content) != item.content
-    }
+def _registered(read: Iterable[_Read]) -> dict[str, int]:
+    """The epoch of each group whose highest lifecycle record is a registration."""
+    highest: dict[str, tuple[int, bool]] = {}
+    for item in read:
+        life = (item.record.epoch, item.record.type == REGISTRATION)
+        highest[item.record.group] = max(highest.get(item.record.group, life), life)
+    return {group: epoch for group, (epoch, lives) in highest.items() if lives}
 
 
 def _contradicted(read: Iterable[_Read]) -> set[tuple[str, int]]:
@@ -228,8 +215,7 @@ def _contradicted(read: Iterable[_Read]) -> set[tuple[str, int]]:
     return {
         (item.record.group, item.record.epoch)
         for item in read
-        if item.record.type != SNAPSHOT
-        and seen.setdefault((item.record.group, item.record.epoch), item.content) != item.content
+        if seen.setdefault((item.record.group, item.record.epoch), item.content) != item.content
     }
 
 
@@ -264,16 +250,11 @@ def _load_groups(
 
 def _committed(
     result: ConsumerResult,
-    disputed: set[_Revision],
+    two_histories: set[tuple[str, str]],
     offsets: Mapping[PartitionKey, PartitionOffsets],
 ) -> Iterator[Row]:
     """Compare the committed offsets of live groups with the logs."""
-    two_histories = {(group, topic) for group, topic, *_ in disputed}
-    written = {
-        (row.record.group, row.record.topic): row.record.timestamp
-        for row in result.rows
-        if row.disposition == "snapshot_current" and row.record is not None
-    }
+    written = result.snapshots.committed_at
     for group, topic, partition, offset in _offsets(result.groups.values()):
         log = offsets.get((topic, partition), NO_LOG)
         yield {
@@ -310,30 +291,28 @@ class _Life:
     topic: str | None = None
     began: int | None = None
     last_commit: int | None = None
-    commits: set[tuple[str, int]] = field(default_factory=set)
-    contents: dict[object, int] = field(default_factory=dict)
+    commits: int = 0
+    content: int | None = None
     conflict: bool = False
-    lifecycle: bool = False
 
     def take(self, item: _Read) -> None:
         record = item.record
-        subject: object = None
-        if record.type == SNAPSHOT:
-            subject = (record.topic, record.revision)
-            self.commits.add((record.topic, record.revision))
-            last = self.last_commit
-            self.last_commit = record.timestamp if last is None else max(last, record.timestamp)
-        else:
-            self.lifecycle = True
         if record.type == REGISTRATION:
             self.topic = self.topic or record.topic
             began = self.began
             self.began = record.timestamp if began is None else min(began, record.timestamp)
-        if self.contents.setdefault(subject, item.content) != item.content:
-            self.conflict = True
+        if self.content is None:
+            self.content = item.content
+        self.conflict |= self.content != item.content
+
+    def add(self, commits: Commits) -> None:
+        self.commits += commits.count
+        self.conflict |= commits.disputed
+        times = (self.last_commit, commits.last)
+        self.last_commit = max((time for time in times if time is not None), default=None)
 
 
-def _lives(read: Iterable[_Read]) -> Iterator[Row]:
+def _lives(read: Iterable[_Read], summaries: Summaries) -> Iterator[Row]:
     """One row for each group and epoch that has a registration or a snapshot.
 
     A tombstone proves that the group also existed in the previous epoch.
@@ -344,12 +323,13 @@ def _lives(read: Iterable[_Read]) -> Iterator[Row]:
     for item in read:
         record = item.record
         lives.setdefault((record.group, record.epoch), _Life()).take(item)
-        if record.type != SNAPSHOT:
-            highest[record.group] = max(highest.get(record.group, 0), record.epoch)
+        highest[record.group] = max(highest.get(record.group, 0), record.epoch)
         if record.type == TOMBSTONE:
             key = (record.group, record.epoch - 1)
             ended[key] = min(ended.get(key, record.timestamp), record.timestamp)
             lives.setdefault(key, _Life())
+    for (group, _, epoch), commits in summaries.commits.items():
+        lives.setdefault((group, epoch), _Life()).add(commits)
     for (group, epoch), life in lives.items():
         if life.began is None and not life.commits and (group, epoch) not in ended:
             continue  # the epoch has only a tombstone
@@ -358,7 +338,7 @@ def _lives(read: Iterable[_Read]) -> Iterator[Row]:
             state = "conflict"
         elif highest.get(group, 0) > epoch:
             state = "over"
-        elif life.lifecycle:
+        elif life.content is not None:
             state = "current"
         yield {
             "group_name": group,
@@ -368,29 +348,17 @@ def _lives(read: Iterable[_Read]) -> Iterator[Row]:
             "began": life.began,
             "ended": ended.get((group, epoch)),
             "last_commit": life.last_commit,
-            "commits": len(life.commits),
+            "commits": life.commits,
         }
 
 
 # -- losses --------------------------------------------------------------------------------
 
 
-def _losses(read: Iterable[_Read], disputed: set[_Revision]) -> Iterator[Row]:
+def _losses(summaries: Summaries) -> Iterator[Row]:
     """Pairs of consecutive commits whose second offset is lower than the first, or missing."""
-    left_out = {(group, topic) for group, topic, *_ in disputed}
-    histories: dict[tuple[str, str], list[ConsumerRecord]] = {}
-    registered: dict[str, tuple[int, bool]] = {}
-    for item in read:
-        record = item.record
-        if record.type != SNAPSHOT:
-            life = (record.epoch, record.type == REGISTRATION)
-            registered[record.group] = max(registered.get(record.group, life), life)
-        elif (record.group, record.topic) not in left_out:
-            histories.setdefault((record.group, record.topic), []).append(record)
-    for (group, topic), history in histories.items():
-        history.sort(key=lambda record: (record.epoch, record.revision))
-        epoch, lives = registered.get(group, (0, False))
-        for partition, before, after in _lowered(history, epoch if lives else 0):
+    for (group, topic), losses in summaries.losses.items():
+        for partition, before, after in losses:
             yield {
                 "group_name": group,
                 "topic": topic,
@@ -402,34 +370,3 @@ def _losses(read: Iterable[_Read], disputed: set[_Revision]) -> Iterator[Row]:
                 "offset_after": after.offset,
                 "committed_after": after.at,
             }
-
-
-class _Commit(NamedTuple):
-    """A committed offset and the time of its commit. Both are ``None`` if there was no commit."""
-
-    epoch: int
-    offset: int | None
-    at: int | None
-
-
-def _lowered(
-    history: Iterable[ConsumerRecord], registered: int
-) -> Iterator[tuple[int, _Commit, _Commit]]:
-    """Find committed offsets that are lower than in the previous commit, or missing.
-
-    An offset is missing if the group was registered again and has not committed an offset for the
-    partition since then. For each offset, yield the partition, the old commit and the new one.
-    ``registered`` is the epoch of the current registration, or 0 if there is none.
-    """
-    last: dict[int, tuple[int, ConsumerRecord]] = {}
-    for record in history:
-        for item in record.offsets:
-            held = last.get(item.partition)
-            if held is not None and item.offset < held[0]:
-                before = _Commit(held[1].epoch, held[0], held[1].timestamp)
-                yield item.partition, before, _Commit(record.epoch, item.offset, record.timestamp)
-            last[item.partition] = (item.offset, record)
-    for partition, (offset, record) in last.items():
-        if registered > record.epoch:
-            before = _Commit(record.epoch, offset, record.timestamp)
-            yield partition, before, _Commit(registered, None, None)

@@ -17,12 +17,10 @@ from typing import Final
 
 import apsw
 
-from cursus.evidence.inventory import InventoryError, take_inventory
-from cursus.evidence.inventory_documents import inventory_document
+from cursus.evidence.location import Location
 from cursus.evidence.looking import Looks, settled
 from cursus.evidence.segment_scan import DEFAULT
 from cursus.evidence.walk import LogDirectory
-from cursus.formats import canonical_json
 from cursus.replay.interfaces import Entry, Evidence, SegmentScan
 from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
@@ -36,11 +34,14 @@ from inspect_db.load.findings import load_build, load_changes, load_findings
 from inspect_db.load.largest import load_largest
 from inspect_db.load.logs import judge_logs, load_partitions, load_topics
 from inspect_db.load.options import BuildOptions, BuildResult, Progress
+from inspect_db.load.partition_offsets import reached
 from inspect_db.load.pool import processes, scan_here, scan_shared
 from inspect_db.load.producers import load_producers
 from inspect_db.load.scan_cache import CachedScan, CacheError, KnownSegments, Summary, encode_scan
 from inspect_db.load.scanning import ScannedItem
+from inspect_db.load.snapshots import SnapshotLoader
 from inspect_db.load.state import load_aggregates, load_checkpoints
+from inspect_db.load.stored_inventory import inventory_to_store
 from inspect_db.load.transactions import load_transactions
 from inspect_db.load.update import (
     NotUpdatable,
@@ -72,7 +73,7 @@ TICK_NS: Final = 20_000_000
 
 
 def fill(
-    log_dir: str,
+    log_dir: str | Location,
     target: str,
     unfinished: str,
     options: BuildOptions,
@@ -140,6 +141,7 @@ class _Fill:
         for file_id, files, cached in start.cached:
             known.add(file_id, files, cached.report, cached.summary)
         read_again: set[str] = set()
+        snapshots = SnapshotLoader(connection)
         # Close the scan after any error, so that no worker continues after the build.
         with closing(self._scan(connection, start)) as scans:
             for scanned in scans:
@@ -148,6 +150,8 @@ class _Fill:
                 if not read_once(scanned.report.scan):
                     read_again.add(item.entry.path)
                 known.add(item.file_id, item.files, scanned.report, scanned.summary)
+                if item.files.ref.internal:
+                    _store_snapshots(snapshots, known, scanned)
                 blocks = scanned.blocks
                 if blocks is not None:
                     start.contents[item.entry.path] = Content(blocks.content, blocks.whole)
@@ -158,8 +162,8 @@ class _Fill:
         load_files(writer, evidence, start.contents, hashes=options.hashes)
         consumers = replay_all(names, known, judged.consumers)
         load_plan(writer, evidence, replace(judged, consumers=consumers), known.summaries)
-        document, refusal = _inventory(evidence, known)
-        changed, appeared = _changed(evidence.log_dir, evidence.entries)
+        document, refusal = inventory_to_store(evidence, known)
+        changed, appeared = _changed(evidence.location, evidence.entries)
         _forget_scans(writer, read_again.intersection(changed))
         if evidence.in_use is not False:
             # The build has completely read every file that it kept open. Later changes to these
@@ -218,6 +222,18 @@ def _store_scan(writer: Writer, scanned: ScannedItem) -> None:
         writer.insert("_scans", [{"file_id": files.ref.path, "scan": data}])
 
 
+def _store_snapshots(loader: SnapshotLoader, known: KnownSegments, scanned: ScannedItem) -> None:
+    """Write the offset snapshots that a scan has found."""
+    item, ref = scanned.item, scanned.item.files.ref
+    end = reached(scanned.report.scan, scanned.summary.runs).bytes
+    # Unlike "begin", this works whether or not the scan has opened a transaction.
+    loader.connection.execute("savepoint snapshots")
+    for batch in known.rows(item.file_id, ref, item.resume.batches if item.resume else 0):
+        if batch.consumers is not None:
+            loader.insert(item.file_id, ref, batch.consumers.runs(), end)
+    loader.connection.execute("release snapshots")
+
+
 def _forget_scans(writer: Writer, paths: Iterable[str]) -> None:
     """Delete the stored scans of files that may have changed between two reads.
 
@@ -265,15 +281,9 @@ def load_plan(
     load_runs(writer, judged)
 
 
-def _inventory(evidence: Evidence, known: KnownSegments) -> tuple[bytes | None, str | None]:
-    try:
-        found = take_inventory(evidence, known.scan_for_inventory(evidence))
-        return canonical_json.pretty(inventory_document(found)), None
-    except InventoryError as error:
-        return None, str(error)
-
-
-def _changed(log_dir: str, entries: Iterable[Entry]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _changed(
+    log_dir: Location, entries: Iterable[Entry]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The files that have changed and the files that have appeared since the build began."""
     with LogDirectory.at(log_dir) as again:
         changed = []

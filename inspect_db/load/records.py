@@ -8,7 +8,7 @@ statement for each row.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from typing import Any, Final
 
@@ -25,6 +25,8 @@ from inspect_db.values import SIGNED_MAX, name, name_or_none, number
 MAX_HEADERS: Final = 50_000
 #: Number of rows that one statement inserts.
 ROWS: Final = 100
+#: Keys are stored in the headers if a batch has at least this many records for each key.
+_SHARED_FROM: Final = 8
 #: Fields of a record, by column of ``_record_headers``.
 _TEXT_COLUMNS: Final = {
     "producer": "producer_id",
@@ -44,9 +46,11 @@ _NUMBER_COLUMNS: Final = {
 }
 _TEXTS: Final = tuple(_TEXT_COLUMNS.values())
 _NUMBERS: Final = tuple(_NUMBER_COLUMNS.values())
-_HEADER: Final = ("named_topic", "named_partition", *_TEXT_COLUMNS, *_NUMBER_COLUMNS)
+_HEADER: Final = ("named_topic", "named_partition", *_TEXT_COLUMNS, *_NUMBER_COLUMNS, "shared_key")
 #: The values of a column: a list with one value for each row, or one value for all rows.
 Column = list[Any] | None | int | str | bytes
+#: A code for the value of each row, and the number of different codes.
+_Codes = tuple[NDArray[np.int64], int]
 
 
 class RecordHeaders:
@@ -105,6 +109,7 @@ def insert_rows(
     count = len(columns)
     if not count:
         return
+    keys = _shared_keys(columns) if segment.internal else None
     _insert(
         connection,
         count,
@@ -112,11 +117,11 @@ def insert_rows(
             "file_id": file_id,
             "position": columns.position.tolist(),
             "length": _same_or_each(columns.length),
-            "header_id": _header_numbers(connection, headers, segment, columns),
+            "header_id": _header_numbers(connection, headers, segment, columns, keys),
             "record_offset": _unsigned(columns.offset),
             "sequence": _unsigned_or_none(columns.sequence),
             "aggregate_version": _unsigned_or_none(columns.aggregate_version),
-            "key": _names(columns.key),
+            "key": _names(columns.key) if keys is None else None,
             "metadata": _names(columns.metadata),
             "payload_bytes": _same_or_each(columns.payload.length),
             "payload": _payloads(columns.payload, payload_bytes) if payload_bytes else None,
@@ -245,18 +250,37 @@ def _whole_characters(data: bytes) -> bytes:
 # -- headers -------------------------------------------------------------------------------
 
 
+def _shared_keys(columns: RecordColumns) -> _Codes | None:
+    """The codes of the keys, if so few keys occur that they belong in the headers.
+
+    The key of an offset snapshot is four times as long as the rest of its row.
+    """
+    values, codes = columns.key.distinct()
+    return (codes, len(values)) if len(values) * _SHARED_FROM <= len(columns) else None
+
+
 def _header_numbers(
-    connection: apsw.Connection, headers: RecordHeaders, segment: SegmentRef, columns: RecordColumns
+    connection: apsw.Connection,
+    headers: RecordHeaders,
+    segment: SegmentRef,
+    columns: RecordColumns,
+    keys: _Codes | None,
 ) -> Column:
-    codes, rows = _combinations(columns)
-    numbers = [headers.of(connection, _header(columns, row, segment)) for row in rows]
+    codes, rows = _combinations([*_codes(columns), *([keys] if keys else [])])
+    numbers = [
+        headers.of(
+            connection,
+            (*_header(columns, row, segment), name_or_none(columns.key.at(row)) if keys else None),
+        )
+        for row in rows
+    ]
     if codes is None:
         return numbers[0]
     chosen: list[Any] = np.array(numbers, np.int64)[codes].tolist()
     return chosen
 
 
-def _combinations(columns: RecordColumns) -> tuple[NDArray[np.intp] | None, list[int]]:
+def _combinations(fields: Iterable[_Codes]) -> tuple[NDArray[np.intp] | None, list[int]]:
     """Assign a number to each distinct combination of values.
 
     Return the number for each row, and an example row for each combination. The first result is
@@ -264,7 +288,7 @@ def _combinations(columns: RecordColumns) -> tuple[NDArray[np.intp] | None, list
     """
     combined: NDArray[np.int64] | None = None
     bound = 1
-    for codes, different in _codes(columns):
+    for codes, different in fields:
         if different == 1:
             continue
         if combined is None:
@@ -281,7 +305,7 @@ def _combinations(columns: RecordColumns) -> tuple[NDArray[np.intp] | None, list
     return codes, rows.tolist()
 
 
-def _codes(columns: RecordColumns) -> Iterator[tuple[NDArray[np.int64], int]]:
+def _codes(columns: RecordColumns) -> Iterator[_Codes]:
     """For each field of a combination, yield a code for each row, and the number of codes."""
     for field in (*_TEXTS, "topic"):
         column = columns.text(field)
@@ -297,7 +321,7 @@ def _codes(columns: RecordColumns) -> Iterator[tuple[NDArray[np.int64], int]]:
 
 
 def _header(columns: RecordColumns, row: int, segment: SegmentRef) -> tuple[Any, ...]:
-    """The values of a row for the columns in :data:`_HEADER`."""
+    """The values of a row for the columns in :data:`_HEADER`, except the key."""
     texts = [name_or_none(columns.text(field).at(row)) for field in _TEXTS]
     numbers = [int(getattr(columns, field)[row]) for field in _NUMBERS]
     topic, partition = columns.topic.at(row), int(columns.partition[row])

@@ -25,13 +25,12 @@ from numpy.typing import NDArray
 from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch, SegmentRef, SegmentScan
 from cursus.replay.replay_rows import (
     AggregateEvents,
-    Frames,
     MarkerRow,
     OpenRun,
     ProducerRuns,
-    ScannedRecord,
 )
 from cursus.replay.scan import Scanned, SegmentReport
+from cursus.replay.snapshot_runs import ConsumerBatch
 from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.load.offset_runs import OffsetRuns, SequenceRun
 
@@ -88,7 +87,7 @@ class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):
 
     reachable: bool
     count: int
-    records: Frames | tuple[ScannedRecord, ...] | None
+    consumers: ConsumerBatch | None
     transactions: tuple[OpenRun | MarkerRow, ...]
     producers: ProducerRuns
     aggregates: AggregateEvents
@@ -134,7 +133,7 @@ def encode_rows(batch: RowBatch) -> bytes:
     rows = CachedRows(
         batch.reachable,
         batch.count,
-        batch.records,
+        batch.consumers,
         batch.transactions,
         batch.producers,
         batch.aggregates,
@@ -164,7 +163,9 @@ def _lead(numbers: NDArray[np.int64], names: Sequence[bytes]) -> bool:
 def _pack(data: bytes) -> bytes:
     if len(data) < _COMPRESSED_FROM:
         return _PLAIN + data
-    return _COMPRESSED + zlib.compress(data, 1)
+    compressed = zlib.compress(data, 1)
+    # Long runs of snapshots are compressed already. Every update would unpack them for nothing.
+    return _COMPRESSED + compressed if len(compressed) < 0.75 * len(data) else _PLAIN + data
 
 
 def _read(decoder: msgspec.msgpack.Decoder[Cached], data: object) -> Cached:
@@ -201,6 +202,11 @@ class KnownSegments:
         self._known[files.ref.path] = (file_id, files, report)
         self.summaries[files.ref.path] = summary
 
+    @property
+    def internal_bytes(self) -> int:
+        """The size of all segments of ``__consumer_offsets``."""
+        return sum(files.ref.size for _, files, _ in self._known.values() if files.ref.internal)
+
     def report(self, files: SegmentFiles) -> SegmentReport:
         """The report of one segment."""
         return self._known[files.ref.path][2]
@@ -209,11 +215,13 @@ class KnownSegments:
         """The scan results of ``segments``. Reading their rows can raise :class:`CacheError`."""
         for files in segments:
             file_id, _, report = self._known[files.ref.path]
-            yield Scanned(report, self._rows(file_id, files.ref))
+            yield Scanned(report, self.rows(file_id, files.ref))
 
-    def _rows(self, file_id: int, ref: SegmentRef) -> Iterator[RowBatch]:
+    def rows(self, file_id: int, ref: SegmentRef, first: int = 0) -> Iterator[RowBatch]:
+        """The batches of a segment from number ``first`` onwards. Raises :class:`CacheError`."""
         rows = self.connection.execute(
-            "select data from _batches where file_id = ? order by batch", (file_id,)
+            "select data from _batches where file_id = ? and batch >= ? order by batch",
+            (file_id, first),
         )
         for (data,) in rows:
             yield decode_rows(ref, data)
@@ -237,7 +245,7 @@ class KnownSegments:
             if not (clean and alike) or (files.ref.gaps_allowed and not ref.gaps_allowed):
                 return evidence.scan(ref, visit)
             if visit is not None:
-                for batch in self._rows(file_id, ref):
+                for batch in self.rows(file_id, ref):
                     visit(batch)
             return replace(report.scan, segment=ref)
 

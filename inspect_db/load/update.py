@@ -5,8 +5,9 @@ the same. Programs cannot set the change time. A file with the same size but oth
 example a copy or a restored backup, also counts as unchanged if its digests are the same. Segments
 that have changed are scanned again.
 
-Only the results of scans are reused (``scan_cache``). The whole directory is checked again, so an
-update has the same result as a full build.
+Only the results of scans are reused (``scan_cache``). For ``__consumer_offsets``, these are the
+rows of the snapshots, and the runs from which the replay continues. No snapshot is decoded again.
+The whole directory is checked again, so an update has the same result as a full build.
 
 Source: docs/design.md, principle 9.
 """
@@ -46,10 +47,13 @@ from inspect_db.load.scanning import Item, ResumePoint
 from inspect_db.values import from_name, from_number, number
 
 #: Tables with the results of scans. An update keeps the rows of unchanged segments in these tables.
-SCANNED: Final = ("_record_rows", "_batches", "_scans", "_file_blocks")
+SCANNED: Final = (
+    *("_record_rows", "_consumer_records", "_base_offsets"),
+    *("_batches", "_scans", "_file_blocks"),
+)
 #: If a segment has grown, its rows in these tables are replaced.
 _REPLACED: Final = ("_scans", "_file_blocks")
-_STAY: Final = {*SCANNED, "files", "_record_headers"}
+_STAY: Final = {*SCANNED, "files", "_record_headers", "_histories"}
 #: If more than this share of a database would be replaced, a new build is faster.
 _MOST: Final = 0.5
 

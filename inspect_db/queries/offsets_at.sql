@@ -6,30 +6,33 @@
 --   too low or missing. If compaction removed the tombstone of a deleted group, the group is still
 --   shown.
 -- parameter moment: A time, for example 2026-09-08T08:00:00Z. (required) [time]
-with known as (
-    select group_name, epoch, committed_at as at, 0 as ended
-    from snapshots
-    where state <> 'deleted'
-    union all
-    select group_name, epoch, written_at, type = 'group_tombstone'
-    from lifecycle_records
-    where state <> 'deleted'
+-- parameter group: Name of the group; all groups if omitted.
+with begun as materialized (
+    select group_name, topic, epoch, max(last_revision) as at_most
+    from snapshot_runs
+    where first_committed_at <= :moment and (:group is null or group_name = :group)
+    group by group_name, topic, epoch
 ),
 lives as materialized (
     select group_name, max(epoch) as epoch
-    from known
-    where at <= :moment
+    from (
+        select group_name, epoch, 0 as ended from begun
+        union all
+        select group_name, epoch, type = 'group_tombstone' from lifecycle_records
+        where written_at <= :moment and state <> 'deleted'
+    )
     group by group_name
     having max(epoch) is not max(iif(ended, epoch, null))
 )
 select distinct s.group_name, s.topic, o.partition, s.epoch, o.committed_offset, s.committed_at
-from lives as l
-cross join snapshots as s on s.group_name = l.group_name and s.epoch = l.epoch
-join snapshot_offsets as o on o.file_id = s.file_id and o.position = s.position
-where s.committed_at <= :moment and s.state <> 'deleted'
-  and not exists (
-    select 1 from snapshots as later
-    where later.group_name = s.group_name and later.topic = s.topic and later.epoch = s.epoch
-      and later.revision > s.revision and later.committed_at <= :moment and later.state <> 'deleted'
+from begun as b
+cross join snapshots as s using (group_name, topic, epoch)
+cross join snapshot_offsets as o using (file_id, position)
+where (+b.group_name, +b.epoch) in lives and s.committed_at <= :moment and s.state <> 'deleted'
+  and s.revision = (
+    select revision from snapshots
+    where (group_name, topic, epoch) = (b.group_name, b.topic, b.epoch)
+      and revision <= b.at_most and committed_at <= :moment and state <> 'deleted'
+    order by revision desc
   )
 order by s.group_name, s.topic, o.partition

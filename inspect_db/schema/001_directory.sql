@@ -12,7 +12,7 @@ create table build ( -- How and when this database was built. The table has one 
     hashed integer not null, -- 1 if the database was built with `--hash`.
     config text not null, -- Broker settings that the verdict assumes, as a JSON object.
     changed_files integer not null, -- Number of files that changed during the build. If this number is 0, the database shows the log directory at a single point in time.
-    inventory blob, -- Output of `cursus-storage manifest inspect`, or null if the command fails.
+    inventory blob, -- Output of `cursus-storage manifest inspect`, or null if the command fails. If __consumer_offsets is larger than 4 MiB, the member `consumer_metadata_records` is null; the `consumer_records` view has these records.
     inventory_error any, -- Error message of `cursus-storage manifest inspect`, or null if the command succeeds.
     records_mode text as (records) -- Deprecated: use `records`.
 ) strict;
@@ -255,7 +255,7 @@ join files as f on f.file_id = s.file_id
 join _record_rows as r on r.file_id = s.file_id
 join _record_headers as h on h.header_id = r.header_id;
 
-create view inventory ( -- The segments in the output of `cursus-storage manifest inspect`. The `inventory` column of the `build` table contains the whole output.
+create view inventory ( -- The segments in the output of `cursus-storage manifest inspect`. The `inventory` column of the `build` table contains the document itself.
     topic, -- Name of the topic directory.
     partition, -- Number of the partition.
     log_start, -- First offset of the partition.

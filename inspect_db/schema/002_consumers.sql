@@ -174,6 +174,20 @@ select
 from _consumer_records as r
 cross join _base_offsets as b on b.file_id = r.file_id and b.position = coalesce(r.base, r.position);
 
+create view snapshot_runs ( -- The snapshots outside deleted segments, as runs of consecutive revisions whose times never go back. A search by time can skip each run that begins too late. Where a run ends can differ between two builds.
+    group_name, -- Name of the group.
+    topic, -- Name of the topic.
+    epoch, -- Lifecycle epoch of the group.
+    first_revision, -- Revision of the first snapshot.
+    last_revision, -- Revision of the last snapshot.
+    first_committed_at -- Timestamp of the first snapshot, in UTC. No snapshot of the run is older.
+) as
+select h.group_name, h.topic, h.epoch, r.revision, r.last_revision, r.committed_at
+from _histories as h
+cross join _consumer_records as r on r.history_id = h.history_id
+where r.last_revision is not null
+  and r.state is not 'deleted';
+
 -- A program can insert into the three views as if they were tables, in any order. Each snapshot is
 -- then a run of its own.
 

@@ -18,7 +18,7 @@ from support.consumer_vectors import decode_unversioned
 from cursus.catalogue import explained
 from cursus.findings import FormatError
 from cursus.formats import consumer_metadata as cm
-from cursus.formats import timestamps
+from cursus.formats import consumer_written, timestamps
 from cursus.formats.consumer_evidence import LaterRecord
 from cursus.formats.consumer_keys import (
     SNAPSHOT,
@@ -343,11 +343,8 @@ def outcome(read: Any, payload: bytes) -> object:
 
 def written(payload: bytes) -> bool:
     """Is it read in one go? If so, as JSON says it."""
-    found = cm._written_snapshot(payload)
-    if found is None:
-        return False
-    assert (found, found.timestamp_text) == outcome(cm._decode, payload)
-    return True
+    assert outcome(cm.decode, payload) == outcome(cm._decode, payload)
+    return consumer_written.read(payload) is not None
 
 
 PAYLOADS = [

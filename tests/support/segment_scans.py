@@ -17,6 +17,7 @@ from cursus.evidence.walk import LogDirectory
 from cursus.formats import offset_index
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import Record, encode_frame
+from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.startup import plan
 from support.sources import Positioned
@@ -70,6 +71,8 @@ def plain(value: Any) -> Any:
     """A value without identities, so that two judgements can be compared."""
     if isinstance(value, np.ndarray):
         return value.tolist()
+    if isinstance(value, Snapshots):  # where a run ends depends on the batches
+        return plain(sorted(value.rows(), key=lambda row: (row.path, row.position)))
     if is_dataclass(value) and not isinstance(value, type):
         return {item.name: plain(getattr(value, item.name)) for item in fields(value)}
     if isinstance(value, dict):

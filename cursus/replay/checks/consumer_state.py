@@ -5,7 +5,7 @@ Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Final, Literal
 
@@ -13,6 +13,9 @@ from cursus.findings import Finding
 from cursus.formats.consumer_evidence import LaterRecord, UnversionedRecord
 from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.layout import INTERNAL_TOPIC
+from cursus.replay.checks.consumer_history import Held, History, HistoryName, RecordState
+from cursus.replay.interfaces import SegmentRef
+from cursus.replay.snapshot_runs import Address
 
 Phase = Literal[
     "internal_topic_validation",
@@ -37,7 +40,8 @@ Disposition = Literal[
     "rejected",
     "evidence",
 ]
-RecordState = Literal["live", "deleted", "unreachable"]
+#: The disposition of a record, and the code with which a broker rejects it.
+Outcome = tuple[Disposition, str | None]
 
 
 #: Prefix of every failure message from the replay.
@@ -101,6 +105,45 @@ class ConsumerRow:
         """The format of a record without a version, or ``None`` for any other record."""
         return self.unversioned.form if self.unversioned else None
 
+    @classmethod
+    def at(cls, segment: SegmentRef, at: Address, state: RecordState, key: bytes) -> ConsumerRow:
+        """The row of a record that is not decoded yet."""
+        where = (at.position, at.length, segment.base, segment.partition, at.offset)
+        return cls(segment.path, *where, state, key, None)
+
+
+@dataclass(slots=True)
+class Snapshots:
+    """All valid snapshots with the right key, and their effects.
+
+    ``segments`` are the segments in the order of ``Held.segment``. ``usual`` has the disposition of
+    most live snapshots of each history. ``own`` has the disposition and code of each other live
+    snapshot, by segment and position. ``committed_at`` has the time of the current snapshot of each
+    group and topic, in nanoseconds since 0001-01-01.
+    """
+
+    segments: list[SegmentRef] = field(default_factory=list)
+    histories: dict[HistoryName, History] = field(default_factory=dict)
+    usual: dict[HistoryName, Disposition] = field(default_factory=dict)
+    own: dict[tuple[int, int], Outcome] = field(default_factory=dict)
+    committed_at: dict[tuple[str, str], int] = field(default_factory=dict)
+
+    def rows(self) -> Iterator[ConsumerRow]:
+        """Unpack every snapshot."""
+        for name, history in self.histories.items():
+            for run in history:
+                yield from (self._row(name, held) for held in run.singles())
+
+    def _row(self, name: HistoryName, held: Held) -> ConsumerRow:
+        record = held.run.record()
+        segment = self.segments[held.segment]
+        row = ConsumerRow.at(segment, held.run.address, held.state, record.key().encode())
+        row.decoded = record
+        row.record = record if held.replayed or held.state != "live" else None
+        if held.state == "live":
+            row.disposition, row.code = self.own.get(held.order) or (self.usual[name], None)
+        return row
+
 
 @dataclass(slots=True)
 class GroupState:
@@ -158,17 +201,26 @@ class ConsumerResult:
     ``deleted`` contains the epoch of every deleted group. ``floors`` contains the lowest valid
     epoch for a new registration of each group. ``historical`` contains the highest offset of each
     (group, topic, partition) in unversioned records. These offsets never change the state.
+    ``others`` contains the records that are not in ``snapshots``, in the order of the log.
     """
 
     groups: dict[str, GroupState]
     epochs: dict[str, int]
     deleted: dict[str, int]
     floors: dict[str, int]
-    rows: tuple[ConsumerRow, ...]
+    others: tuple[ConsumerRow, ...]
+    snapshots: Snapshots = field(compare=False)
     status: RecoveryStatus
     failure: Failure | None
     findings: tuple[Finding, ...]
     historical: dict[tuple[str, str, int], int]
+
+    @property
+    def rows(self) -> tuple[ConsumerRow, ...]:
+        """Every record, in the order of the log. This needs about a kilobyte for each record."""
+        order = {segment.path: at for at, segment in enumerate(self.snapshots.segments)}
+        rows = (*self.others, *self.snapshots.rows())
+        return tuple(sorted(rows, key=lambda row: (order[row.path], row.position)))
 
     @property
     def highest_epochs(self) -> dict[str, int]:

@@ -16,6 +16,7 @@ from inspect_db import load
 from inspect_db.database import open_database
 from inspect_db.load.logs import Logs
 from inspect_db.load.partition_offsets import Reached
+from inspect_db.load.snapshots import SnapshotLoader
 from inspect_db.values import from_name
 
 CHECKS = Path(__file__).with_name("replay_checks.sql").read_text("utf-8")
@@ -114,5 +115,10 @@ def test_on_every_vector(vector: dict[str, Any]) -> None:
     load.create_schema(connection)
     writer = load.Writer(connection, {f"p{number}": number + 1 for number in range(100)})
     whole = {row.path: Reached(1 << 60, 0, 0) for row in result.rows}
+    snapshots = SnapshotLoader(connection)
+    for history in result.snapshots.histories.values():
+        for held in history:
+            segment = result.snapshots.segments[held.segment]
+            snapshots.insert(writer.ids[segment.path], segment, [held.run], 1 << 60)
     load.load_consumers(writer, result, Logs(reached=whole))
     agree(connection, result.findings, declared=False)

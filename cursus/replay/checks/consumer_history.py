@@ -1,0 +1,113 @@
+"""The snapshots of one group, topic and epoch, kept as packed runs.
+
+A broker applies snapshots in the order of their revisions, which can differ from their order in the
+log: when ``__consumer_offsets`` grows, a key moves to another partition. So the replay must keep
+something of every snapshot until the end. It keeps the runs of ``snapshot_runs``, encoded.
+
+Source: docs/spec/consumer-metadata.md, sections 1 and 5.3.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
+from typing import Final, Literal
+
+import msgspec
+
+from cursus.replay.snapshot_runs import Run, exactly_encoded
+
+#: Group, topic and epoch.
+HistoryName = tuple[str, str, int]
+RecordState = Literal["live", "deleted", "unreachable"]
+
+
+class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A run and its origin.
+
+    ``segment`` counts the segments in the order in which they were read. ``before`` is the number
+    of live records before the batch. ``replayed`` is false if the replay has skipped the run,
+    because it is not live or its offset in the log does not increase.
+    """
+
+    run: Run
+    segment: int
+    before: int
+    state: RecordState
+    replayed: bool
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """Sorts runs in the order in which a broker reads their first snapshots."""
+        return self.segment, self.run.address.position
+
+    def singles(self) -> Iterator[Held]:
+        """Each snapshot as a run of its own."""
+        for run in self.run.singles():
+            yield Held(run, self.segment, self.before, self.state, self.replayed)
+
+
+_decode: Final = msgspec.msgpack.Decoder(Held).decode
+
+
+class History:
+    """All runs of one group, topic and epoch.
+
+    ``ascending`` is true if each run has only higher revisions than the runs that were added before
+    it. No revision then occurs twice.
+    """
+
+    __slots__ = ("_highest", "_runs", "ascending")
+
+    def __init__(self) -> None:
+        self._runs: list[bytes] = []
+        self._highest = 0
+        self.ascending = True
+
+    def add(self, held: Held) -> None:
+        """Add a run."""
+        self._runs.append(exactly_encoded(held))
+        if held.run.revision <= self._highest:
+            self.ascending = False
+        self._highest = max(self._highest, held.run.last_revision)
+
+    def __iter__(self) -> Iterator[Held]:
+        """The runs in the order in which they were added."""
+        return map(_decode, self._runs)
+
+    def by_revision(self, wanted: Callable[[Held], bool]) -> Iterator[list[Held]]:
+        """The ``wanted`` runs in the order of their revisions.
+
+        Each list contains either one run, or all snapshots that have the same revision, in the
+        order in which a broker reads them.
+        """
+        runs: Iterable[Held] = filter(wanted, self)
+        if self.ascending:
+            yield from ([held] for held in runs)
+            return
+        overlapping: list[Held] = []
+        highest = 0
+        for held in sorted(runs, key=lambda held: held.run.revision):
+            if held.run.revision > highest:
+                yield from _separated(overlapping)
+                overlapping = []
+            overlapping.append(held)
+            highest = max(highest, held.run.last_revision)
+        yield from _separated(overlapping)
+
+
+def _separated(overlapping: list[Held]) -> Iterator[list[Held]]:
+    if len(overlapping) == 1:
+        yield overlapping
+        return
+    singles = heapq.merge(
+        *(held.singles() for held in overlapping), key=lambda held: (held.run.revision, held.order)
+    )
+    for _, same in groupby(singles, key=lambda held: held.run.revision):
+        yield list(same)
+
+
+def same_offsets(one: Run, other: Run) -> bool:
+    """Do the first snapshots of two runs commit the same offsets?"""
+    return one.first == other.first and one.sparse == other.sparse

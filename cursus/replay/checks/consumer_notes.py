@@ -1,0 +1,102 @@
+"""Findings about the replayed groups, which concern no single record.
+
+Source: docs/spec/consumer-metadata.md, section 6.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from cursus.findings import Finding, finding
+from cursus.formats.consumer_metadata import quoted
+from cursus.formats.terminal import counted
+from cursus.layout import INTERNAL_TOPIC, name_order
+from cursus.replay.checks.consumer_state import GroupState
+
+#: Log start and log end of each partition that the broker can open.
+Bounds = Mapping[tuple[str, int], tuple[int, int]]
+
+
+def of_logs(first_offsets: Mapping[int, int]) -> Iterator[Finding]:
+    """Report partitions of the internal topic that do not begin at offset 0."""
+    for partition, offset in sorted(first_offsets.items()):
+        if offset > 0:
+            yield _note(
+                "log_starts_at",
+                f"partition {partition} begins at offset {offset}",
+                partition=partition,
+                offset=offset,
+            )
+
+
+def of_orphans(orphans: Iterable[tuple[str, str]], floors: Mapping[str, int]) -> Iterator[Finding]:
+    """Report committed offsets of groups without a registration.
+
+    ``orphans`` contains pairs of group and topic.
+    """
+    for name, topic in sorted(orphans, key=lambda pair: tuple(map(name_order, pair))):
+        yield _note(
+            "offsets_without_registration",
+            f"group {quoted(name)} has committed offsets for topic {quoted(topic)} but no "
+            "registration, so the broker does not load the group when it starts. If the group is "
+            f"registered again below epoch {floors[name]}, these old offsets return",
+            group=name,
+            topic=topic,
+            floor=floors[name],
+        )
+
+
+def of_group(
+    group: GroupState, declared: Mapping[str, int] | None, bounds: Bounds
+) -> Iterator[Finding]:
+    """Compare a group with the manifest and the logs.
+
+    ``declared`` contains the number of partitions of each topic.
+    """
+    if declared is not None and "*" not in group.topic and "?" not in group.topic:
+        yield from _topic(group, declared.get(group.topic))
+    for topic in sorted(group.offsets, key=name_order):
+        offsets = group.offsets[topic]
+        for partition in sorted(offsets):
+            offset = offsets[partition]
+            start, end = bounds.get((topic, partition), (offset, offset))
+            if start <= offset <= end:
+                continue
+            yield _note(
+                "committed_offset_out_of_range",
+                f"group {quoted(group.name)} committed offset {offset} in partition "
+                f"{partition} of topic {quoted(topic)}, whose log "
+                + (f"begins at {start}" if offset < start else f"ends at {end}"),
+                group=group.name,
+                topic=topic,
+                partition=partition,
+                offset=offset,
+                log_start=start,
+                log_end=end,
+            )
+
+
+def _topic(group: GroupState, count: int | None) -> Iterator[Finding]:
+    if count is None:
+        yield _note(
+            "group_topic_missing",
+            f"group {quoted(group.name)} consumes topic {quoted(group.topic)}, which the "
+            "manifest does not declare",
+            group=group.name,
+            topic=group.topic,
+        )
+    elif count != group.partition_count:
+        yield _note(
+            "group_partition_count_differs",
+            f"group {quoted(group.name)} was registered for "
+            f"{counted(group.partition_count, 'partition')} of topic {quoted(group.topic)}, "
+            f"which now has {count:,}",
+            group=group.name,
+            topic=group.topic,
+            registered=group.partition_count,
+            declared=count,
+        )
+
+
+def _note(code: str, text: str, **facts: object) -> Finding:
+    return finding(code, INTERNAL_TOPIC, message=text, step=3, **facts)  # type: ignore[arg-type]

@@ -1,0 +1,114 @@
+"""Summarise the snapshots of each group: its commits, disputed revisions and lost offsets.
+
+Unlike the replay, a summary covers every snapshot outside deleted segments, even if a broker
+rejects or ignores it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import le
+from typing import NamedTuple
+
+from cursus.replay.checks.consumer_history import HistoryName, same_offsets
+from cursus.replay.checks.consumer_state import Snapshots
+from cursus.replay.snapshot_runs import Run
+
+
+class Commit(NamedTuple):
+    """A committed offset and the time of its commit. Both are ``None`` if there was no commit."""
+
+    epoch: int
+    offset: int | None
+    at: int | None
+
+
+#: A partition, its old commit and its new one.
+Loss = tuple[int, Commit, Commit]
+
+
+@dataclass(slots=True)
+class Commits:
+    """The number of different revisions in one history, and the time of its latest snapshot."""
+
+    count: int = 0
+    last: int | None = None
+    disputed: bool = False
+
+
+@dataclass(slots=True)
+class Summaries:
+    """The summaries of all histories.
+
+    ``disputed`` has the segment and position of each snapshot whose revision also occurs with other
+    offsets, and ``two_histories`` has their groups and topics. These have no ``losses``.
+    """
+
+    commits: dict[HistoryName, Commits] = field(default_factory=dict)
+    disputed: list[tuple[int, int]] = field(default_factory=list)
+    two_histories: set[tuple[str, str]] = field(default_factory=set)
+    losses: dict[tuple[str, str], list[Loss]] = field(default_factory=dict)
+
+
+def summarise(snapshots: Snapshots, registered: dict[str, int]) -> Summaries:
+    """``registered`` has the epoch of the current registration of each group."""
+    found = Summaries()
+    for subject, names in groupby(sorted(snapshots.histories), key=lambda name: name[:2]):
+        runs = (run for name in names for run in _counted(snapshots, name, found))
+        losses = list(_lowered(runs, registered.get(subject[0], 0)))
+        if losses and subject not in found.two_histories:
+            found.losses[subject] = losses
+    return found
+
+
+def _counted(snapshots: Snapshots, name: HistoryName, found: Summaries) -> Iterator[Run]:
+    """Yield the runs of a history in the order of their revisions, and add them to ``found``."""
+    commits = Commits()
+    for same in snapshots.histories[name].by_revision(lambda held: held.state != "deleted"):
+        first = same[0].run
+        commits.count += first.count
+        if not all(same_offsets(first, held.run) for held in same[1:]):
+            commits.disputed = True
+            found.disputed += (held.order for held in same)
+            found.two_histories.add(name[:2])
+        for held in same:
+            ended = held.run.ended
+            commits.last = ended if commits.last is None else max(commits.last, ended)
+            yield held.run
+    if commits.count:
+        found.commits[name] = commits
+
+
+def _lowered(runs: Iterator[Run], registered: int) -> Iterator[Loss]:
+    """Find committed offsets that are lower than in the previous commit, or missing.
+
+    An offset is missing if the group was registered again and has not committed an offset for the
+    partition since then. ``registered`` is the epoch of the current registration, or 0.
+    """
+    last: dict[int, Commit] = {}
+    previous: Run | None = None
+    for run in runs:
+        if previous is not None and not _continues(previous, run):
+            last.update(_last_commits(previous))
+            for partition, offset in zip(run.partitions, run.first, strict=True):
+                before = last.get(partition)
+                if before is not None and offset < (before.offset or 0):
+                    yield partition, before, Commit(run.epoch, offset, run.began)
+        previous = run
+    if previous is not None and (last or registered > previous.epoch):
+        last.update(_last_commits(previous))
+    for partition, before in last.items():
+        if registered > before.epoch:
+            yield partition, before, Commit(registered, None, None)
+
+
+def _continues(previous: Run, run: Run) -> bool:
+    return run.partitions == previous.partitions and all(map(le, previous.last, run.first))
+
+
+def _last_commits(run: Run) -> Iterator[tuple[int, Commit]]:
+    ended = run.ended
+    for partition, offset in zip(run.partitions, run.last, strict=True):
+        yield partition, Commit(run.epoch, offset, ended)

@@ -1,0 +1,191 @@
+"""Measure whole commands on a long history of offset commits.
+
+The yardstick is a plain loop that reads each frame and calls ``json.loads``. Times are on the
+clock, except for figures that begin with ``cpu``: these include all processes of a command, and
+change less when other programs share the machine. Memory is the peak of the largest process.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from typing import Final
+
+from bench.harness import Benchmark, Figures, Goal, Scale
+from bench.history_data import History, Shape
+from cursus import layout
+from inspect_db import queries_catalogue
+from inspect_db.database import open_database
+from inspect_db.documents import groups
+
+MIB: Final = 1 << 20
+_GROUP: Final = "group-00007"
+_LOOP: Final = """
+import json, sys
+for path in sys.argv[1:]:
+    with open(path, "rb") as log:
+        while length := log.read(4):
+            frame = log.read(int.from_bytes(length, "big"))
+            json.loads(frame[58 : 58 + int.from_bytes(frame[54:58], "big")])
+"""
+#: A child inherits the peak memory of its parent, so a small process starts each command.
+_LAUNCHER: Final = """
+import json, os, subprocess, sys, time
+begin = time.perf_counter()
+child = subprocess.Popen(sys.argv[1:], stdout=subprocess.DEVNULL)
+_, status, used = os.wait4(child.pid, 0)
+seconds = time.perf_counter() - begin
+print(json.dumps([seconds, used.ru_utime + used.ru_stime, used.ru_maxrss / 1024]))
+sys.exit(os.waitstatus_to_exitcode(status))
+"""
+
+
+@dataclass(frozen=True)
+class Cost:
+    """What one command needed."""
+
+    seconds: float
+    cpu: float
+    mib: float
+
+    def figures(self, name: str) -> Figures:
+        """The three values, as figures about ``name``."""
+        return {f"{name}_seconds": self.seconds, f"cpu_{name}": self.cpu, f"{name}_mib": self.mib}
+
+
+def _python(*arguments: object) -> Cost:
+    command = [sys.executable, "-S", "-c", _LAUNCHER, sys.executable, *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, check=False, text=True)
+    if done.returncode:
+        raise RuntimeError(f"{arguments} ended with code {done.returncode}: {done.stderr}")
+    return Cost(*json.loads(done.stdout))
+
+
+def _inspect(*arguments: object) -> Cost:
+    return _python("-m", "inspect_db", *arguments)
+
+
+def _milliseconds(name: str, work: Callable[[], object]) -> Figures:
+    clock, cpu = [], []
+    for _ in range(3):
+        begin, used = time.perf_counter(), time.process_time()
+        work()
+        clock.append(1000 * (time.perf_counter() - begin))
+        cpu.append(1000 * (time.process_time() - used))
+    return {f"{name}_ms": statistics.median(clock), f"cpu_{name}_ms": statistics.median(cpu)}
+
+
+def questions(database: Path) -> Figures:
+    """Milliseconds until all rows of a named query, or the data of the group page, are there."""
+    with (
+        closing(open_database(str(database))) as connection,
+        closing(sqlite3.connect(database)) as served,  # pages use the module of Python
+    ):
+
+        def ask(name: str, **values: str) -> object:
+            return list(queries_catalogue.run(connection, queries_catalogue.get(name), values)[1])
+
+        sql = "select committed_at from snapshots where group_name = ? order by revision"
+        times = [str(at) for (at,) in connection.execute(sql, (_GROUP,))]
+        middle = times[len(times) // 2]
+        works: dict[str, Callable[[], object]] = {
+            "unread": partial(ask, "unread"),
+            "offset_history": partial(ask, "offset_history", group=_GROUP),
+            "offsets_at": partial(ask, "offsets_at", moment=middle),
+            "group_page": partial(groups.group, served, _GROUP),
+        }
+        found: Figures = {}
+        for name, work in works.items():
+            found |= _milliseconds(name, work)
+        return found
+
+
+def commands(scale: Scale, revisions: int) -> Figures:
+    """Run each command once on the commits of 50 groups with 8 partitions each."""
+    return _commands(scale, Shape(revisions=100 if scale.quick else revisions))
+
+
+@cache  # a quick run has the same data for all sizes
+def _commands(scale: Scale, shape: Shape) -> Figures:
+    with scale.place() as folder:
+        log_dir, database = folder / "log", folder / "history.db"
+        history = History(log_dir, shape)
+        logs = sorted((log_dir / layout.INTERNAL_TOPIC).glob("*.log"))
+        size = sum(log.stat().st_size for log in logs)
+        costs = {"loop": _python("-c", _LOOP, *logs), "verdict": _inspect("verdict", log_dir)}
+        costs["build"] = _inspect("build", log_dir, "-o", database)
+        stored, answers = database.stat().st_size, questions(database)
+        costs["update"] = _inspect("build", log_dir, "-o", database, "--update")
+        history.commit(shape.revisions // 100)
+        costs["grown_update"] = _inspect("build", log_dir, "-o", database, "--update")
+    found = {"log_mib": size / MIB, "database_to_log": stored / size}
+    for name, cost in costs.items():
+        found |= cost.figures(name)
+    for name, base in _COMPARED.items():
+        found[f"{name}_to_{base}"] = costs[name].seconds / costs[base].seconds
+        found[f"cpu_{name}_to_{base}"] = costs[name].cpu / costs[base].cpu
+    return found | answers
+
+
+_COMPARED: Final = {"verdict": "loop", "build": "loop", "update": "build", "grown_update": "build"}
+#: Histories that are large in other ways. With 1,600,000 partitions, a snapshot has 60 MB.
+_SHAPES: Final = {
+    "wide": Shape(groups=1, revisions=2000, partitions=1000),
+    "many_groups": Shape(groups=50_000, revisions=10),
+    "huge_snapshot": Shape(groups=1, revisions=1, partitions=1_600_000),
+}
+
+
+def shapes(scale: Scale) -> Figures:
+    """Measure the memory for many partitions, many groups, and one very large snapshot."""
+    found: Figures = {}
+    for name, shape in _SHAPES.items():
+        verdict, build = _verdict_and_build(scale, Shape(2, 2, 2) if scale.quick else shape)
+        found |= verdict.figures(f"{name}_verdict") | build.figures(f"{name}_build")
+    return found
+
+
+@cache
+def _verdict_and_build(scale: Scale, shape: Shape) -> tuple[Cost, Cost]:
+    with scale.place() as folder:
+        log_dir = History(folder / "log", shape).log_dir
+        return _inspect("verdict", log_dir), _inspect("build", log_dir, "-o", folder / "history.db")
+
+
+def benchmarks() -> list[Benchmark]:
+    """The benchmarks of this group."""
+    ratios = [
+        Goal("verdict_to_loop", at_most=1),
+        Goal("build_to_loop", at_most=3),
+        Goal("update_to_build", at_most=0.1),
+        Goal("grown_update_to_build", at_most=0.1),
+        Goal("database_to_log", at_most=0.5),
+    ]
+    asked = ("unread", "offset_history", "offsets_at", "group_page")
+    full = [
+        *ratios,
+        Goal("verdict_mib", at_most=200),
+        Goal("build_mib", at_most=400),
+        *(Goal(f"{name}_ms", at_most=300) for name in asked),
+    ]
+    tenfold = [*ratios, Goal("verdict_mib", at_most=600), Goal("build_mib", at_most=600)]
+    memory = [
+        Goal(f"{name}_{command}_mib", at_most=500)
+        for name in _SHAPES
+        for command in ("verdict", "build")
+    ]
+    return [
+        Benchmark("history tenth", partial(commands, revisions=1000)),
+        Benchmark("history full", partial(commands, revisions=10_000), full),
+        Benchmark("history ten times", partial(commands, revisions=100_000), tenfold),
+        Benchmark("history shapes", shapes, memory),
+    ]

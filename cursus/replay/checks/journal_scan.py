@@ -11,6 +11,7 @@ Source: docs/spec/journal.md, sections 1 and 2; docs/spec/README.md, decisions 3
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
@@ -221,8 +222,9 @@ def _row(
         length=length + tj.OVERHEAD,
         version=envelope.version,
         kind=envelope.kind,
-        transactional_id=state.id if state else "",
-        state=state.state if state else "",
+        # Many frames have the same ID and state, so their rows share the strings.
+        transactional_id=sys.intern(state.id) if state else "",
+        state=sys.intern(state.state) if state else "",
         epoch=state.epoch if state else (envelope.watermark or 0),
         revision=state.revision if state else 0,
         updated_at=state.updated_at if state else timestamps.ZERO,

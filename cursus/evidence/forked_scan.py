@@ -66,13 +66,9 @@ def scanning(
 def _owners(segments: Sequence[SegmentFiles], processes: int) -> list[int]:
     """Return the number of the process that scans each segment. The parent is number 0.
 
-    The processes take turns, so that the parent needs each result soon after it is ready. The
-    parent keeps the internal topic, because the replay needs all of its bytes.
+    The processes take turns, so that the parent needs each result soon after it is ready.
     """
-    sizes = [
-        item.ref.size if item.ref.size >= MIN_SEGMENT and not item.ref.internal else 0
-        for item in segments
-    ]
+    sizes = [item.ref.size if item.ref.size >= MIN_SEGMENT else 0 for item in segments]
     loads = [0] * max(min(processes, sum(sizes) // MIN_SHARE), 1)
     owners = []
     for size in sizes:

@@ -8,20 +8,23 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from cursus.evidence import folder, looking
+from cursus.evidence.location import Location
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
-from cursus.replay import later_release, verdict_text
+from cursus.replay import later_release, partial, verdict_text
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
-from inspect_db.database import reading
+from inspect_db import sources
+from inspect_db.coverage import coverage_of
+from inspect_db.database import is_database_file, reading
 from inspect_db.failure import Failure
 from inspect_db.reading import Rows
 from inspect_db.values import from_name, from_number_or_none
@@ -60,33 +63,44 @@ class Judgement:
             plan.holds_nothing,
         )
 
+    @classmethod
+    def of_reports(cls, name: str, findings: Sequence[Finding], as_of: int) -> Judgement:
+        """The result for JSON reports, which never decide whether a broker starts."""
+        steps = partial.not_reached(findings)
+        ordered = tuple(item for step in steps for item in step.findings)
+        return cls(name, None, as_of, "undetermined", steps, (), ordered, holds_nothing=False)
+
     @property
     def first_cause(self) -> Finding | None:
         """The first finding that causes the verdict, or ``None`` for a clean start."""
         return first_cause(self.verdict, self.findings)
 
 
-def judge(path: str, config: StartupConfig | None = None, as_of: int = 0) -> Judgement:
-    """The result of the startup check of a log directory, or the result stored in a database.
+def judge(
+    path: sources.Named | sources.Source, config: StartupConfig | None = None, as_of: int = 0
+) -> Judgement:
+    """The result of the startup check of any evidence, or the result stored in a database.
 
-    ``config`` and ``as_of`` apply only to a directory. Raises :class:`Failure`.
+    ``config`` and ``as_of`` do not apply to a database. Raises :class:`Failure`.
     """
-    if is_database(path):
-        with reading(path) as rows:
-            stored = stored_judgement(rows)
-            if stored.holds_nothing:
-                _require_stored_log_directory(rows, stored.log_dir)
-            return stored
-    with examined(path, config, as_of) as (_, plan):
-        return Judgement.of(plan)
+    with sources.opened(path) as source:
+        if source.kind == "database":
+            with reading(source.name) as rows:
+                stored = stored_judgement(rows)
+                if stored.holds_nothing:
+                    _require_stored_log_directory(rows, stored.log_dir)
+                return stored
+        if source.reports is not None:
+            from inspect_db.sources.report_replay import replay
+
+            return Judgement.of_reports(source.name, replay(source.reports).findings, as_of)
+        with examined(source.location, config, as_of) as (_, plan):
+            return Judgement.of(plan)
 
 
 def is_database(path: str) -> bool:
-    """Is ``path`` a database?
-
-    Commands accept only directories and databases, so every file counts as a database.
-    """
-    return os.path.isfile(path)
+    """Is ``path`` a database of any release?"""
+    return is_database_file(path)
 
 
 # -- a directory -----------------------------------------------------------------------
@@ -94,13 +108,17 @@ def is_database(path: str) -> bool:
 
 @contextmanager
 def examined(
-    log_dir: str, config: StartupConfig | None = None, as_of: int = 0
+    log_dir: str | Location, config: StartupConfig | None = None, as_of: int = 0
 ) -> Iterator[tuple[LogDirectory, Plan]]:
-    """Open a log directory and compute its startup plan. Raises :class:`Failure`."""
+    """Open a log directory and compute its startup plan. Raises :class:`Failure`.
+
+    A path must name a whole log directory, or an archive of one.
+    """
     try:
-        folder.require_log_directory(log_dir)
-        with looking.judged(log_dir, config, as_of) as found:
-            yield found
+        with ExitStack() as stack:
+            if isinstance(log_dir, str):
+                log_dir = stack.enter_context(sources.opened(log_dir)).log_directory()
+            yield stack.enter_context(looking.judged(log_dir, config, as_of))
     except LogDirectoryError as error:
         raise Failure.of(error) from None
 
@@ -117,14 +135,16 @@ def stored_judgement(rows: Rows) -> Judgement:
     if later_release.signs(findings):  # earlier releases stored the advice to empty the directory
         findings = tuple(map(later_release.advised, findings))
     steps = rows.execute("select step, name, outcome from recovery_steps order by step")
-    actions = rows.execute(
-        "select step, kind, path, position, message, detail from recovery_actions "
-        "order by action_id"
-    )
-    (holds_something,) = rows.execute(
-        "select exists (select 1 from files where kind = 'topic_manifest') "
-        "or exists (select 1 from partitions)"
-    ).fetchone()
+    actions, holds_something = (), True
+    if coverage_of(rows) is None:
+        actions = rows.execute(
+            "select step, kind, path, position, message, detail from recovery_actions "
+            "order by action_id"
+        )
+        (holds_something,) = rows.execute(
+            "select exists (select 1 from files where kind = 'topic_manifest') "
+            "or exists (select 1 from partitions)"
+        ).fetchone()
     return Judgement(
         log_dir=from_name(log_dir),
         in_use=None if in_use is None else bool(in_use),

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 import apsw
 
+from cursus.evidence.folder import require_log_directory
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
@@ -114,6 +115,7 @@ def watch(
         try:
             stamps = _stamps(log_dir)
             if stamps != seen or trouble:
+                require_log_directory(log_dir)  # a build would also accept a topic folder
                 moment = timestamps.from_unix_ns(time.time_ns())
                 result = build(log_dir, database, replace(options, as_of=moment, update=True))
                 after = read_state(database)

@@ -66,7 +66,7 @@ class Folder:
 
     def _contents(self) -> str:
         if archives := [name for name in self.names if name.lower().endswith(_ARCHIVES)]:
-            return f"it contains {_some(archives)}. Unpack the log directory first"
+            return f"it contains {_some(archives)}. Name the archive itself, or unpack it first"
         reports = [name for name in self.names if name.lower().endswith(".json")]
         what = f"JSON reports or other JSON files ({_some(reports)})" if reports else ""
         where = "below it" if self.searched_all else f"in the first {SEARCHED:,} folders below it"

@@ -6,11 +6,11 @@ be intact on the broker. So only the findings about the given part remain, and t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from cursus.findings import STEP_NAMES, Finding, finding
+from cursus.findings import STEP_NAMES, Finding, Step, finding
 from cursus.replay.plan import Plan
 from cursus.replay.verdicts import StepOutcome
 
@@ -18,34 +18,35 @@ ONE_TOPIC: Final = "only_one_topic"
 REPORTS: Final = "only_reports"
 
 
-def undetermined(found: Plan, cause: Finding, findings: Iterable[Finding]) -> Plan:
-    """Replace the findings of a plan. No step is reached, and nothing is planned."""
-    kept = (cause, *findings)
-    steps = tuple(
-        StepOutcome(step, name, "not_reached", tuple(item for item in kept if item.step == step))
-        for step, name in STEP_NAMES.items()
-    )
-    return replace(
-        found,
-        verdict="undetermined",
-        steps=steps,
-        findings=(
-            *(item for step in steps for item in step.findings),
-            *(item for item in kept if item.step is None),
-        ),
-        openings=(),
-        commits=(),
-        after=None,
+def not_reached(findings: Sequence[Finding]) -> tuple[StepOutcome, ...]:
+    """The five steps with their findings. None of them has an outcome."""
+    steps: tuple[Step, ...] = (1, 2, 3, 4, 5)
+    return tuple(
+        StepOutcome(
+            step, STEP_NAMES[step], "not_reached", tuple(it for it in findings if it.step == step)
+        )
+        for step in steps
     )
 
 
 def of_one_topic(found: Plan, topic: str) -> Plan:
     """Keep what the folder of ``topic`` proves without the manifest and the journal."""
     text = f"only the folder of topic {topic} was read, without the manifest and the journal"
-    kept = (
+    kept = [
         item
         for item in found.findings
         if item.code == "storage_in_use"
         or (item.path.partition("/")[0] == topic and item.step != 4)
+    ]
+    steps = not_reached([finding(ONE_TOPIC, topic, message=text, topic=topic), *kept])
+    findings = [item for step in steps for item in step.findings]
+    findings += (item for item in kept if item.step is None)
+    return replace(
+        found,
+        verdict="undetermined",
+        steps=steps,
+        findings=tuple(findings),
+        openings=(),
+        commits=(),
+        after=None,
     )
-    return undetermined(found, finding(ONE_TOPIC, topic, message=text, topic=topic), kept)

@@ -18,7 +18,7 @@ from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted, spanned
-from cursus.replay import later_release
+from cursus.replay import later_release, partial
 from cursus.replay.openings import Action
 from cursus.replay.verdicts import StepOutcome, Verdict
 
@@ -50,6 +50,8 @@ DOUBTFUL: Final = (
     "STARTS, BUT DATA MAY BE MISSING",
     "a broker starts without repairs, but some files point to data that it will not serve.",
 )
+PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
+_OF_PARTS: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS})
 #: Findings that leave the verdict ``starts_clean``, because a crash or a deliberate change can
 #: cause them. A loss can cause them too, so the page does not say "clean".
 _SIGNS: Final = frozenset(
@@ -73,7 +75,7 @@ _SIGNS_AT_REST: Final = frozenset(
     }
 )
 #: The codes of all findings that :func:`headline` looks at.
-HEADLINE_CODES: Final = _SIGNS | _SIGNS_AT_REST | {"storage_in_use"}
+HEADLINE_CODES: Final = _SIGNS | _SIGNS_AT_REST | _OF_PARTS | {"storage_in_use"}
 STEP_TITLES: Final = {step: name.replace("_", " ") for step, name in STEP_NAMES.items()}
 _OUTCOMES: Final[Mapping[str, str]] = {
     "passed": "passed",
@@ -125,6 +127,8 @@ def _is_explained(item: Finding) -> bool:
 
 def headline(verdict: str, findings: Sequence[Finding]) -> tuple[str, str]:
     """Return the verdict in capitals, and the sentence that explains it."""
+    if any(item.code in _OF_PARTS for item in findings):
+        return PARTIAL
     return DOUBTFUL if verdict == "starts_clean" and signs_of_loss(findings) else HEADLINES[verdict]
 
 

@@ -28,6 +28,7 @@ from cursus.formats.expectations import Expectations
 from cursus.layout import FileKind
 from cursus.replay import later_release, startup
 from cursus.replay.interfaces import Evidence, UnreadableError
+from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.bootstrap.ownership import Ownership, ownership
 from inspect_db.bootstrap.steps import Target, steps
@@ -89,6 +90,11 @@ def plan(
         raise Failure("the path of the directory is empty; is a variable not set?")
     if _UNRESOLVED.search(log_dir) and not os.path.isdir(log_dir):
         raise Failure(f"{log_dir} has a variable or a wildcard in it; name the directory itself")
+    if archive := sources.archive_on(log_dir):
+        raise Failure(
+            f"{archive} is an archive. A plan deletes data, so it needs the broker's own log "
+            "directory: run this command on the broker's machine"
+        )
     resolved = os.path.realpath(log_dir)
     _refuse_places(resolved)
     expect = None if expect is None else _outside(resolved, expect)

@@ -45,7 +45,7 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
 
     FILE is a segment, offset index, journal, checkpoint, manifest or aggregate file. Each line of
     output has the byte position, the length and the fields of a record. `!` marks records that
-    brokers do not read.
+    brokers do not read. FILE can be inside an archive: logs.tar.gz/data/__topic_metadata.json.
 
     \b
     Example:
@@ -53,7 +53,7 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
     """
     from cursus.findings import Finding
     from cursus.replay import verdict_text
-    from inspect_db import dump, verdict
+    from inspect_db import dump, sources, verdict
 
     def emit(item: Row | Finding) -> None:
         if isinstance(item, Finding) and jsonl:
@@ -67,7 +67,11 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
             show([item.line()])
 
     chosen = FileKind(kind) if kind else None
-    problems = dump.dump(Path(file), emit, kind=chosen, start=start, strict=strict)
-    if not Path(file).stat().st_size:
-        say(f"{file} is empty")
+    with sources.opened_file(file) as found:
+        try:
+            problems = dump.dump(Path(found.path), emit, kind=chosen, start=start, strict=strict)
+        except dump.DumpError as error:
+            raise dump.DumpError(str(error).replace(found.path, found.name)) from None
+        if not Path(found.path).stat().st_size:
+            say(f"{file} is empty")
     return 1 if strict and problems else 0

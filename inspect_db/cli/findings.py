@@ -9,7 +9,7 @@ import click
 
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
-from inspect_db.cli.options import PATH, as_of_option, config_option, refuse_other_judgement
+from inspect_db.cli.options import as_of_option, config_option, evidence_argument, judgement_of
 from inspect_db.cli.output import Format, format_options, say, show, write_rows
 
 if TYPE_CHECKING:
@@ -18,25 +18,23 @@ if TYPE_CHECKING:
 
 
 @click.command("findings")
-@click.argument("log_dir", type=PATH)
+@evidence_argument
 @format_options
 @config_option
 @as_of_option
-def command(log_dir: str, form: Format, config: StartupConfig, as_of: int) -> None:
+def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of: int) -> None:
     """List all findings with their files and positions.
 
-    The findings are in the order in which a broker would detect them. LOG_DIR can also be a
-    database.
+    The findings are in the order in which a broker would detect them. LOG_DIR can also be an
+    archive, a topic folder, JSON reports of `cursus-storage`, or a database.
 
     \b
     Example:
       inspect-db findings /var/lib/cursus --csv > findings.csv
     """
-    from inspect_db import judging, verdict
+    from inspect_db import verdict
 
-    if judging.is_database(log_dir):
-        refuse_other_judgement()
-    found = judging.judge(log_dir, config, as_of).findings
+    found = judgement_of(log_dir, config, as_of, topic=True).findings
     if form != "table":
         rows = (tuple(verdict.finding_row(item).values()) for item in found)
         write_rows(verdict.FINDING_COLUMNS, rows, form)

@@ -15,6 +15,7 @@ from inspect_db.failure import Failure
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
     from cursus.settings.load import Loaded
+    from inspect_db.judging import Judgement
 
 
 def _as_of(_: click.Context, __: click.Parameter, value: str | None) -> int:
@@ -83,6 +84,8 @@ def settings_of(path: str) -> Mapping[str, Any]:
 #: A path that a shell can complete. The code that opens the path reports errors.
 PATH: Final = click.Path(readable=False)
 
+#: A log directory, an archive, a topic folder, or one or more reports (inspect_db.sources).
+evidence_argument = click.argument("log_dir", type=PATH, nargs=-1, required=True, metavar="LOG_DIR")
 as_of_option = click.option(
     "--as-of",
     metavar="TIME",
@@ -118,8 +121,26 @@ evidence_option = click.option(
     "--evidence",
     metavar="LOG_DIR",
     type=PATH,
-    help="Log directory that payload(), record_json() and record_hex() read.",
+    help="Log directory, archive or topic folder that payload(), record_json() and record_hex() "
+    "read.",
 )
+
+
+def judgement_of(
+    named: Sequence[str], config: StartupConfig, as_of: int, *, topic: bool = False
+) -> Judgement:
+    """The result of the startup check. A topic folder is accepted only with ``topic``."""
+    from inspect_db import judging, sources
+
+    with sources.opened(named) as source:
+        if source.kind == "database":
+            refuse_other_judgement()
+        if source.kind == "topic" and not topic:
+            raise Failure(
+                f"{source.instead}. One topic gives no verdict, but findings, build and salvage "
+                "read it"
+            )
+        return judging.judge(source, config, as_of)
 
 
 def refuse_other_judgement() -> None:

@@ -42,6 +42,8 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     or undecided transactions, records with the offset of another record, and records that may be
     wrong. The file salvage.json has the topics, the groups, and the reason for each missing offset.
 
+    LOG_DIR can also be a tar or zip archive, or a topic folder.
+
     The exit code is 0 if all records were saved, and 3 if records are missing or may be missing.
 
     \b

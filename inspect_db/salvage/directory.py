@@ -21,6 +21,7 @@ from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
 from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
+from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.judging import examined
 from inspect_db.salvage import definitions
@@ -47,7 +48,7 @@ def salvage(log_dir: str, output: str, topic: str | None = None) -> list[Salvage
 
 def salvage_with_report(log_dir: str, output: str, topic: str | None = None) -> Report:
     """Like :func:`salvage`, but return the whole content of ``salvage.json``."""
-    with examined(log_dir) as (evidence, plan):
+    with sources.opened(log_dir) as source, examined(source.files()) as (evidence, plan):
         directory = _Directory(evidence, plan, topic)
         if not directory.wanted:
             cause = plan.first_cause
@@ -55,7 +56,7 @@ def salvage_with_report(log_dir: str, output: str, topic: str | None = None) -> 
                 f"found no records of {topic or 'any application topic'} in {log_dir}"
                 + (f"; {cause.path}: {cause.message}" if cause else "")
             )
-        target = new_directory(output, evidence.log_dir)
+        target = new_directory(output, source.within or source.name)
         report = directory.report([directory.save(key, target) for key in directory.wanted])
     write(target, salvage_report.FILE_NAME, [("", salvage_report.encode(report))])
     return report

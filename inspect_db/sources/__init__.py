@@ -40,8 +40,14 @@ MAX_NESTING: Final = 2
 
 
 @contextmanager
-def opened(named: Named) -> Iterator[Source]:
-    """Recognise the evidence. An unpacked copy is removed at the end. Raises :class:`Failure`."""
+def opened(named: Named | Source) -> Iterator[Source]:
+    """Recognise the evidence. An unpacked copy is removed at the end. Raises :class:`Failure`.
+
+    A caller that has opened the evidence already can pass it on.
+    """
+    if isinstance(named, Source):
+        yield named
+        return
     paths = [named] if isinstance(named, str) else list(named)
     with ExitStack() as stack:
         if len(paths) == 1:

@@ -14,13 +14,11 @@ from inspect_db.cli.program import run
 WRONG = {
     "host/var/lib": "it contains one. The log directory is {}/host/var/lib/cursus",
     "host": "it contains one. The log directory is {}/host/var/lib/cursus",
-    "host/var/lib/cursus/visits": "one topic. The log directory is {}/host/var/lib/cursus",
     "host/var/lib/cursus/visits/partition_0": "inside one. The log directory is {}/host/var/lib",
-    "bare/logs/visits": "the folder of one topic. Name the directory that contains",
     "bare": "The log directory is {}/bare/logs",
     "": "several. Name one of these: {0}/bare/logs, {0}/host/var/lib/cursus",
-    "ticket": "JSON reports or other JSON files (inventory.json)",
-    "download": "logs.tar.gz. Unpack",
+    "ticket": "JSON reports or other JSON files (other.json)",
+    "download": "logs.tar.gz. Name the archive itself",
     "photos": "it contains 2026, and no log directory was found below it",
 }
 
@@ -31,7 +29,7 @@ def tree(tmp_path_factory):
     logs = shutil.copytree(log_dir("small-healthy"), root / "host/var/lib/cursus")
     shutil.copytree(logs / "visits", root / "bare/logs/visits")
     (logs / "visits/partition_0").mkdir(exist_ok=True)
-    for name in ("ticket/inventory.json", "download/logs.tar.gz", "photos/2026/partition_a.log"):
+    for name in ("ticket/other.json", "download/logs.tar.gz", "photos/2026/partition_a.log"):
         (root / name).parent.mkdir(parents=True)
         (root / name).write_text("{}")
     assert run(["build", str(logs), "-o", str(root / "logs.db")]) == 0
@@ -56,6 +54,27 @@ def test_every_command_says_what_the_folder_is(tree, tmp_path, capsys, name):
     for main, words in commands:
         assert main(words) == 1, words
         assert WRONG[name].format(tree) in capsys.readouterr().err, words
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("name", "said"),
+    [
+        ("host/var/lib/cursus/visits", "one topic. The log directory is {}/host/var/lib/cursus"),
+        ("bare/logs/visits", "the folder of one topic. Name the directory that contains"),
+    ],
+)
+def test_a_topic_folder_gets_no_verdict_and_no_plan(tree, tmp_path, capsys, name, said):
+    given, out = str(tree / name), str(tmp_path / "out")
+    for main, words in [
+        (run, ["verdict", given]),
+        (run, ["watch", given, "-o", out]),
+        (run, ["bootstrap-plan", given, "--expect", out]),
+        (run, ["fixture", "new", given, "case", "--into", out]),
+        (storage.main, ["manifest", "inspect", "--log-dir", given]),
+    ]:
+        assert main(words) == 1, words
+        assert said.format(tree) in capsys.readouterr().err, words
     assert not list(tmp_path.iterdir())
 
 

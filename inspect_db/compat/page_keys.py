@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
+from inspect_db.coverage import coverage_of
 from inspect_db.documents import Object, plain
 from inspect_db.reading import Rows
 from inspect_db.values import name, number
@@ -58,6 +59,8 @@ _PARAMETER: Final = re.compile(r":(\w+)")
 
 def add_old_keys(rows: Rows, page: str, document: Object) -> None:
     """Add the keys to ``document``. A key is null if the database has no row for its object."""
+    if coverage_of(rows) is not None:
+        return  # that release built no such database
     for path, query in _KEYS.items():
         first, *steps = path.split(".")
         if first != page:

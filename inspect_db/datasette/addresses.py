@@ -14,10 +14,12 @@ from __future__ import annotations
 
 import hashlib
 import re
+from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
 
 from cursus.formats.display import safe_text
+from inspect_db.documents import if_known
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, from_name, name
 
@@ -82,11 +84,8 @@ def decode(rows: Rows, kind: str, text: str) -> SqlName | None:
 
 def _by_digest(rows: Rows, kind: str, digest: str) -> SqlName | None:
     for table, column in _SOURCES[kind]:
-        found = rows.execute(
-            f"select distinct {column} from {table} where length(cast({column} as blob)) >= ?",
-            (_SHORTEST,),
-        )
-        for (value,) in found:
+        sql = f"select distinct {column} from {table} where length(cast({column} as blob)) >= ?"
+        for (value,) in if_known(partial(rows.execute, sql, (_SHORTEST,))) or ():
             if hashlib.sha256(_bytes(value)).hexdigest() == digest:
                 return name(value)
     return None

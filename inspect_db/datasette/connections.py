@@ -33,6 +33,7 @@ from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
 from cursus.formats.display import safe_bytes
+from inspect_db.coverage import lacking
 from inspect_db.database import DatabaseFileError, hidden_tables, read_only_uri, readable_path
 from inspect_db.datasette.metadata import LABELS
 
@@ -199,7 +200,8 @@ class _Work:
             answer = self.function(connection)
         except MemoryError:
             raise sqlite3.OperationalError("The query needs too much memory.") from None
-        except Exception:
+        except Exception as error:
+            connection.refusal = connection.refusal or lacking(error)
             if connection.refusal is None:
                 raise
         finally:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+from inspect_db.coverage import Coverage, coverage_of
 from inspect_db.database import SCHEMA_VERSION, hidden_tables, reading, schema_objects
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.judging import stored_headline
@@ -118,6 +119,7 @@ def document(path: str) -> dict[str, Any]:
         (row,) = rows.execute("select records, payload_bytes, verdict from build")
         records, payload_bytes, verdict = map(str, row)
         word, sentence = stored_headline(rows, verdict)
+        coverage = coverage_of(rows)
     css = (resources.files("inspect_db.datasette") / "static" / "tables.css").read_text("utf-8")
     described = {table: dict(entry) for table, entry in tables().items()}
     for entry in described.values():
@@ -135,7 +137,7 @@ def document(path: str) -> dict[str, Any]:
                     f"<b>{word}</b>: {escape(sentence)}", beside, beside
                 ),
                 "tables": described,
-                "queries": queries(records, int(payload_bytes), _plain),
+                "queries": queries(records, int(payload_bytes), _plain, coverage=coverage),
             }
         }
     }
@@ -151,6 +153,7 @@ def queries(
     *,
     version: int = SCHEMA_VERSION,
     more: Iterable[NamedQuery] = (),
+    coverage: Coverage | None = None,
 ) -> dict[str, dict[str, Any]]:
     """Every named query as a canned query.
 
@@ -163,7 +166,8 @@ def queries(
     for query in (*named_queries().values(), *more):
         if query.databases:
             continue  # clients must not open other files
-        missing = query.missing(records, payload_bytes, version)
+        missing = coverage.refusal(query.name) if coverage else None
+        missing = missing or query.missing(records, payload_bytes, version)
         found[query_name(query.name)] = {
             "sql": form_sql(query, given or _given)
             if missing is None

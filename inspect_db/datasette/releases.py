@@ -10,6 +10,7 @@ from typing import Any
 
 from datasette import Forbidden
 
+from inspect_db.coverage import coverage_of
 from inspect_db.datasette import metadata
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.datasette.connections import current_cost
@@ -50,7 +51,9 @@ async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
         "select records, payload_bytes, schema_version from build"
     )
     records, payload_bytes, version = found.first()
-    return metadata.queries(records, payload_bytes, version=version, more=_deprecated(datasette))
+    coverage = await datasette.get_database(database).execute_fn(coverage_of)
+    more = _deprecated(datasette)
+    return metadata.queries(records, payload_bytes, version=version, more=more, coverage=coverage)
 
 
 def _deprecated(datasette: Any) -> list[NamedQuery]:

@@ -7,9 +7,10 @@ truncated, and ``…_total`` is the full length of a list.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
 
+from inspect_db.coverage import coverage_of, lacking
 from inspect_db.reading import Rows
 from inspect_db.values import DIGITS, from_name, from_number
 
@@ -28,6 +29,7 @@ _NUMBERS: Final = frozenset(
     )
 )
 Object = dict[str, Any]
+_T = TypeVar("_T")
 
 
 def plain(column: str, value: Any) -> Any:
@@ -61,6 +63,28 @@ def first(rows: Rows, sql: str, values: Sequence[Any] = ()) -> Object | None:
 def total(rows: Rows, sql: str, values: Sequence[Any] = ()) -> int:
     """The number that a query returns."""
     return int(rows.execute(sql, values).fetchone()[0])
+
+
+def if_known(read: Callable[[], _T]) -> _T | None:
+    """The result of ``read``, or ``None`` if it needs more evidence than the database had."""
+    try:
+        return read()
+    except Exception as error:  # sqlite3 and apsw have no common error class
+        if lacking(error) is None:
+            raise
+        return None
+
+
+def partial_note(rows: Rows) -> Object:
+    """The key ``partial``, if the database was not built from a whole log directory."""
+    coverage = coverage_of(rows)
+    return {} if coverage is None else {"partial": coverage.note}
+
+
+def recovered(rows: Rows) -> bool | None:
+    """Would a broker restore the groups? The result is ``None`` if this is unknown."""
+    (ready,) = rows.execute("select ready from consumer_recovery").fetchone()
+    return None if ready is None else bool(ready)
 
 
 FINDING: Final = (

@@ -7,7 +7,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.documents import LINES, Object, findings_where, first, objects, total, uncommitted
+from inspect_db.documents import (
+    LINES,
+    Object,
+    findings_where,
+    first,
+    if_known,
+    objects,
+    partial_note,
+    recovered,
+    total,
+    uncommitted,
+)
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, from_name
 
@@ -61,11 +72,13 @@ def group(rows: Rows, name: SqlName) -> Object | None:
     )
     lives = _lives(rows, name)
     snapshots = total(rows, "select count(*) from snapshots where group_name = ?", (name,))
-    historical = objects(
-        rows,
-        "select topic, partition, committed_offset from historical_offsets where group_name = ? "
-        f"order by topic, partition limit {LINES}",
-        (name,),
+    historical = if_known(
+        lambda: objects(
+            rows,
+            "select topic, partition, committed_offset from historical_offsets "
+            f"where group_name = ? order by topic, partition limit {LINES}",
+            (name,),
+        )
     )
     if state is None and not lives and not snapshots and not historical:
         return None
@@ -73,7 +86,8 @@ def group(rows: Rows, name: SqlName) -> Object | None:
     return {
         "group": from_name(name),
         **(state or {**unknown, "state": "unregistered", "disputed": 0}),
-        "recovered": bool(total(rows, "select ready from consumer_recovery")),
+        "recovered": recovered(rows),
+        **partial_note(rows),
         **_committed(rows, name),
         "epochs": _epochs(rows, name, lives),
         "revisions_total": snapshots,
@@ -102,7 +116,10 @@ def _committed(rows: Rows, name: SqlName) -> Object:
         "committed_total": total(
             rows, "select count(*) from committed_offsets where group_name = ?", (name,)
         ),
-        **uncommitted(rows, "group_name = ?", (name,)),
+        **(
+            if_known(lambda: uncommitted(rows, "group_name = ?", (name,)))
+            or {"uncommitted": None, "uncommitted_total": None}
+        ),
     }
 
 

@@ -5,7 +5,18 @@ from __future__ import annotations
 from typing import Any, Final
 
 from cursus.replay.verdict_text import STEP_TITLES
-from inspect_db.documents import FINDING, LINES, Object, first, objects, total
+from inspect_db.coverage import coverage_of
+from inspect_db.documents import (
+    FINDING,
+    LINES,
+    Object,
+    first,
+    if_known,
+    objects,
+    partial_note,
+    recovered,
+    total,
+)
 from inspect_db.judging import stored_headline
 from inspect_db.queries_catalogue import named_queries
 from inspect_db.reading import Rows
@@ -27,25 +38,34 @@ def overview(rows: Rows) -> Object:
     if build is None:
         raise LookupError("the table build is empty")
     word, sentence = stored_headline(rows, build["verdict"])
+    coverage = coverage_of(rows)
     return {
+        **partial_note(rows),
         "build": build,
         "word": word,
         "sentence": sentence,
         "steps": _steps(rows),
         "first_cause": _first_cause(rows),
         **_found(rows),
-        "actions": _actions(rows),
+        "actions": if_known(lambda: _actions(rows)),
         **_lost(rows),
-        **_topics(rows),
-        **_groups(rows),
-        "records": total(rows, "select coalesce(sum(live_records), 0) from partitions"),
-        "files": total(rows, "select count(*) from files where type = 'file'"),
-        "bytes": total(rows, "select coalesce(sum(size), 0) from files where type = 'file'"),
+        **(if_known(lambda: _topics(rows)) or dict.fromkeys(("topics", "topics_total"))),
+        **(if_known(lambda: _groups(rows)) or dict.fromkeys(("groups", "groups_total"))),
+        **(dict.fromkeys(("records", "files", "bytes")) if coverage else _sums(rows)),
         "queries": [
             {"name": query.name, "title": query.title, "question": query.question}
             for query in named_queries().values()
             if not query.databases  # these queries need two databases, but Datasette serves one
+            if coverage is None or query.name in coverage.queries
         ],
+    }
+
+
+def _sums(rows: Rows) -> Object:
+    return {
+        "records": total(rows, "select coalesce(sum(live_records), 0) from partitions"),
+        "files": total(rows, "select count(*) from files where type = 'file'"),
+        "bytes": total(rows, "select coalesce(sum(size), 0) from files where type = 'file'"),
     }
 
 
@@ -157,13 +177,15 @@ def _lost(rows: Rows) -> Object:
 
 
 def _topics(rows: Rows) -> Object:
+    damaged = "(select count(distinct d.partition) from damage as d where d.topic = t.topic)"
+    if (coverage := coverage_of(rows)) and "damage" not in coverage.tables:
+        damaged = "null"
     return {
         "topics": objects(
             rows,
             "select t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
             "t.cleanup_policy, (select sum(live_records) from partitions as p "
-            "where p.topic = t.topic) as live_records, (select count(distinct d.partition) "
-            "from damage as d where d.topic = t.topic) as damaged "
+            f"where p.topic = t.topic) as live_records, {damaged} as damaged "
             f"from topics as t order by t.topic limit {LINES}",
         ),
         "topics_total": total(rows, "select count(*) from topics"),
@@ -180,5 +202,5 @@ def _groups(rows: Rows) -> Object:
             f"order by g.group_name limit {LINES}",
         ),
         "groups_total": total(rows, "select count(*) from consumer_groups"),
-        "recovered": bool(total(rows, "select ready from consumer_recovery")),
+        "recovered": recovered(rows),
     }

@@ -11,7 +11,7 @@ from typing import Any, Final
 from cursus.findings import FormatError
 from cursus.formats import record as codec
 from cursus.formats.record_generations import decode_any
-from inspect_db.documents import Object, findings_where, first, objects
+from inspect_db.documents import Object, findings_where, first, if_known, objects
 from inspect_db.functions import as_json
 from inspect_db.reading import (
     DEFAULT_LIMIT,
@@ -44,24 +44,26 @@ def record(rows: Rows, reader: EvidenceReader | None, file_id: int, position: in
         "from files where file_id = ?",
         (file_id,),
     )
-    if file is None or file["type"] != "file" or not 0 <= position <= file["size"]:
+    if file is None or file["type"] != "file" or not 0 <= position <= (file["size"] or 0):
         return None
     address = (file_id, position)
     known = first(rows, "select * from records where file_id = ? and position = ?", address)
     if known is not None:
         known.pop("payload", None)
-    frame = first(
-        rows,
-        "select transactional_id, kind, state, producer_epoch, revision, updated_at, "
-        "after_damage, length "
-        "from journal_frames where file_id = ? and position = ?",
-        address,
-    )
+    frame = None
+    if file["kind"] == "journal":
+        frame = first(
+            rows,
+            "select transactional_id, kind, state, producer_epoch, revision, updated_at, "
+            "after_damage, length "
+            "from journal_frames where file_id = ? and position = ?",
+            address,
+        )
     return {
         "file": file,
         "position": position,
         "record": known,
-        "consumer_record": _consumer(rows, file_id, position),
+        "consumer_record": if_known(lambda: _consumer(rows, file_id, position)),
         "journal_frame": frame,
         "neighbours": _neighbours(rows, file, position),
         "bytes": _bytes(rows, reader, file, position, _raw_length(frame)),
@@ -128,8 +130,8 @@ def _near(rows: Rows, table: str, file_id: int, position: int, *, back: bool) ->
 
 def _in_file(rows: Rows, file_id: int, position: int, *, back: bool) -> Object | None:
     """The nearest record before or after a position in a file."""
-    return _near(rows, "_record_rows", file_id, position, back=back) or _near(
-        rows, "consumer_records", file_id, position, back=back
+    return _near(rows, "_record_rows", file_id, position, back=back) or if_known(
+        lambda: _near(rows, "consumer_records", file_id, position, back=back)
     )
 
 

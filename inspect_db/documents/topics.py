@@ -9,7 +9,9 @@ from inspect_db.documents import (
     Object,
     findings_where,
     first,
+    if_known,
     objects,
+    partial_note,
     plain,
     total,
     uncommitted,
@@ -44,13 +46,13 @@ def topic(rows: Rows, name: SqlName) -> Object | None:
         f"select {_PARTITION} from partitions where topic = ? order by partition limit {PARTS}",
         (name,),
     )
-    if definition is None and not parts and not _named(rows, name):
+    if definition is None and not parts and not if_known(lambda: _named(rows, name)):
         return None
     sums = first(
         rows,
         "select count(*) as segments, coalesce(sum(size), 0) as bytes, "
-        "coalesce(sum(payload_bytes), 0) as payload_bytes, max(largest_record) as largest_record "
-        "from segments where topic = ?",
+        "iif(count(*), sum(payload_bytes), 0) as payload_bytes, "
+        "max(largest_record) as largest_record from segments where topic = ?",
         (name,),
     )
     return {
@@ -62,6 +64,14 @@ def topic(rows: Rows, name: SqlName) -> Object | None:
             rows, "select coalesce(sum(live_records), 0) from partitions where topic = ?", (name,)
         ),
         "sums": sums,
+        **(if_known(lambda: _groups(rows, name)) or {"groups": None, "groups_total": None}),
+        **findings_where(rows, "f.file_id in (select file_id from files where topic = ?)", (name,)),
+        **partial_note(rows),
+    }
+
+
+def _groups(rows: Rows, name: SqlName) -> Object:
+    return {
         "groups": objects(
             rows,
             "select group_name, state, epoch, partition_count from consumer_groups "
@@ -71,7 +81,6 @@ def topic(rows: Rows, name: SqlName) -> Object | None:
         "groups_total": total(
             rows, "select count(*) from consumer_groups where topic = ?", (name,)
         ),
-        **findings_where(rows, "f.file_id in (select file_id from files where topic = ?)", (name,)),
     }
 
 
@@ -113,33 +122,44 @@ def partition(rows: Rows, name: SqlName, number: int | str) -> Object | None:
             address,
         ),
         "segments_total": total(rows, f"select count(*) from segments as s where {where}", address),
-        "committed": objects(
-            rows,
-            "select group_name, committed_offset, unread, unreachable, place, disputed "
-            "from committed_offsets "
-            f"where topic = ? and partition = ? order by committed_offset limit {LINES}",
-            address,
-        ),
-        "damage": objects(
-            rows,
-            "select kind, first_offset, last_offset, records from damage "
-            f"where topic = ? and partition = ? order by first_offset limit {LINES}",
-            address,
-        ),
-        "damage_total": total(
-            rows, "select count(*) from damage where topic = ? and partition = ?", address
-        ),
-        "committed_total": total(
-            rows,
-            "select count(*) from committed_offsets where topic = ? and partition = ?",
-            address,
-        ),
-        **uncommitted(rows, "topic = ? and partition = ?", address),
+        **(if_known(lambda: _damage(rows, address)) or {"damage": None, "damage_total": None}),
+        **(if_known(lambda: _committed(rows, address)) or dict.fromkeys(_OF_GROUPS)),
+        **partial_note(rows),
         **findings_where(
             rows,
             "f.file_id in (select file_id from files where topic = ? and partition = ?)",
             address,
         ),
+    }
+
+
+def _damage(rows: Rows, address: tuple[SqlName, int | str]) -> Object:
+    source = "from damage where topic = ? and partition = ?"
+    return {
+        "damage": objects(
+            rows,
+            f"select kind, first_offset, last_offset, records {source} "
+            f"order by first_offset limit {LINES}",
+            address,
+        ),
+        "damage_total": total(rows, f"select count(*) {source}", address),
+    }
+
+
+_OF_GROUPS: Final = ("committed", "committed_total", "uncommitted", "uncommitted_total")
+
+
+def _committed(rows: Rows, address: tuple[SqlName, int | str]) -> Object:
+    source = "from committed_offsets where topic = ? and partition = ?"
+    return {
+        "committed": objects(
+            rows,
+            f"select group_name, committed_offset, unread, unreachable, place, disputed {source} "
+            f"order by committed_offset limit {LINES}",
+            address,
+        ),
+        "committed_total": total(rows, f"select count(*) {source}", address),
+        **uncommitted(rows, "topic = ? and partition = ?", address),
     }
 
 
@@ -163,6 +183,8 @@ def outline(rows: Rows, name: SqlName, number: int | str) -> Object:
     """The segments, damaged ranges and committed offsets that the diagram of a partition shows."""
     address = (name, number)
     where = f"where topic = ? and partition = ? order by {{}} limit {DRAWN}"
+    damage = f"select kind, first_offset, last_offset from damage {where.format('first_offset')}"
+    committed = f"select committed_offset from committed_offsets {where.format('committed_offset')}"
     return {
         "segments": objects(
             rows,
@@ -170,14 +192,6 @@ def outline(rows: Rows, name: SqlName, number: int | str) -> Object:
             f"compacted, seam from segments {where.format('state desc, base_offset')}",
             address,
         ),
-        "damage": objects(
-            rows,
-            f"select kind, first_offset, last_offset from damage {where.format('first_offset')}",
-            address,
-        ),
-        "committed": objects(
-            rows,
-            f"select committed_offset from committed_offsets {where.format('committed_offset')}",
-            address,
-        ),
+        "damage": if_known(lambda: objects(rows, damage, address)) or [],
+        "committed": if_known(lambda: objects(rows, committed, address)) or [],
     }

@@ -3,18 +3,18 @@
 -- occasion: will it start
 -- how to read: If `refuses` is 1, the directory contains live segments, so a broker refuses to
 --   start. `cursus-storage orphan archive` moves the directory out of the log directory and deletes
---   nothing. `last_commit` suggests when the topic was last used.
+--   nothing. `last_commit` suggests when the topic was last used. JSON reports have no times.
 select
     t.topic,
     sum(s.size) as bytes,
     sum(s.records) as records,
     max(s.state = 'live') as refuses,
-    (
+    case when (select code from findings where finding_id = 1) is not 'only_reports' then (
         select max(c.committed_at)
         from snapshots as c
         where c.topic = t.topic
           and c.state <> 'deleted'
-    ) as last_commit
+    ) end as last_commit
 from topics as t
 join segments as s on s.topic = t.topic
 where t.declared = 0

@@ -77,11 +77,16 @@ class Judgement:
 
 
 def judge(
-    path: sources.Named | sources.Source, config: StartupConfig | None = None, as_of: int = 0
+    path: sources.Named | sources.Source,
+    config: StartupConfig | None = None,
+    as_of: int = 0,
+    *,
+    topic: bool = False,
 ) -> Judgement:
     """The result of the startup check of any evidence, or the result stored in a database.
 
-    ``config`` and ``as_of`` do not apply to a database. Raises :class:`Failure`.
+    ``config`` and ``as_of`` do not apply to a database. Raises :class:`Failure`, also for a topic
+    folder unless ``topic`` is set.
     """
     with sources.opened(path) as source:
         if source.kind == "database":
@@ -94,7 +99,8 @@ def judge(
             from inspect_db.sources.report_replay import replay
 
             return Judgement.of_reports(source.name, replay(source.reports).findings, as_of)
-        with examined(source.location, config, as_of) as (_, plan):
+        location = source.files() if topic else source.log_directory()
+        with examined(location, config, as_of) as (_, plan):
             return Judgement.of(plan)
 
 

@@ -135,12 +135,7 @@ def judgement_of(
     with sources.opened(named) as source:
         if source.kind == "database":
             refuse_other_judgement()
-        if source.kind == "topic" and not topic:
-            raise Failure(
-                f"{source.instead}. One topic gives no verdict, but findings, build and salvage "
-                "read it"
-            )
-        return judging.judge(source, config, as_of)
+        return judging.judge(source, config, as_of, topic=topic)
 
 
 def refuse_other_judgement() -> None:

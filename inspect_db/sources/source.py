@@ -37,7 +37,7 @@ class Source:
     def log_directory(self) -> Location:
         """The location of a whole log directory. Raises :class:`Failure` for anything else."""
         if self.kind == "topic":
-            raise Failure(self.instead)
+            raise Failure(f"{self.instead} (findings, build and salvage also read one topic)")
         return self.files()
 
     def files(self) -> Location:

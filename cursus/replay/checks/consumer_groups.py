@@ -18,7 +18,7 @@ Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Final
 
 from cursus.findings import FormatError
@@ -78,7 +78,7 @@ class ConsumerReplay:
         self._lifecycles: dict[str, ConsumerRow] = {}
         self._highest: dict[str, int] = {}
         self._historical: dict[tuple[str, str, int], int] = {}
-        self._belongs = cache(self._expected_partition)
+        self._belongs = cache(partial(_snapshots_belong, partitions))
 
     # -- scan ----------------------------------------------------------------------
 
@@ -100,7 +100,7 @@ class ConsumerReplay:
         whole = in_order and records.last_offset < MAX_OFFSET
         split: list[Run] = []
         for run in records.runs():
-            if whole and self._belongs(offset_key(run.group, run.topic), partition):
+            if whole and self._belongs(run.group, run.topic, partition):
                 self._hold(run, "live", replayed=True)
             else:
                 split.append(run)
@@ -169,14 +169,16 @@ class ConsumerReplay:
             return
         self._expected[partition] = offset + 1
         if isinstance(item, Run):
-            self._check_partition(place, offset_key(item.group, item.topic))
+            if not self._belongs(item.group, item.topic, partition):
+                self._misplaced(place)
             self._hold(item, "live", replayed=True)
         else:
             row = self._row(item, "live")
             record = self._decoded(row, place, item.payload)
             if record is None:
                 return
-            self._check_partition(place, record.key())
+            if not _key_belongs(self.partitions, row.key, partition):
+                self._misplaced(place)
             self._lifecycle(row, place, record)
         if offset == MAX_OFFSET:
             text = (
@@ -248,20 +250,9 @@ class ConsumerReplay:
                 key = (old.group, old.topic, item.partition)
                 self._historical[key] = max(self._historical.get(key, 0), item.offset)
 
-    def _check_partition(self, place: Place, key: str) -> None:
-        if not self._belongs(key, place.segment.partition):
-            text = "no partition count assigns this key to this partition"
-            self._keeper.tell(place, "unexpected_partition", text)
-
-    def _expected_partition(self, key: str, partition: int) -> bool:
-        value = fnv1a64(key.encode())
-        most = max(self.partitions, INTERNAL_PARTITIONS)
-        if value % most == partition:
-            return True
-        # The declared number of partitions is from a file and can be very large. So limit the loop.
-        fewest = max(INTERNAL_PARTITIONS, partition + 1)
-        counts = range(fewest, min(most, _MOST_PARTITIONS) + 1)
-        return any(value % count == partition for count in counts)
+    def _misplaced(self, place: Place) -> None:
+        text = "no partition count assigns this key to this partition"
+        self._keeper.tell(place, "unexpected_partition", text)
 
     # -- candidates ------------------------------------------------------------------
 
@@ -438,6 +429,22 @@ class ConsumerReplay:
             facts |= {"revision": run.revision, **objection.facts}
             self._keeper.reject(self._place_of(held), objection.code, objection.text, **facts)
         return False
+
+
+def _snapshots_belong(partitions: int, group: str, topic: str, partition: int) -> bool:
+    return _key_belongs(partitions, offset_key(group, topic).encode(), partition)
+
+
+def _key_belongs(partitions: int, key: bytes, partition: int) -> bool:
+    """Is ``partition`` right for this key, now or when the topic had fewer ``partitions``?"""
+    value = fnv1a64(key)
+    most = max(partitions, INTERNAL_PARTITIONS)
+    if value % most == partition:
+        return True
+    # The declared number of partitions is from a file and can be very large. So limit the loop.
+    fewest = max(INTERNAL_PARTITIONS, partition + 1)
+    counts = range(fewest, min(most, _MOST_PARTITIONS) + 1)
+    return any(value % count == partition for count in counts)
 
 
 def _replayed(held: Held) -> bool:

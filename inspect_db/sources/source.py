@@ -37,7 +37,8 @@ class Source:
     def log_directory(self) -> Location:
         """The location of a whole log directory. Raises :class:`Failure` for anything else."""
         if self.kind == "topic":
-            raise Failure(f"{self.instead} (findings, build and salvage also read one topic)")
+            hint = "" if self.within else ". findings, build and salvage also read one topic"
+            raise Failure(self.instead + hint)
         return self.files()
 
     def files(self) -> Location:

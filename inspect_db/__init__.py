@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -28,9 +28,10 @@ if TYPE_CHECKING:
 # only when it is called.
 
 
-def build(log_dir: Path, database: Path, **options: Any) -> BuildResult:
+def build(log_dir: Path | Sequence[Path], database: Path, **options: Any) -> BuildResult:
     """Build a database from a log directory, as ``inspect-db build`` does.
 
+    ``log_dir`` can also be an archive, a topic folder, a JSON report, or a list of reports.
     ``options`` are fields of :class:`inspect_db.load.BuildOptions`. ``as_of`` defaults to
     the current time. Raises :class:`inspect_db.failure.Failure`.
     """
@@ -39,7 +40,8 @@ def build(log_dir: Path, database: Path, **options: Any) -> BuildResult:
 
     now = timestamps.from_unix_ns(time.time_ns())
     chosen = load.BuildOptions(**{"as_of": now} | options)
-    return load.build(os.fspath(log_dir), os.fspath(database), chosen)
+    paths = [log_dir] if isinstance(log_dir, str | os.PathLike) else log_dir
+    return load.build([os.fspath(path) for path in paths], os.fspath(database), chosen)
 
 
 def open(

@@ -80,6 +80,7 @@ _REPORTED: Final = _Part(
         ("_histories", "key"),
         ("_consumer_records", "committed_at key"),
         ("consumer_records", "length key payload"),
+        ("snapshot_runs", "first_committed_at"),
         ("lifecycle_records", "written_at length"),
         ("group_lives", "began ended last_commit"),
         ("committed_offsets", "committed_at"),

@@ -22,6 +22,7 @@ from typing import Final
 
 import apsw
 
+from inspect_db.coverage import lacking
 from inspect_db.database import PACKED_TABLES, as_stored, described, schema_objects
 from inspect_db.values import SqlValue
 
@@ -44,7 +45,11 @@ def table_digests(connection: apsw.Connection) -> Iterator[tuple[str, int, str]]
     """The name, number of rows and digest of each table, sorted by name."""
     with as_stored(connection) as stored:
         for table, columns in sorted(_covered(stored).items()):
-            yield (table, *_digest(stored, table, columns))
+            try:
+                yield (table, *_digest(stored, table, columns))
+            except apsw.SQLError as error:
+                if lacking(error) is None:  # otherwise, the evidence had nothing for this view
+                    raise
 
 
 def _covered(connection: apsw.Connection) -> dict[str, list[str]]:
@@ -71,7 +76,8 @@ def _covered(connection: apsw.Connection) -> dict[str, list[str]]:
         if table in schema_objects()
     }
     # The files that the broker writes at startup include the current time.
-    found["recovery_actions"] = [it for it in found.get("recovery_actions", ()) if it != "detail"]
+    if "recovery_actions" in found:
+        found["recovery_actions"].remove("detail")
     return found
 
 

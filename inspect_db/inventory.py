@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final
 
 from cursus.evidence.walk import LogDirectory
 from cursus.layout import INTERNAL_TOPIC, FileKind, file_class
-from inspect_db import judging
+from inspect_db import sources
 from inspect_db.database import reading
 from inspect_db.failure import Failure
 from inspect_db.reading import Rows, open_directory
-from inspect_db.values import DIGITS, from_name, from_number
+from inspect_db.values import DIGITS, from_name, from_number, from_number_or_none
+
+if TYPE_CHECKING:
+    from inspect_db.sources.reports import Reports
 
 COLUMNS: Final = (
     *("path", "type", "kind", "class", "size", "mtime_ns", "mode"),
@@ -20,13 +24,32 @@ COLUMNS: Final = (
 _WITHOUT_RECORDS: Final = b'\n  "consumer_metadata_records": null'
 
 
-def inventory(path: str) -> list[dict[str, Any]]:
-    """The inventory of a log directory or of a database. Raises :class:`Failure`."""
-    if judging.is_database(path):
-        with reading(path) as rows:
-            return list(stored_entries(rows))
-    with open_directory(path) as evidence:
-        return list(entries(evidence))
+def inventory(path: sources.Named | sources.Source) -> list[dict[str, Any]]:
+    """The inventory of any evidence, or of a database. Raises :class:`Failure`.
+
+    JSON reports list only segments, and not their modes.
+    """
+    with sources.opened(path) as source:
+        if source.kind == "database":
+            with reading(source.name) as rows:
+                return list(stored_entries(rows))
+        if source.reports is not None:
+            return _reported_entries(source.reports)
+        with open_directory(source.location) as evidence:
+            return list(entries(evidence))
+
+
+def _reported_entries(reports: Reports) -> list[dict[str, Any]]:
+    if not reports.has_inventory:
+        raise Failure("the files are listed in the output of `cursus-storage manifest inspect`")
+    found = []
+    for topic, partition in reports.partitions():
+        for item in partition.all_segments:
+            kind = FileKind.DELETED_LOG if item.state == "deleted" else FileKind.SEGMENT_LOG
+            file = (item.path, "file", kind.value, file_class(kind).value, item.size)
+            rest = (item.modified_unix_nano, None, topic, partition.id, item.base_offset)
+            found.append(dict(zip(COLUMNS, file + rest, strict=True)))
+    return sorted(found, key=itemgetter("path"))
 
 
 def entries(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
@@ -59,8 +82,8 @@ def stored_entries(rows: Rows) -> Iterator[dict[str, Any]]:
             "kind": kind,
             "class": class_,
             "size": size,
-            "mtime_ns": from_number(mtime),
-            "mode": f"{mode:04o}",
+            "mtime_ns": from_number_or_none(mtime),
+            "mode": None if mode is None else f"{mode:04o}",
             "topic": from_name(topic) if topic is not None and kind != "unknown" else None,
             "partition": _name_number(partition),
             "base_offset": _name_number(base),

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 from cursus.evidence import folder, looking
 from cursus.evidence.location import Location
@@ -141,7 +142,8 @@ def stored_judgement(rows: Rows) -> Judgement:
     if later_release.signs(findings):  # earlier releases stored the advice to empty the directory
         findings = tuple(map(later_release.advised, findings))
     steps = rows.execute("select step, name, outcome from recovery_steps order by step")
-    actions, holds_something = (), True
+    actions: Iterable[Any] = ()
+    holds_something = True
     if coverage_of(rows) is None:
         actions = rows.execute(
             "select step, kind, path, position, message, detail from recovery_actions "

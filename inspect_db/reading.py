@@ -26,6 +26,7 @@ from typing import Any, Final, Protocol
 
 from cursus.evidence.files import EvidenceFile
 from cursus.evidence.folder import require_log_directory
+from cursus.evidence.location import Location
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats import record as codec
@@ -51,13 +52,14 @@ class Rows(Protocol):
         """Run one statement. The result has ``fetchone`` and ``fetchall``."""
 
 
-def open_directory(log_dir: str, *, walk: bool = True) -> LogDirectory:
+def open_directory(log_dir: str | Location, *, walk: bool = True) -> LogDirectory:
     """Open a log directory for inspection, without changing it. Raises :class:`Failure`.
 
     If ``walk`` is false, the files in the directory are not listed.
     """
     try:
-        require_log_directory(log_dir)
+        if isinstance(log_dir, str):
+            require_log_directory(log_dir)
         return LogDirectory.at(log_dir, walk=walk)
     except LogDirectoryError as error:
         raise Failure.of(error) from None
@@ -71,7 +73,7 @@ class EvidenceReader:
     reader.
     """
 
-    def __init__(self, log_dir: str) -> None:
+    def __init__(self, log_dir: str | Location) -> None:
         self.log_dir = log_dir
         self._directory: LogDirectory | None = None
 

@@ -11,7 +11,13 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.formats.terminal import counted
-from inspect_db.cli.options import PATH, as_of_option, config_option, output_option, records_option
+from inspect_db.cli.options import (
+    as_of_option,
+    config_option,
+    evidence_argument,
+    output_option,
+    records_option,
+)
 from inspect_db.cli.output import say
 
 if TYPE_CHECKING:
@@ -38,7 +44,7 @@ def _progress() -> Iterator[Callable[[int, int], None] | None]:
 
 
 @click.command("build")
-@click.argument("log_dir", type=PATH)
+@evidence_argument
 @output_option
 @records_option
 @click.option(
@@ -67,7 +73,7 @@ def _progress() -> Iterator[Callable[[int, int], None] | None]:
 @as_of_option
 @config_option
 def command(
-    log_dir: str,
+    log_dir: tuple[str, ...],
     output: str,
     records: RecordsMode,
     payload_bytes: int,
@@ -80,6 +86,8 @@ def command(
 ) -> None:
     """Load LOG_DIR into a SQLite database.
 
+    LOG_DIR can also be a tar or zip archive, a topic folder, or JSON reports of `cursus-storage`.
+
     An existing DATABASE is replaced when the new database is complete. The command does not write
     to LOG_DIR.
 
@@ -88,6 +96,7 @@ def command(
       inspect-db build /var/lib/cursus -o DATABASE
     """
     from cursus.replay import later_release
+    from inspect_db.coverage import coverage_of
     from inspect_db.database import reading
     from inspect_db.judging import later_formats
     from inspect_db.load import BuildOptions, build
@@ -95,10 +104,12 @@ def command(
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
     with _progress() as progress:
         result = build(log_dir, output, options, progress)
-    if result.verdict == "refuses":
+    if result.verdict in {"refuses", "undetermined"}:
         with reading(output) as rows:
             if later := later_formats(rows):
                 say(later_release.notice(later))
+            if coverage := coverage_of(rows):
+                say(f"note: {coverage.note}")
     if result.full:
         say(f"{output}: a full build, since {result.full}")
     records_read = counted(result.records, "record")

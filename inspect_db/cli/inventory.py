@@ -5,18 +5,18 @@ from __future__ import annotations
 import click
 
 from cursus.formats.terminal import counted
-from inspect_db.cli.options import PATH
+from inspect_db.cli.options import evidence_argument
 from inspect_db.cli.output import Format, format_options, say, write_rows
 
 
 @click.command("inventory")
-@click.argument("log_dir", type=PATH)
+@evidence_argument
 @format_options
-def command(log_dir: str, form: Format) -> None:
+def command(log_dir: tuple[str, ...], form: Format) -> None:
     """List the files and directories in LOG_DIR and their kinds.
 
-    LOG_DIR can also be a database. `cursus-storage manifest inspect` prints the inventory in the
-    format of the original broker.
+    LOG_DIR can also be an archive, a topic folder, a JSON inventory, or a database.
+    `cursus-storage manifest inspect` prints the inventory in the format of the original broker.
 
     \b
     Example:

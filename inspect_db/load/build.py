@@ -12,45 +12,72 @@ import os
 import re
 import secrets
 import shutil
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from typing import Final, NoReturn
 
 import apsw
 
-from cursus.evidence.folder import require_log_directory
 from cursus.evidence.looking import Looks, until_certain
 from cursus.evidence.walk import LogDirectoryError
+from inspect_db import sources
+from inspect_db.coverage import coverage_of
 from inspect_db.database import NO_TEMPORARY_SPACE, built_from, is_database_file
+from inspect_db.failure import Failure
 from inspect_db.load.fill import fill
+from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
+from inspect_db.load.partial import restrict
+from inspect_db.load.writer import open_for_writing
 
 #: A file system counts as full if it has no more than this number of free bytes.
 _ENOUGH: Final = 1 << 20
 
 
 def build(
-    log_dir: str, destination: str, options: BuildOptions, progress: Progress | None = None
+    log_dir: sources.Named | sources.Source,
+    destination: str,
+    options: BuildOptions,
+    progress: Progress | None = None,
 ) -> BuildResult:
     """Build a database of ``log_dir`` at ``destination``. Raises :class:`BuildError`.
 
-    If the build fails or is interrupted, an older database at ``destination`` is unchanged, and no
-    new files remain.
+    ``log_dir`` is any evidence that :func:`inspect_db.sources.opened` accepts. If the build fails
+    or is interrupted, an older database at ``destination`` is unchanged, and no new files remain.
     """
     target = os.path.abspath(destination)
-    _check_destination(log_dir, target)
-    if not options.force:
-        _check_origin(log_dir, target)
+    _check_destination(target)
+    with ExitStack() as stack:
+        try:
+            source = stack.enter_context(sources.opened(log_dir))
+        except Failure as error:
+            raise BuildError(str(error)) from None
+        if source.kind == "database":
+            raise BuildError(f"{source.name} is a database already; name the log directory")
+        _check_outside(source, target)
+        if not options.force:
+            _check_origin(source.name, target)
+        return _build(source, target, options, progress)
+
+
+def _build(
+    source: sources.Source, target: str, options: BuildOptions, progress: Progress | None
+) -> BuildResult:
     folder, base = os.path.split(target)
     unfinished = os.path.join(folder, f".{base}.building-{os.getpid()}-{secrets.token_hex(4)}")
     try:
-        require_log_directory(log_dir)
         _remove_abandoned(target)
 
         def look(looks: Looks) -> BuildResult:
             _remove(unfinished)
-            return fill(log_dir, target, unfinished, options, progress, looks)
+            if source.reports is not None:
+                return fill_from_reports(source.reports, source.name, target, unfinished, options)
+            return fill(source.location, target, unfinished, options, progress, looks)
 
         result = until_certain(look)
+        if source.kind != "directory":
+            _restrict(unfinished)
+            result = replace(result, bytes=os.path.getsize(unfinished))
         _publish(unfinished, target)
     except apsw.Error as error:
         _failed(target, error)
@@ -61,6 +88,13 @@ def build(
     finally:
         _remove(unfinished)
     return result
+
+
+def _restrict(unfinished: str) -> None:
+    with closing(open_for_writing(unfinished)) as connection:
+        coverage = coverage_of(connection)
+        assert coverage is not None
+        restrict(connection, coverage)
 
 
 def _failed(target: str, error: apsw.Error) -> NoReturn:
@@ -75,7 +109,20 @@ def _failed(target: str, error: apsw.Error) -> NoReturn:
     raise BuildError(f"{target}: the database cannot be written ({error})") from None
 
 
-def _check_destination(log_dir: str, target: str) -> None:
+def _check_outside(source: sources.Source, target: str) -> None:
+    if source.kind == "reports":
+        return
+    folder, name = os.path.split(target)
+    inside = os.path.realpath(source.within or source.name)
+    for place in (os.path.join(os.path.realpath(folder), name), target):
+        if os.path.commonpath([inside, os.path.realpath(place)]) == inside:
+            raise BuildError(
+                f"{target} is inside the log directory; nothing is ever written there: "
+                "choose another place"
+            )
+
+
+def _check_destination(target: str) -> None:
     folder = os.path.dirname(target)
     if not os.path.isdir(folder):
         raise BuildError(f"{folder}: no such directory")
@@ -83,13 +130,6 @@ def _check_destination(log_dir: str, target: str) -> None:
         target.encode()
     except UnicodeEncodeError:
         raise BuildError(f"{target}: SQLite needs a path in UTF-8; name another file") from None
-    inside = os.path.realpath(log_dir)
-    for place in (os.path.join(os.path.realpath(folder), os.path.basename(target)), target):
-        if os.path.commonpath([inside, os.path.realpath(place)]) == inside:
-            raise BuildError(
-                f"{target} is inside the log directory; nothing is ever written there: "
-                "choose another place"
-            )
     if os.path.isdir(target):
         raise BuildError(f"{target} is a directory; name a file")
     if os.path.lexists(target):

@@ -76,7 +76,8 @@ def _read(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: bool) ->
     blocks = read_blocks(evidence, entry, whole=hashes)
     if blocks is None:
         return Content()
-    if hashes:
+    # Without digests, a later read would compare the inode, which every unpacked copy changes.
+    if hashes or evidence.location.is_copy:
         writer.insert("_file_blocks", blocks.rows(entry.path))
     return Content(blocks.content if wanted else None, blocks.whole)
 

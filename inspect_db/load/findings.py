@@ -12,13 +12,14 @@ from cursus.catalogue import FINDINGS
 from cursus.findings import Finding, finding
 from cursus.formats import timestamps
 from cursus.replay.plan import Plan
+from cursus.replay.verdict_text import Judged
 from inspect_db.database import SCHEMA_VERSION
 from inspect_db.load.options import BuildOptions, config_text
 from inspect_db.load.writer import Row, Writer
 from inspect_db.verdict import finding_row, outcome_json
 
 
-def load_findings(writer: Writer, judged: Plan) -> None:
+def load_findings(writer: Writer, judged: Judged) -> None:
     """Write the catalogue, the steps and actions of the plan, and every finding."""
     writer.insert(
         "finding_codes",
@@ -86,7 +87,7 @@ def load_changes(
 def load_build(
     writer: Writer,
     options: BuildOptions,
-    judged: Plan,
+    judged: Judged,
     inventory: bytes | None,
     refusal: str | None,
     changed: int,

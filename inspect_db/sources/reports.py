@@ -226,7 +226,7 @@ def read_reports(files: Sequence[Location]) -> Reports:
             topics = orphans if inventory is None else topics
     return Reports(
         names=tuple(item.name for item in files),
-        inventory=inventory and canonical_json.pretty(msgspec.to_builtins(inventory)),
+        inventory=canonical_json.pretty(msgspec.to_builtins(inventory)) if inventory else None,
         declared=(inventory.manifest_topics or ())
         if inventory and inventory.manifest_present
         else None,

@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from inspect_db.judging import Judgement, stored_judgement
 from inspect_db.queries_catalogue import execute, get, run
-from inspect_db.questions import questioned
+from inspect_db.questions import questioned, require_known
 from inspect_db.values import SIGNED_MAX, SqlValue, number
 
 
@@ -30,7 +30,7 @@ class Answer:
 class Database:
     """A database that is open for reading.
 
-    ``evidence`` is the log directory from which ``payload()`` and similar functions read records.
+    ``evidence`` is the log directory or archive that ``payload()`` and similar functions read.
     ``attached`` maps SQL names to the paths of other databases. Every method can raise
     :class:`inspect_db.failure.Failure`.
     """
@@ -56,6 +56,7 @@ class Database:
             key: number(value) if isinstance(value, int) and value > SIGNED_MAX else value
             for key, value in values.items()
         }
+        require_known(self._connection, statement)
         columns, rows = execute(self._connection, statement, stored)
         return Answer(columns, list(rows))
 

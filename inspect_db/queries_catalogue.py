@@ -31,6 +31,7 @@ from typing import Any, Final, Literal
 import apsw
 
 from cursus.formats import timestamps
+from inspect_db.coverage import coverage_of, lacking
 from inspect_db.database import (
     NO_TEMPORARY_SPACE,
     SCHEMA_VERSION,
@@ -291,6 +292,9 @@ def run(
 
 def _check(connection: apsw.Connection, query: NamedQuery, schema: str) -> None:
     """Raise :class:`QueryError` if the database lacks data that the query needs."""
+    coverage = coverage_of(connection, schema)
+    if coverage and (refusal := coverage.refusal(query.name)):
+        raise QueryError(refusal if schema == "main" else f"{schema}: {refusal}")
     ((records, payload_bytes, version),) = connection.execute(
         f"select records, payload_bytes, schema_version from {schema}.build"
     ).fetchall()
@@ -303,6 +307,9 @@ def _check_names(connection: apsw.Connection, given: Mapping[str, SqlValue]) -> 
     """Raise :class:`QueryError` if a name does not exist in the database."""
     for parameter, value in given.items():
         what, names = _NAMED[parameter]
+        if coverage := coverage_of(connection):
+            selects = names.split(" union ")
+            names = " union ".join(it for it in selects if it.split()[-1] in coverage.tables)
         known_names = f"with known(name) as ({names}) select name from known"
         found = connection.execute(f"{known_names} where name = ?", (value,))
         if found.fetchone() is None:
@@ -362,4 +369,4 @@ def _rows(rows: Iterator[tuple[SqlValue, ...]]) -> Iterator[tuple[SqlValue, ...]
 def _failed(error: Exception) -> QueryError:
     if isinstance(error, apsw.FullError):  # temporary files have filled the disk
         return QueryError(NO_TEMPORARY_SPACE)
-    return QueryError(str(error))
+    return QueryError(lacking(error) or str(error))

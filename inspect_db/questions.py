@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 
 import apsw
 
-from inspect_db import functions
+from inspect_db import functions, sources
+from inspect_db.coverage import statement_refusal
 from inspect_db.database import reading
-from inspect_db.queries_catalogue import attach
+from inspect_db.queries_catalogue import QueryError, attach
 from inspect_db.reading import EvidenceReader, open_directory
 
 
@@ -32,11 +33,21 @@ def questioned(
         yield connection
 
 
-def _reader(log_dir: str | None) -> closing[EvidenceReader] | nullcontext[None]:
+@contextmanager
+def _reader(log_dir: str | None) -> Iterator[EvidenceReader | None]:
     if log_dir is None:
-        return nullcontext()
-    open_directory(log_dir, walk=False).close()
-    return closing(EvidenceReader(log_dir))
+        yield None
+        return
+    with sources.opened(log_dir) as source:
+        open_directory(source.files(), walk=False).close()
+        with closing(EvidenceReader(source.files())) as reader:
+            yield reader
+
+
+def require_known(connection: apsw.Connection, sql: str) -> None:
+    """Raise :class:`QueryError` if a statement of a user needs more than the evidence had."""
+    if refusal := statement_refusal(connection, sql):
+        raise QueryError(refusal)
 
 
 def _allow(operation: int, *_: object) -> int:

@@ -5,11 +5,16 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import os
+import re
 import socket
 import sqlite3
-from contextlib import closing
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any, Final
 
+from cursus.formats import timestamps
+from inspect_db import sources
 from inspect_db.database import open_database
 from inspect_db.failure import Failure
 from inspect_db.reading import open_directory
@@ -26,7 +31,44 @@ def check(database: str, evidence: str | None) -> None:
     """Check that the database and the log directory can be opened. Raises :class:`Failure`."""
     open_database(database).close()
     if evidence is not None:
-        open_directory(evidence, walk=False).close()
+        open_directory(sources.kept(evidence).files(), walk=False).close()
+
+
+@contextmanager
+def database_of(named: Sequence[str], evidence: str | None) -> Iterator[str]:
+    """The path of the named database, or of a temporary one. Raises :class:`Failure`."""
+    with ExitStack() as until_end:
+        with ExitStack() as until_built:
+            if list(named) == [evidence]:
+                source = sources.kept(named[0])  # unpack an archive only once
+            else:
+                source = until_built.enter_context(sources.opened(named))
+            path = named[0] if source.kind == "database" else _built(source, until_end)
+        yield path
+
+
+def _built(source: sources.Source, stack: ExitStack) -> str:
+    from inspect_db.load import BuildError, BuildOptions, build
+    from inspect_db.sources.unpacking import private_folder
+
+    # Datasette puts the name of the file into every URL.
+    stem = os.path.basename(source.archive or source.name).lstrip(".").partition(".")[0]
+    name = re.sub(r"[^A-Za-z0-9-]+", "-", stem)[:60].strip("-") or "evidence"
+    path = os.path.join(stack.enter_context(private_folder()), f"{name}.db")
+    try:
+        build(source, path, BuildOptions(timestamps.from_unix_ns(time.time_ns())))
+    except BuildError as error:
+        raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
+    return path
+
+
+def require_datasette() -> None:
+    """Raise :class:`Failure` if Datasette is missing."""
+    if importlib.util.find_spec("datasette") is None:
+        raise Failure(
+            "Datasette is not installed; install this program with its extra 'serve': "
+            "pip install '/path/to/checkout[serve]'"
+        )
 
 
 def limit_memory() -> None:
@@ -42,11 +84,7 @@ def instance(database: str, evidence: str | None, base_url: str = "/") -> Any:
     The path in ``evidence`` is stored in an environment variable, so that Datasette shows only the
     name of the variable.
     """
-    if importlib.util.find_spec("datasette") is None:
-        raise Failure(
-            "Datasette is not installed; install this program with its extra 'serve': "
-            "pip install '/path/to/checkout[serve]'"
-        )
+    require_datasette()
     # Import the application before the handler. Otherwise, Datasette does not register the handler.
     application = importlib.import_module("datasette.app")
     handler = importlib.import_module("datasette.handle_exception")

@@ -82,8 +82,9 @@ def command(
     if (name is None) == (sql is None):
         raise click.UsageError("give either the name of a query or --sql")
     values = parameters(given)
+    from inspect_db.coverage import coverage_of
     from inspect_db.queries_catalogue import get, run
-    from inspect_db.questions import questioned
+    from inspect_db.questions import questioned, require_known
     from inspect_db.sql_parameters import execute_typed
 
     with questioned(database, evidence, parameters(attached)) as connection:
@@ -91,8 +92,12 @@ def command(
             query = get(name, deprecated_columns=form in {"json", "jsonl", "csv"})
             columns, rows = run(connection, query, values)
         else:
+            require_known(connection, sql or "")
             columns, rows = execute_typed(connection, sql or "", values)
         count = write_rows(columns, rows, form)
+        if coverage := coverage_of(connection):
+            sys.stdout.flush()
+            say(f"note: {coverage.note}")
     if form == "table":
         sys.stdout.flush()  # print the count after the table, even in a pipe
         say(counted(count, "row"))

@@ -13,12 +13,12 @@ from inspect_db.cli.output import say
 
 
 @click.command("serve")
-@click.argument("database", type=PATH)
+@click.argument("database", type=PATH, nargs=-1, required=True, metavar="DATABASE")
 @click.option(
     "--evidence",
     metavar="LOG_DIR",
     type=PATH,
-    help="Read records from this directory. By default, no records are read.",
+    help="Read records from this directory or archive. By default, no records are read.",
 )
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
@@ -35,8 +35,13 @@ from inspect_db.cli.output import say
     metavar="PATH",
     help="Path at which a proxy serves the pages.",
 )
-def command(database: str, evidence: str | None, host: str, port: int, base_url: str) -> None:
+def command(
+    database: tuple[str, ...], evidence: str | None, host: str, port: int, base_url: str
+) -> None:
     """Show a database in a browser, with Datasette.
+
+    Instead of DATABASE, you can name anything that `inspect-db build` accepts. The command then
+    builds a temporary database.
 
     This command prints the address on stderr and runs until Ctrl-C. The pages have no login, so
     anyone who can connect to the port can read the database and the records. Listen only on this
@@ -50,8 +55,18 @@ def command(database: str, evidence: str | None, host: str, port: int, base_url:
         raise click.UsageError("--base-url must begin and end with /")
     from inspect_db import serving
 
-    serving.check(database, evidence)
-    evidence = os.path.abspath(evidence) if evidence is not None else None
+    serving.require_datasette()
+    with serving.database_of(database, evidence) as path:
+        serving.check(path, evidence)
+        evidence = os.path.abspath(evidence) if evidence is not None else None
+        _serve(path, ", ".join(database), evidence, host, port, base_url)
+
+
+def _serve(
+    database: str, named: str, evidence: str | None, host: str, port: int, base_url: str
+) -> None:
+    from inspect_db import serving
+
     folder, name = os.path.split(os.path.abspath(database))
     os.chdir(folder)  # Datasette then shows only the name of the file, not its path
     serving.limit_memory()
@@ -62,7 +77,7 @@ def command(database: str, evidence: str | None, host: str, port: int, base_url:
     with serving.listen(host, port) as waiting:
         shown = f"[{host}]" if ":" in host else host
         page = f"http://{shown}:{waiting.getsockname()[1]}{serving.home(datasette)}"
-        say(f"serving {database} at {page} (Ctrl-C ends it)")
+        say(f"serving {named} at {page} (Ctrl-C ends it)")
         config = uvicorn.Config(
             datasette.app(), log_level="warning", lifespan="on", server_header=False
         )

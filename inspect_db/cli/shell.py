@@ -60,9 +60,12 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     Example:
       inspect-db shell DATABASE --evidence /var/lib/cursus
     """
+    from inspect_db.coverage import coverage_of
     from inspect_db.questions import questioned
 
     with questioned(database, evidence, parameters(attached)) as connection:
+        if coverage := coverage_of(connection):
+            say(f"note: {coverage.note}")
         shell = Shell(connection)
         if not sys.stdin.isatty():
             shell.run(_piped())
@@ -119,11 +122,13 @@ class Shell:
     def _answer(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
         from inspect_db.queries_catalogue import QueryError, execute
+        from inspect_db.questions import require_known
 
         try:
             if text.startswith("."):
                 self._command(*text.split())
             else:
+                require_known(self._connection, text)
                 write_rows(*execute(self._connection, text), self._form, whole=".wide")
         except (QueryError, click.UsageError) as error:
             say(f"error: {error}{_pasted(text)}")

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from inspect_db import database as database_files
-from inspect_db import functions
+from inspect_db import functions, sources
 from inspect_db.database import READABLE_VERSIONS
 from inspect_db.datasette.addresses import typed_name
 from inspect_db.datasette.connections import (
@@ -25,6 +25,7 @@ from inspect_db.datasette.connections import (
     Signature,
     signature,
 )
+from inspect_db.failure import Failure
 from inspect_db.queries_catalogue import QueryError, integer, moment
 from inspect_db.reading import EvidenceReader, ReadRefused
 from inspect_db.values import SqlValue
@@ -104,10 +105,7 @@ def prepare(connection: Any, datasette: Any, name: str) -> None:
     # If another file has replaced one of our databases, the limits still apply.
     if not isinstance(database, EvidenceDatabase) and database_version(database.path) is None:
         return
-    evidence = evidence_of(datasette, name)
-    functions.register(
-        connection, EvidenceReader(evidence) if evidence else None, partial(_create, connection)
-    )
+    functions.register(connection, reader_of(datasette, name), partial(_create, connection))
     _create(connection, "cursus_name", given_name, 1)
     _create(connection, "cursus_time", given_time, 1)
     _create(connection, "cursus_number", given_number, 2)
@@ -122,6 +120,17 @@ def evidence_of(datasette: Any, name: str) -> str | None:
     config = datasette.plugin_config(PLUGIN, database=name) or {}
     evidence = config.get("evidence")
     return str(evidence) if evidence else None
+
+
+def reader_of(datasette: Any, name: str) -> EvidenceReader | None:
+    """A new reader for the evidence of this database. The evidence can be an archive."""
+    evidence = evidence_of(datasette, name)
+    if evidence is None:
+        return None
+    try:
+        return EvidenceReader(sources.kept(evidence).files())
+    except Failure:
+        return EvidenceReader(evidence)  # pages still work, and each read reports the problem
 
 
 def _create(connection: Any, name: str, function: Callable[..., Any], arguments: int) -> None:

@@ -27,6 +27,7 @@ from cursus import __version__
 from cursus.formats.display import safe_text
 from inspect_db import verdict
 from inspect_db.compat.page_keys import add_old_keys
+from inspect_db.coverage import lacking
 from inspect_db.datasette import databases, drawing, releases
 from inspect_db.datasette.addresses import addresses_in, decode
 from inspect_db.datasette.show import FILTERS, finalize
@@ -34,7 +35,7 @@ from inspect_db.documents import Object, groups, overview, records, topics
 from inspect_db.failure import Failure
 from inspect_db.inventory import reference_inventory
 from inspect_db.judging import stored_judgement
-from inspect_db.reading import EvidenceReader, Rows
+from inspect_db.reading import Rows
 from inspect_db.values import DIGITS, number
 
 HEADERS: Final = {
@@ -175,6 +176,8 @@ def _on_database(view: View) -> Callable[..., Any]:
         except _Absent as absent:
             return refusal(datasette, request.path, str(absent), absent.status)
         except sqlite3.Error as error:
+            if lacked := lacking(error):
+                return refusal(datasette, request.path, lacked, 404)
             late = str(error) == "interrupted"
             message = "this took too long and was ended" if late else f"SQLite says: {error}"
             return refusal(datasette, request.path, message, 503)
@@ -264,8 +267,7 @@ def _partition(page: Page) -> Any:
 
 
 def _record(page: Page) -> Any:
-    evidence = databases.evidence_of(page.datasette, page.database.name)
-    reader = EvidenceReader(evidence) if evidence else None
+    reader = databases.reader_of(page.datasette, page.database.name)
     try:
         found = records.record(page.rows, reader, page.number("file"), page.number("position"))
     except OverflowError:

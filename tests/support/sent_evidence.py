@@ -1,0 +1,73 @@
+"""Evidence in the forms in which people send it."""
+
+import io
+import os
+import tarfile
+import tempfile
+import zipfile
+from contextlib import redirect_stdout
+
+import pytest
+
+from cursus.cli import storage
+from inspect_db.cli.program import run
+from support import database_help as help_
+
+CAPTURES = [name for name in help_.FIXTURES if (help_.ROOT / name / "expected.json").exists()]
+#: The large captures take seconds.
+EACH_CAPTURE = [
+    pytest.param(name, marks=[pytest.mark.slow] * name.startswith("shop")) for name in CAPTURES
+]
+INNER = "support/host-1/var/lib/cursus"
+REPORTS = {
+    "inventory.json": "manifest",
+    "consumer-records.json": "consumer-metadata",
+    "orphans.json": "orphan",
+}
+
+
+@pytest.fixture
+def private(tmp_path, monkeypatch):
+    """The temporary folder of the commands. It must be empty afterwards."""
+    folder = tmp_path / "private-tmp"
+    folder.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(folder))
+    yield folder
+    assert not list(folder.iterdir())
+
+
+def said(capsys, *words):
+    """The exit code, stdout and stderr of a command, which never names the private folder."""
+    capsys.readouterr()
+    code = run([str(word) for word in words])
+    out, err = capsys.readouterr()
+    assert "inspect-db-private" not in out + err
+    return code, out, err
+
+
+def tarred(path, folders, mode="w"):
+    """``folders`` maps names in the archive to folders."""
+    with tarfile.open(path, mode, **({"compresslevel": 1} if "gz" in mode else {})) as archive:
+        for name, folder in folders.items():
+            archive.add(folder, name)
+    return path
+
+
+def zipped(path, folders):
+    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, False, 1, strict_timestamps=False) as to:
+        for name, folder in folders.items():
+            for item in (folder, *folder.rglob("*")):
+                to.write(item, os.path.join(name, item.relative_to(folder)))
+    return path
+
+
+def write_reports(log_dir, folder, encoding="utf-8"):
+    """Write the reports that ``cursus-storage`` can print, and return their paths."""
+    folder.mkdir(exist_ok=True)
+    for name, subject in REPORTS.items():
+        out = io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True)
+        with redirect_stdout(out):
+            storage.main([subject, "inspect", "--log-dir", str(log_dir)])
+        text = out.buffer.getvalue().decode()
+        (folder / name).write_text(text, encoding, newline="\r\n" if "16" in encoding else "\n")
+    return [folder / name for name in REPORTS]

@@ -46,7 +46,11 @@ def _reader(log_dir: str | None) -> Iterator[EvidenceReader | None]:
 
 def require_known(connection: apsw.Connection, sql: str) -> None:
     """Raise :class:`QueryError` if a statement of a user needs more than the evidence had."""
-    if refusal := statement_refusal(connection, sql):
+    try:
+        refusal = statement_refusal(connection, sql)
+    except apsw.Error as error:
+        raise QueryError(str(error)) from None
+    if refusal is not None:
         raise QueryError(refusal)
 
 

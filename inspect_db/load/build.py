@@ -46,7 +46,7 @@ def build(
     or is interrupted, an older database at ``destination`` is unchanged, and no new files remain.
     """
     target = os.path.abspath(destination)
-    _check_destination(target)
+    _check_folder(target)
     with ExitStack() as stack:
         try:
             source = stack.enter_context(sources.opened(log_dir))
@@ -55,6 +55,7 @@ def build(
         if source.kind == "database":
             raise BuildError(f"{source.name} is a database already; name the log directory")
         _check_outside(source, target)
+        _check_replaceable(target)
         if not options.force:
             _check_origin(source.name, target)
         return _build(source, target, options, progress)
@@ -122,7 +123,7 @@ def _check_outside(source: sources.Source, target: str) -> None:
             )
 
 
-def _check_destination(target: str) -> None:
+def _check_folder(target: str) -> None:
     folder = os.path.dirname(target)
     if not os.path.isdir(folder):
         raise BuildError(f"{folder}: no such directory")
@@ -130,6 +131,9 @@ def _check_destination(target: str) -> None:
         target.encode()
     except UnicodeEncodeError:
         raise BuildError(f"{target}: SQLite needs a path in UTF-8; name another file") from None
+
+
+def _check_replaceable(target: str) -> None:
     if os.path.isdir(target):
         raise BuildError(f"{target} is a directory; name a file")
     if os.path.lexists(target):

@@ -1,23 +1,30 @@
-"""``inspect-db fixture``: turn a log directory into a regression test."""
+"""``inspect-db fixture``: turn a log directory into a regression test, and run such tests."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
 from cursus.formats.display import safe_text
-from inspect_db.cli.options import PATH, as_of_option
-from inspect_db.cli.output import say
+from cursus.formats.terminal import counted
+from inspect_db.cli.options import PATH, as_of_option, config_option
+from inspect_db.cli.output import say, write_json
+
+if TYPE_CHECKING:
+    from cursus.replay.startup_config import StartupConfig
 
 
 @click.group("fixture")
 def command() -> None:
-    """Turn a log directory into a regression test.
+    """Turn a log directory into a regression test, and run such tests.
 
     \b
     Example:
       inspect-db fixture new /var/lib/cursus lost-commits
+      inspect-db fixture check fixtures
     """
 
 
@@ -32,20 +39,107 @@ def command() -> None:
     type=PATH,
     help="Directory of the fixtures.",
 )
+@click.option(
+    "--reduce",
+    is_flag=True,
+    help="Keep as little as possible that has the same verdict and first cause, and no new error.",
+)
+@click.option(
+    "--time-limit",
+    default=30,
+    show_default=True,
+    metavar="SECONDS",
+    type=click.IntRange(1, 10**6),
+    help="Time that --reduce may search.",
+)
+@click.option(
+    "--redact",
+    is_flag=True,
+    help="Replace payloads, keys and metadata with random text, and list what remains.",
+)
 @as_of_option
-def new(log_dir: str, name: str, into: str, as_of: int) -> None:
+@config_option
+def new(
+    log_dir: str,
+    name: str,
+    into: str,
+    reduce: bool,
+    time_limit: int,
+    redact: bool,
+    as_of: int,
+    config: StartupConfig,
+) -> None:
     """Copy LOG_DIR into a new fixture NAME, and write a draft of case.json.
 
-    The draft contains the current output of the inspector. Check every line of the draft and
-    correct it, because the current output may be wrong.
+    LOG_DIR can also be an archive. Without --redact, the fixture contains the payloads of the
+    records. The draft contains the current output of the inspector. Check every line of the draft
+    and correct it, because the current output may be wrong.
 
     \b
     Example:
-      inspect-db fixture new /var/lib/cursus lost-commits --into fixtures
+      inspect-db fixture new /var/lib/cursus lost-commits --reduce --redact
     """
-    from inspect_db import fixtures, judging
+    from inspect_db import judging
+    from inspect_db.fixtures import drafting
 
-    with judging.examined(log_dir, as_of=as_of) as (evidence, plan):
-        folder = fixtures.draft(name, Path(into), plan, evidence)
+    source = click.get_current_context().get_parameter_source("time_limit")
+    if source is not ParameterSource.DEFAULT and not reduce:
+        raise click.UsageError("--time-limit needs --reduce.")
+    drafting.require_new(name, Path(into), log_dir)
+    with judging.examined(log_dir, config, as_of) as (evidence, plan):
+        folder = drafting.draft(
+            name,
+            Path(into),
+            plan,
+            evidence,
+            config=config,
+            reduce_for=time_limit if reduce else None,
+            redact=redact,
+            tell=say,
+        )
     click.echo(safe_text(str(folder)))
-    say("drafted; now confirm every line of case.json")
+    say('drafted; now confirm every line of case.json, and write its "title", "kind" and "why"')
+
+
+@command.command("check")
+@click.argument("directory", metavar="DIR", type=PATH)
+@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
+def check(directory: str, as_json: bool) -> int:
+    """Run the fixture in DIR, or every fixture directly below DIR.
+
+    Each fixture is examined in a fresh copy and compared with its case.json. The exit code is 0 if
+    all fixtures pass, and 1 otherwise. A draft fails until it has been reviewed.
+
+    \b
+    Example:
+      inspect-db fixture check fixtures
+    """
+    from inspect_db.fixtures import case, checking
+
+    outcomes = []
+    for folder in case.folders(Path(directory)):
+        outcome = checking.check(folder)
+        outcomes.append(outcome)
+        if not as_json:
+            click.echo(f"{'passed' if outcome.passed else 'FAILED'}  {safe_text(outcome.name)}")
+            for line in outcome.lines():
+                click.echo(f"  {line}")
+            for text in outcome.not_checked:
+                click.echo(f"  not checked: must_not {safe_text(repr(text))}")
+    failed = sum(not outcome.passed for outcome in outcomes)
+    if as_json:
+        cases = [
+            {
+                "name": outcome.name,
+                "passed": outcome.passed,
+                "differences": outcome.differences,
+                "not_checked": outcome.not_checked,
+            }
+            for outcome in outcomes
+        ]
+        write_json({"passed": len(outcomes) - failed, "failed": failed, "cases": cases})
+    else:
+        click.echo(
+            f"{counted(len(outcomes), 'case')}: {len(outcomes) - failed} passed, {failed} failed"
+        )
+    return 1 if failed else 0

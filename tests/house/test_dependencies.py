@@ -15,6 +15,8 @@ ROOT = Path(__file__).resolve().parents[2]
 IMPORTED_AS = {"pyyaml": "yaml"}
 #: Datasette brings these; only its plugin uses them.
 OF_DATASETTE = {"jinja2", "markupsafe"}
+#: Only pytest itself loads the pytest plugin.
+OF_PYTEST = {"pytest"}
 
 
 def declared() -> set[str]:
@@ -39,4 +41,4 @@ def imported() -> set[str]:
 
 
 def test_what_is_imported_is_declared_and_the_other_way_round() -> None:
-    assert imported() - OF_DATASETTE == declared()
+    assert imported() - OF_DATASETTE - OF_PYTEST == declared()

@@ -41,6 +41,7 @@ OTHER_FILES = {
     "inspect_db/fixtures/facts.py": "the copy of a case",
     "inspect_db/fixtures/material.py": "the files of a case",
     "inspect_db/fixtures/packing.py": "the case that is being written",
+    "inspect_db/fixtures/trials.py": "its own copies of the files",
     "inspect_db/load/build.py": "the database that is being built",
     "inspect_db/load/fill.py": "the database that is being built",
     "inspect_db/load/update.py": "the database that is being built",

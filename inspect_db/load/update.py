@@ -18,7 +18,8 @@ import os
 import shutil
 import threading
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
@@ -56,6 +57,7 @@ _REPLACED: Final = ("_scans", "_file_blocks")
 _STAY: Final = {*SCANNED, "files", "_record_headers", "_histories"}
 #: If more than this share of a database would be replaced, a new build is faster.
 _MOST: Final = 0.5
+_DIGEST_THREADS: Final = 2
 
 
 class NotUpdatable(Exception):
@@ -224,6 +226,7 @@ class _Old:
         }
         self.logs: set[str] = set()
         self._same: dict[str, bool] = {}
+        self._opening = threading.Lock()  # the evidence caches its open directories
 
     def _files(self) -> Iterable[tuple[str, _File]]:
         for row in self.connection.execute(
@@ -245,6 +248,7 @@ class _Old:
             ids[entry.path] = known.file_id if known else free
             free += 0 if known else 1
         start = Start(ids)
+        grown: list[tuple[CachedScan, Item]] = []
         for files in survey.segments:
             self.logs.add(files.ref.path)
             item = _item(self.evidence, ids, files)
@@ -253,8 +257,11 @@ class _Old:
                 start.items.append(item)
             elif self._holds(cached, item):
                 start.cached.append((item.file_id, files, cached))
+            elif self._may_resume(cached, item):
+                grown.append((cached, item))
             else:
-                start.items.append(replace(item, resume=self._resume_point(cached, item)))
+                start.items.append(item)
+        start.items += self._resumed(grown)
         start.items.sort(key=lambda item: item.file_id)
         scanned = {item.entry.path for item in start.items}
         for entry in self.evidence.entries:
@@ -280,23 +287,36 @@ class _Old:
             and (item.files.index is None or self._unchanged(item.files.index))
         )
 
-    def _resume_point(self, cached: CachedScan, item: Item) -> ResumePoint | None:
-        """Where to continue the scan of a segment, if records were only appended to it."""
+    def _may_resume(self, cached: CachedScan, item: Item) -> bool:
+        """Can the scan of a segment continue, provided that its old bytes are unchanged?"""
         files, entry = item.files, item.entry
-        old = self.files[entry.path]
-        scan, index = cached.report.scan, files.index
         # If the file changed during the last build, ``fill`` has deleted inconsistent results.
-        if entry.size <= old.size or not can_resume(cached, files):
-            return None
-        if index is not None and not self._index_only_grew(cached, index):
-            return None
-        known = self._begins_with(entry, old, scan.end_position)
-        if known is None:
-            return None
-        ((batches,),) = self.connection.execute(
-            "select coalesce(max(batch), -1) + 1 from _batches where file_id = ?", (old.file_id,)
-        ).fetchall()
-        return ResumePoint(scan, known, cached.summary, int(str(batches)))
+        if entry.size <= self.files[entry.path].size or not can_resume(cached, files):
+            return False
+        return files.index is None or self._index_only_grew(cached, files.index)
+
+    def _resumed(self, grown: Sequence[tuple[CachedScan, Item]]) -> Iterator[Item]:
+        """Add the point from which to continue to each segment that only had records appended."""
+        # Most of the time of a small update goes into the digests, which do not hold the GIL.
+        threads = ThreadPoolExecutor(_DIGEST_THREADS)
+        try:
+            digests = [
+                threads.submit(self._begins_with, item.entry, cached.report.scan.end_position)
+                for cached, item in grown
+            ]
+            for (cached, item), result in zip(grown, digests, strict=True):
+                known = result.result()
+                if known is None:
+                    yield item
+                    continue
+                ((batches,),) = self.connection.execute(
+                    "select coalesce(max(batch), -1) + 1 from _batches where file_id = ?",
+                    (item.file_id,),
+                ).fetchall()
+                point = ResumePoint(cached.report.scan, known, cached.summary, int(str(batches)))
+                yield replace(item, resume=point)
+        finally:
+            threads.shutdown(cancel_futures=True)
 
     def _index_only_grew(self, cached: CachedScan, index: Entry) -> bool:
         """Are the index entries before the end of the last scan unchanged?"""
@@ -308,13 +328,16 @@ class _Old:
             return False
         return digest_of_entries(prefix, compared.entries) == compared.digest
 
-    def _begins_with(self, entry: Entry, old: _File, end: int) -> tuple[bytes, ...] | None:
+    def _begins_with(self, entry: Entry, end: int) -> tuple[bytes, ...] | None:
         """The digests of all bytes before ``end``, or ``None`` if the old bytes have changed."""
+        old = self.files[entry.path]
         if old.content.content is None:
             return None
         digester = BlockDigester(whole=False)
         try:
-            with self.evidence.open(entry.path) as source:
+            with self._opening:
+                source = self.evidence.open(entry.path)
+            with source:
                 if not digest_up_to(source, end, digester):
                     return None
                 known = digester.so_far()

@@ -186,14 +186,14 @@ class _ColumnScan(Scan):
             )
             count = len(columns)
             if count:
-                self._deliver_columns(columns, int(start[0]), alike=alike)
+                self._deliver_columns(columns, alike=alike)
             if count < len(start):
                 return int(start[count])
         return walked.stop
 
     # -- the checks of a chunk -------------------------------------------------------------
 
-    def _deliver_columns(self, columns: RecordColumns, start: int, *, alike: bool) -> None:
+    def _deliver_columns(self, columns: RecordColumns, *, alike: bool) -> None:
         self._judge(columns, alike=alike)
         end = int(columns.position[-1]) + int(columns.length[-1])
         if self.first is None:
@@ -204,7 +204,7 @@ class _ColumnScan(Scan):
         if self.index is not None and self.index.wants(end):
             self.index.records(columns.position, columns.offset, end)
         if self.visit is not None:
-            self.visit(ColumnBatch(self.ref, columns, start, reachable=True))
+            self.visit(ColumnBatch(self.ref, columns, reachable=True))
 
     def _judge(self, columns: RecordColumns, *, alike: bool) -> None:
         """Create findings about records that decode correctly, in the order of the file."""

@@ -158,7 +158,6 @@ class _Good:
     entry: Entry
     begin: int
     count: int
-    start: int
 
     def is_of(self, ref: SegmentRef) -> bool:
         entry = self.entry
@@ -179,7 +178,7 @@ class _Good:
             visit(Batch(ref, self.chunk.records(begin, end), reachable=True))
         else:
             columns = self.chunk.columns.rows(slice(begin, end))
-            visit(ColumnBatch(ref, columns, self.start, reachable=True))
+            visit(ColumnBatch(ref, columns, reachable=True))
 
 
 def _judge(files: list[Entry], raw: bytes) -> dict[str, _Good]:
@@ -216,10 +215,10 @@ def _judge(files: list[Entry], raw: bytes) -> dict[str, _Good]:
         right &= columns.topic.equals(topic)
     good[lane[~right]] = False
     chunk = _Chunk(columns)
-    rows = zip(files, good.tolist(), firsts.tolist(), counts.tolist(), begins.tolist(), strict=True)
+    rows = zip(files, good.tolist(), firsts.tolist(), counts.tolist(), strict=True)
     return {
-        entry.path: _Good(chunk, entry, first, count, begin)
-        for entry, fine, first, count, begin in rows
+        entry.path: _Good(chunk, entry, first, count)
+        for entry, fine, first, count in rows
         if fine and entry.topic == files[0].topic
     }
 

@@ -10,6 +10,8 @@ Source: docs/spec/consumer-metadata.md, sections 2.2 and 3.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from operator import eq
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -73,6 +75,19 @@ def read(payload: bytes) -> Written | None:
     if _encode(document) == payload or canonical_json.compact(_plain(document)) == payload:
         return document
     return None
+
+
+def read_all(payloads: list[bytes]) -> Sequence[Written | None]:
+    """The result of :func:`read` for each payload."""
+    if max(map(len, payloads), default=0) <= PIECE_BYTES:
+        try:
+            documents = list(map(_decode, payloads))
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            pass
+        else:
+            if all(map(eq, map(_encode, documents), payloads)):
+                return documents
+    return list(map(read, payloads))
 
 
 def _plain(document: Written) -> canonical_json.Writable:

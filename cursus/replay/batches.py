@@ -71,16 +71,12 @@ class Batch:
 class ColumnBatch:
     """Consecutive records of one segment as columns. Implements ``RecordBatch``."""
 
-    __slots__ = ("_columns", "_start", "reachable", "segment")
+    __slots__ = ("_columns", "reachable", "segment")
 
-    def __init__(
-        self, segment: SegmentRef, columns: RecordColumns, start: int, *, reachable: bool
-    ) -> None:
-        """``start`` is the position of the first frame in ``columns.data``."""
+    def __init__(self, segment: SegmentRef, columns: RecordColumns, *, reachable: bool) -> None:
         self.segment = segment
         self.reachable = reachable
         self._columns = columns
-        self._start = start
 
     def __len__(self) -> int:
         return len(self._columns)

@@ -12,10 +12,12 @@ Source: docs/spec/consumer-metadata.md, sections 3 and 5.5.
 from __future__ import annotations
 
 import zlib
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, islice
+from dataclasses import dataclass, field
+from itertools import accumulate, chain, groupby, islice, pairwise
 from operator import add, attrgetter, lt, sub
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -31,7 +33,7 @@ _COMPRESSED_FROM: Final = 256
 #: No batch has steps with more bytes than this.
 _MAX_STEP_BYTES: Final = 128 << 20
 _PLAIN, _COMPRESSED = b"\0", b"\1"
-_PARTITION, _OFFSET = attrgetter("partition"), attrgetter("offset")
+_ROW: Final = attrgetter("address.row")
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -180,73 +182,11 @@ class ConsumerBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """The other records, together with each single snapshot of ``runs``."""
         found: list[Run | OtherRecord] = [single for run in runs for single in run.singles()]
         found += self.others
-        return sorted(found, key=lambda item: item.address.row)
+        return sorted(found, key=_ROW)
 
 
 _RUNS: Final = msgspec.msgpack.Decoder(list[Run])
 _STEPS: Final = msgspec.msgpack.Decoder(Steps)
-
-
-class _OpenRun:
-    """A run that the next snapshot with the same key may continue."""
-
-    __slots__ = ("clock", "head", "last", "moves", "partitions", "revision", "rows", "times")
-
-    def __init__(self, head: Run, partitions: list[int]) -> None:
-        self.head = head
-        self.partitions = partitions
-        self.revision = head.revision
-        self.last = head.first
-        #: The last time without its "Z". Such texts sort like times, whatever their precision.
-        self.clock = head.time[:-1]
-        self.rows = [head.address.row]
-        self.times: list[str] = []
-        self.moves: list[int] = []
-
-    def extend(self, row: int, found: Written, partitions: list[int], offsets: list[int]) -> bool:
-        """Add a snapshot if it continues the run."""
-        head, clock = self.head, found.timestamp[:-1]
-        if (
-            found.revision != self.revision + 1
-            or found.epoch != head.epoch
-            or found.group != head.group
-            or found.topic != head.topic
-            or partitions != self.partitions
-            or clock < self.clock
-        ):
-            return False
-        moves = list(map(sub, offsets, self.last))
-        if min(moves) < 0:
-            return False
-        self.revision, self.last, self.clock = found.revision, offsets, clock
-        self.rows.append(row)
-        self.times.append(found.timestamp)
-        self.moves += moves
-        return True
-
-    def close(self, positions: Sequence[int], lengths: Sequence[int], log: Sequence[int]) -> Run:
-        """Return the run. The arguments have one value for each row of the batch."""
-        rows = self.rows
-        if len(rows) == 1:
-            return self.head
-        steps = Steps(
-            _differences(rows),
-            _differences([positions[row] for row in rows]),
-            [lengths[row] for row in rows[1:]],
-            _differences([log[row] for row in rows]),
-            self.times,
-            self.moves,
-        )
-        data = msgspec.msgpack.encode(steps)
-        short = len(data) < _COMPRESSED_FROM
-        return msgspec.structs.replace(
-            self.head,
-            count=len(rows),
-            last_offsets=self.last,
-            last_position=positions[rows[-1]],
-            last_time=self.times[-1],
-            packed=_PLAIN + data if short else _COMPRESSED + zlib.compress(data, 1),
-        )
 
 
 def exactly_encoded(value: object) -> bytes:
@@ -269,14 +209,12 @@ def _sparse(partitions: list[int]) -> list[int] | None:
 
 def of_columns(columns: RecordColumns) -> ConsumerBatch:
     """Reduce a batch of columns."""
-    data, starts = columns.payload.data, columns.payload.start
-    spans = map(slice, starts.tolist(), (starts + columns.payload.length).tolist())
     return reduce(
         columns.position.tolist(),
         columns.length.tolist(),
         columns.offset.tolist(),
         columns.key.values(),
-        map(bytes, map(data.data.__getitem__, spans)),
+        columns.payload.values(),
     )
 
 
@@ -285,49 +223,130 @@ def reduce(
     lengths: Sequence[int],
     log: Sequence[int],
     keys: Iterable[bytes],
-    payloads: Iterable[bytes],
+    payloads: Sequence[bytes],
 ) -> ConsumerBatch:
     """Reduce a batch. Each argument has one value for each record; ``log`` has their offsets."""
-    runs: list[Run] = []
-    others: list[OtherRecord] = []
-    running: dict[bytes, _OpenRun] = {}
-    ascending = _ascend(log)
-    for row, (key, payload) in enumerate(zip(keys, payloads, strict=True)):
-        found = consumer_written.read(payload)
-        if found is not None and found.type == SNAPSHOT and not found.partition_count:
-            partitions = list(map(_PARTITION, found.offsets))
-            offsets = list(map(_OFFSET, found.offsets))
-            run = running.get(key)
-            # Offsets in the log that go back could overflow the differences in the steps.
-            if run is not None and ascending and run.extend(row, found, partitions, offsets):
-                continue
-            if _is_valid(found, partitions, key):
-                if run is not None:
-                    runs.append(run.close(positions, lengths, log))
-                address = Address(row, positions[row], lengths[row], log[row])
-                name = (found.group, found.topic, found.epoch, found.revision)
-                head = Run(*name, address, found.timestamp, offsets, _sparse(partitions))
-                running[key] = _OpenRun(head, partitions)
-                continue
-        address = Address(row, positions[row], lengths[row], log[row])
-        maybe = found is None or found.type == SNAPSHOT
-        if maybe and (single := _oddly_spelled(address, key, payload)) is not None:
-            runs.append(single)
-        else:
-            others.append(OtherRecord(address, key, payload))
-    runs += (run.close(positions, lengths, log) for run in running.values())
-    runs.sort(key=lambda run: run.address.row)
+    by_key: dict[bytes, list[int]] = defaultdict(list)
+    for row, key in enumerate(keys):
+        by_key[key].append(row)
+    batch = _Reducer(positions, lengths, log, payloads, _ascend(log))
+    for key, rows in by_key.items():
+        batch.take(key, rows)
+    for found in (batch.runs, batch.others):
+        found.sort(key=_ROW)
     first, last = (log[0], log[-1]) if log else (0, 0)
-    return ConsumerBatch(exactly_encoded(runs), others, first, last, ascending)
+    return ConsumerBatch(exactly_encoded(batch.runs), batch.others, first, last, batch.ascending)
 
 
-def _is_valid(found: Written, partitions: list[int], key: bytes) -> bool:
-    """Are the checks of ``consumer_metadata.validate`` certain to pass, and is the key right?"""
-    return (
-        all((found.group, found.topic, found.epoch, found.revision, partitions))
-        and _ascend(partitions)
-        and key == offset_key(found.group, found.topic).encode()
-    )
+@dataclass(slots=True)
+class _Reducer:
+    """Finds the runs of a batch, with operations on whole lists instead of single records."""
+
+    positions: Sequence[int]
+    lengths: Sequence[int]
+    log: Sequence[int]
+    payloads: Sequence[bytes]
+    ascending: bool
+    runs: list[Run] = field(default_factory=list)
+    others: list[OtherRecord] = field(default_factory=list)
+
+    def take(self, key: bytes, rows: list[int]) -> None:
+        """Add all records with the same key."""
+        documents = consumer_written.read_all([self.payloads[row] for row in rows])
+        # Neighbours have equal shapes if their revisions are consecutive and all else is alike.
+        shapes = [
+            (it.group, it.topic, it.epoch, it.revision - at, len(it.offsets))
+            if it is not None and it.type == SNAPSHOT and it.revision and not it.partition_count
+            else None
+            for at, it in enumerate(documents)
+        ]
+        start = 0
+        for shape, same in groupby(shapes):
+            end = start + len(list(same))
+            if shape is not None and _is_named(key, *shape[:3]) and shape[4]:
+                self._alike(key, rows[start:end], cast("list[Written]", documents[start:end]))
+            else:
+                for row, found in zip(rows[start:end], documents[start:end], strict=True):
+                    self._single(key, row, maybe_snapshot=found is None)
+            start = end
+
+    def _alike(self, key: bytes, rows: list[int], documents: list[Written]) -> None:
+        """Add snapshots of one shape. Usually they are one run."""
+        width = len(documents[0].offsets)
+        items = list(chain.from_iterable([it.offsets for it in documents]))
+        partitions, offsets = [it.partition for it in items], [it.offset for it in items]
+        times = [it.timestamp for it in documents]
+        moves = list(map(sub, offsets[width:], offsets))
+        # Offsets in the log that go back could overflow the differences in the steps.
+        cuts = _cuts(width, partitions, moves, times) if self.ascending else range(1, len(rows))
+        for start, end in pairwise([0, *cuts, len(rows)]):
+            head, first = documents[start], slice(start * width, (start + 1) * width)
+            own = partitions[first]
+            if not _ascend(own):  # the strict reader sorts or refuses them
+                for row in rows[start:end]:
+                    self._single(key, row, maybe_snapshot=True)
+                continue
+            name = (head.group, head.topic, head.epoch, head.revision)
+            run = Run(
+                *name, self._address(rows[start]), head.timestamp, offsets[first], _sparse(own)
+            )
+            if end - start > 1:
+                later = moves[start * width : (end - 1) * width]
+                run = msgspec.structs.replace(
+                    run,
+                    count=end - start,
+                    last_offsets=offsets[(end - 1) * width : end * width],
+                    last_position=self.positions[rows[end - 1]],
+                    last_time=times[end - 1],
+                    packed=self._packed(rows[start:end], times[start + 1 : end], later),
+                )
+            self.runs.append(run)
+
+    def _packed(self, rows: list[int], times: list[str], moves: list[int]) -> bytes:
+        steps = Steps(
+            _differences(rows),
+            _differences([self.positions[row] for row in rows]),
+            [self.lengths[row] for row in rows[1:]],
+            _differences([self.log[row] for row in rows]),
+            times,
+            moves,
+        )
+        data = msgspec.msgpack.encode(steps)
+        return (
+            _PLAIN + data if len(data) < _COMPRESSED_FROM else _COMPRESSED + zlib.compress(data, 1)
+        )
+
+    def _single(self, key: bytes, row: int, *, maybe_snapshot: bool) -> None:
+        address, payload = self._address(row), self.payloads[row]
+        if maybe_snapshot and (run := _oddly_spelled(address, key, payload)) is not None:
+            self.runs.append(run)
+        else:
+            self.others.append(OtherRecord(address, key, payload))
+
+    def _address(self, row: int) -> Address:
+        return Address(row, self.positions[row], self.lengths[row], self.log[row])
+
+
+def _is_named(key: bytes, group: str, topic: str, epoch: int) -> bool:
+    """Does a snapshot have a group, a topic and an epoch, and is its key right?"""
+    return bool(group and topic and epoch) and key == offset_key(group, topic).encode()
+
+
+def _cuts(width: int, partitions: list[int], moves: list[int], times: list[str]) -> list[int]:
+    """The snapshots that begin a run: their partitions differ, or an offset or time goes back."""
+    if len(times) == 1:
+        return []
+    # Without the "Z", times sort like texts, whatever their precision.
+    clocks = [time[:-1] for time in times]
+    if min(moves) >= 0 and partitions[width:] == partitions[:-width] and clocks == sorted(clocks):
+        return []
+    return [
+        at
+        for at, place in enumerate(range(0, len(moves), width), 1)
+        if clocks[at] < clocks[at - 1]
+        or min(moves[place : place + width]) < 0
+        or partitions[place : place + width] != partitions[place + width : place + 2 * width]
+    ]
 
 
 def _oddly_spelled(address: Address, key: bytes, payload: bytes) -> Run | None:
@@ -338,7 +357,7 @@ def _oddly_spelled(address: Address, key: bytes, payload: bytes) -> Run | None:
         return None
     if record.type != SNAPSHOT or key != record.key().encode():
         return None
-    offsets = list(map(_OFFSET, record.offsets))
-    sparse = _sparse(list(map(_PARTITION, record.offsets)))
+    offsets = [item.offset for item in record.offsets]
+    sparse = _sparse([item.partition for item in record.offsets])
     name = (record.group, record.topic, record.epoch)
     return Run(*name, record.revision, address, record.timestamp_text, offsets, sparse)

@@ -39,6 +39,7 @@ def digest_of(path: Path) -> str:
 def without_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the strict reader decodes, so each snapshot is replayed and stored on its own."""
     monkeypatch.setattr(consumer_written, "read", lambda _: None)
+    monkeypatch.setattr(consumer_written, "read_all", lambda payloads: [None] * len(payloads))
 
 
 def written(tmp_path: Path, seed: int, commits: int = 120) -> tuple[Path, list[dict]]:

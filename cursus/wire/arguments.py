@@ -35,7 +35,6 @@ MAX_SEPARATORS: Final = 1 << 16
 
 _MESSAGE: Final = "message="
 _WHITE_SPACE: Final = " \t\n\v\f\r"
-_PIECE: Final = re.compile(r"[^ \t\n\v\f\r]+")
 #: An argument ``name=value``. The value ends at the next whitespace character.
 _ARGUMENT: Final = re.compile(r"(?<![^ \t\n\v\f\r])([^= \t\n\v\f\r]*+)=([^ \t\n\v\f\r]*+)")
 _SIGNED: Final = re.compile(r"([+-]?)0*([0-9]{1,20})")
@@ -104,16 +103,26 @@ def check_separators(payload: CommandPayload) -> None:
         raise WireError("too_many_arguments", message)
 
 
-def expects_no_answer(payload: CommandPayload) -> bool:
-    """Check whether ``acks`` is 0.
+def sent_acks(payload: CommandPayload) -> str:
+    """Return the first ``acks`` before the message. Text in the value of a field does not count."""
+    if payload.positionals:
+        head, message, _ = " ".join(payload.positionals).partition(_MESSAGE)
+        for name, value in _ARGUMENT.findall(head):
+            if name == "acks":
+                return str(value)
+        if message:
+            return ""
+    for name, value in payload.fields.items():
+        if name == "acks":
+            return value.strip()
+        if name == "message":
+            break
+    return ""
 
-    If the field is repeated before the message, the first value is used.
-    """
-    head = " ".join(_pieces(payload, _NONE)).partition(_MESSAGE)[0]
-    for piece in _PIECE.findall(head):
-        if piece.startswith("acks="):
-            return bool(piece == "acks=0")
-    return False
+
+def expects_no_answer(payload: CommandPayload) -> bool:
+    """Check whether ``acks`` is 0."""
+    return sent_acks(payload) == "0"
 
 
 def command_payload(

@@ -142,7 +142,9 @@ def test_only_the_first_acks_before_the_message_silences() -> None:
         ({"acks": "1"}, False),
         ({"message": "acks=0"}, False),
         ({"message": "x", "acks": "0"}, False),
-        ({"key": "k acks=0", "acks": "1"}, True),
+        ({"key": "k acks=0", "acks": "1"}, False),
+        ({"acks": "0", "key": "k acks=1"}, True),
+        ({"key": "k acks=0"}, False),
         ({}, False),
     ):
         assert expects_no_answer(CommandPayload(fields)) is silent

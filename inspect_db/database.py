@@ -26,6 +26,7 @@ from cursus.formats.display import safe_text
 from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
 from inspect_db.failure import Failure
+from inspect_db.sources import archive_on
 from inspect_db.sql_scripts import script
 from inspect_db.values import from_name
 
@@ -174,7 +175,8 @@ def _checked_version(path: str) -> int:
     if os.path.isdir(path):
         raise DatabaseFileError(f"{path} is a directory; `inspect-db build` makes a database of it")
     if not is_database_file(path):
-        raise DatabaseFileError(f"{path} is not a database made by `inspect-db build`")
+        hint = "; that command makes one of an archive" if archive_on(path) else ""
+        raise DatabaseFileError(f"{path} is not a database made by `inspect-db build`{hint}")
     try:
         with closing(_connect(path)) as connection:
             version = int(connection.pragma("user_version"))

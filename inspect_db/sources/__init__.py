@@ -109,6 +109,8 @@ def _source(place: Place, stack: ExitStack) -> Source:
         return _source(_unpacked(place, stack), stack)
     if kind == "database" and place.archive is None:
         return Source("database", location)
+    if os.path.basename(location.name) == layout.MANIFEST:
+        raise Failure(f"{location.name} is the manifest. Name the log directory that contains it")
     if kind == "json" or location.name.lower().endswith(".json"):
         return folders.of_reports([location], place.archive)
     if kind == "database":

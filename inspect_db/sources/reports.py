@@ -21,10 +21,12 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from cursus.evidence.files import open_file
 from cursus.evidence.location import Location
 from cursus.formats import canonical_json, typed_json
-from cursus.formats.typed_text import encoding_of
+from cursus.formats.typed_text import decode_typed, encoding_of
 from inspect_db.failure import Failure
 
 MAX_BYTES: Final = 512 << 20
+#: Larger reports are decoded with less memory, but their errors have no line numbers.
+_EXPLAINED_BYTES: Final = 8 << 20
 #: The names that the runbook gives to the reports.
 NAMES: Final = ("inventory.json", "consumer-records.json", "orphans.json")
 _WHAT: Final = "a report of `cursus-storage`"
@@ -226,7 +228,7 @@ def read_reports(files: Sequence[Location]) -> Reports:
             topics = orphans if inventory is None else topics
     return Reports(
         names=tuple(item.name for item in files),
-        inventory=canonical_json.pretty(msgspec.to_builtins(inventory)) if inventory else None,
+        inventory=_printed(inventory) if inventory else None,
         declared=(inventory.manifest_topics or ())
         if inventory and inventory.manifest_present
         else None,
@@ -234,6 +236,21 @@ def read_reports(files: Sequence[Location]) -> Reports:
         records=records,
         problems=problems,
     )
+
+
+def _printed(inventory: _Document) -> bytes:
+    compact = canonical_json.quickly(inventory)
+    assert compact is not None  # the types admit neither surrogates nor larger numbers
+    return msgspec.json.format(compact, indent=2) + b"\n"
+
+
+def _decoded(data: bytes) -> _Document:
+    if len(data) <= _EXPLAINED_BYTES:
+        return typed_json.decode(data, _Document, _WHAT)
+    try:
+        return msgspec.json.decode(decode_typed(data), type=_Document)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise ValueError(f"not {_WHAT}: {error}") from None
 
 
 def _read(file: Location) -> _Document:
@@ -247,7 +264,7 @@ def _read(file: Location) -> _Document:
                 "the file is empty. `cursus-storage` prints no report if it fails; ask for its "
                 "error message, or for the log directory"
             )
-        found = typed_json.decode(data, _Document, _WHAT)
+        found = _decoded(data)
     except (OSError, ValueError) as error:
         raise Failure(f"{file.name}: {getattr(error, 'strerror', None) or error}") from None
     if (found.topics is UNSET) == (found.records is UNSET) or (

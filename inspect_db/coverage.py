@@ -153,7 +153,7 @@ class Coverage:
         """What a reader of any answer must know."""
         return (
             f"{_BUILT} {self.evidence}. Answers cover only that part of the log directory, and "
-            "null can mean unknown."
+            "an empty value can mean unknown."
         )
 
     def lacks(self, what: str = "this data") -> str:

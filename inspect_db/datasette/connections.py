@@ -33,8 +33,14 @@ from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
 from cursus.formats.display import safe_bytes
-from inspect_db.coverage import lacking
-from inspect_db.database import DatabaseFileError, hidden_tables, read_only_uri, readable_path
+from inspect_db.coverage import coverage_of, lacking, statement_refusal
+from inspect_db.database import (
+    DatabaseFileError,
+    hidden_tables,
+    read_only_uri,
+    readable_path,
+    reading,
+)
 from inspect_db.datasette.metadata import LABELS
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
@@ -335,7 +341,10 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 rows, cut = _fetch(cursor, most if truncate and most else None, cost)
                 if cost is not None and cost.csv and not cost.query:
                     rows = list(map(_as_text, rows))
-                return Results(rows, cut, cursor.description)
+                description = cursor.description
+            if cost is not None and cost.lane == "sql" and not cost.table:
+                self._require_known(connection, sql)
+            return Results(rows, cut, description)
 
         try:
             return await self.execute_fn(ask, milliseconds / 1000)
@@ -345,6 +354,19 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             if cost is not None and cost.csv:
                 raise BadRequest(str(error)) from None  # Datasette would send an empty CSV file
             raise Mistake(str(error)) from None
+
+    def _require_known(self, connection: sqlite3.Connection, sql: str) -> None:
+        """Refuse the SQL of a client if it names a column for which there was no evidence.
+
+        The statement has already passed the authorizer, so it is safe to compile it again.
+        """
+        coverage = None
+        with suppress(sqlite3.Error):  # another file may have replaced the database
+            coverage = coverage_of(connection)
+        if coverage is not None:
+            with reading(str(self.path)) as rows:
+                if refusal := statement_refusal(rows, sql):
+                    raise sqlite3.OperationalError(refusal)
 
     def close(self) -> None:
         """Stop all queries. Each connection is closed when its thread exits."""

@@ -18,6 +18,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from cursus import layout
 from cursus.evidence.files import open_file
 from cursus.evidence.location import Location
 from cursus.formats import canonical_json, typed_json
@@ -40,7 +41,6 @@ _Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 _Signed = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 #: msgspec has no upper bound above 2**63-1, so :class:`_Checked` tests it.
 _Unsigned = Annotated[int, Meta(ge=0)]
-_TopicName = Annotated[str, Meta(pattern=r"\A[!-.0-~]+\Z")]
 _State = Literal["active", "deleted"]
 _T = TypeVar("_T")
 
@@ -81,7 +81,7 @@ class Partition(_Checked, frozen=True, kw_only=True):
 
 
 class Topic(Struct, frozen=True):
-    name: _TopicName
+    name: str
     partitions: tuple[Partition, ...] | None
 
     def __post_init__(self) -> None:
@@ -126,7 +126,7 @@ class _Document(Struct, frozen=True, omit_defaults=True):
     """The members of all three reports."""
 
     manifest_present: bool | UnsetType = UNSET
-    manifest_topics: tuple[_TopicName, ...] | None = None
+    manifest_topics: tuple[str, ...] | None = None
     topics: tuple[Topic, ...] | UnsetType = UNSET
     consumer_metadata_records: tuple[Record, ...] | None = None
     records: tuple[Record, ...] | UnsetType = UNSET
@@ -134,7 +134,11 @@ class _Document(Struct, frozen=True, omit_defaults=True):
 
     def __post_init__(self) -> None:
         topics = self.topics or ()
-        _once("topic", [topic.name for topic in topics])
+        names = [topic.name for topic in topics]
+        _once("topic", names)
+        for name in (*names, *(self.manifest_topics or ())):
+            if not layout.is_topic_name(name):
+                raise ValueError(f'"{name[:100]}" is not a valid topic name')
         parts = (item for topic in topics for item in topic.partitions or ())
         _once("segment", [item.path for part in parts for item in part.all_segments])
 

@@ -275,6 +275,9 @@ def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
         assert "UNDETERMINED" in seen["/-/cursus/part"]
         assert re.search(LACKS, site.get("/part/transactions").text)
         assert re.search(LACKS, site.refusal("part", "select * from journal_frames"))
+        if part == "inventory":
+            sql = "select count(*) from snapshots where committed_at > '2026'"
+            assert "lacks values for the column committed_at" in site.refusal("part", sql)
         assert ("/-/cursus/part/group/" in seen) == (part in {"inventory", "records"})
         if part == "topic":
             sql = "select length(payload(file_id, position)) = payload_bytes from records limit 1"

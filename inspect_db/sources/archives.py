@@ -24,6 +24,7 @@ from contextlib import closing
 from decimal import Decimal
 from typing import IO, Any, Final, cast
 
+from cursus.evidence.files import open_untouched
 from inspect_db.failure import Failure
 from inspect_db.sources import unpacking
 from inspect_db.sources.unpacking import CHUNK_BYTES, Budget, Member, MemberType, Refused
@@ -65,7 +66,10 @@ def unpack(path: str, name: str, form: str, root: str) -> set[str]:
         if form == "zip":
             with _ZipSource(path) as listed, zipfile.ZipFile(listed) as archive:
                 return unpacking.unpack(_zip_members(archive), root)
-        with open(path, "rb") as file, closing(_OPENERS[form](file)) as stream:
+        with (
+            open(path, "rb", opener=open_untouched) as file,
+            closing(_OPENERS[form](file)) as stream,
+        ):
             return unpacking.unpack(_tar_members(_TarStream(stream)), root)
     except Refused as error:
         reason = str(error)
@@ -193,7 +197,7 @@ def _tar_chunks(stream: _TarStream, info: tarfile.TarInfo) -> Iterator[tuple[int
 
 class _ZipSource(io.BufferedReader):
     def __init__(self, path: str) -> None:
-        super().__init__(io.FileIO(path))
+        super().__init__(io.FileIO(path, opener=open_untouched))
 
     def read(self, size: int | None = -1, /) -> bytes:
         if size is not None and size > _ZIP_LIST_BYTES:

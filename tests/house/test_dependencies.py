@@ -12,11 +12,13 @@ from house.syntax import nodes
 
 ROOT = Path(__file__).resolve().parents[2]
 #: Packages whose import has another name.
-IMPORTED_AS = {"pyyaml": "yaml"}
+IMPORTED_AS = {"pyyaml": "yaml", "backports.zstd": "backports"}
 #: Datasette brings these; only its plugin uses them.
 OF_DATASETTE = {"jinja2", "markupsafe"}
 #: Only pytest itself loads the pytest plugin.
 OF_PYTEST = {"pytest"}
+#: Part of Python from 3.14.
+OF_LATER_PYTHON = {"compression"}
 
 
 def declared() -> set[str]:
@@ -41,4 +43,4 @@ def imported() -> set[str]:
 
 
 def test_what_is_imported_is_declared_and_the_other_way_round() -> None:
-    assert imported() - OF_DATASETTE - OF_PYTEST == declared()
+    assert imported() - OF_DATASETTE - OF_PYTEST - OF_LATER_PYTHON == declared()

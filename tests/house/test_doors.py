@@ -44,9 +44,14 @@ OTHER_FILES = {
     "inspect_db/fixtures/trials.py": "its own copies of the files",
     "inspect_db/load/build.py": "the database that is being built",
     "inspect_db/load/fill.py": "the database that is being built",
+    "inspect_db/load/from_reports.py": "the database that is being built",
     "inspect_db/load/update.py": "the database that is being built",
     "inspect_db/load/worker.py": "the database that is being built",
     "inspect_db/salvage/output.py": "the new directory for what is saved",
+    "inspect_db/sources/__init__.py": "the unpacked copy of an archive",
+    "inspect_db/sources/archives.py": "an archive, which it opens with open_untouched",
+    "inspect_db/sources/folders.py": "the unpacked copy of an archive",
+    "inspect_db/sources/unpacking.py": "the unpacked copy of an archive",
 }
 #: Calls that read a file or a directory, and so may move its access time.
 READING = {"open", "os.open", "os.readlink", "os.listdir", "os.scandir", "os.walk", "os.fwalk"}

@@ -15,7 +15,7 @@ from inspect_db.values import from_name
 
 def furthest_behind(path: str, limit: int = 5) -> list[tuple[str, int]]:
     """Groups and their unread records over all partitions, most first."""
-    offsets = models.tables["committed_offsets"]
+    offsets = models.tables["consumer_lag"]
     total = func.sum(offsets.c.unread).label("total")
     question = (
         select(offsets.c.group_name, total)

@@ -339,7 +339,7 @@ def test_models_by_the_example() -> None:
     )
     expected = help_.rows(
         help_.built(NAME),
-        "select group_name, sum(unread) as total from committed_offsets where place = 'in_log' "
+        "select group_name, sum(unread) as total from consumer_lag where place = 'in_log' "
         "group by 1 order by 2 desc, 1 limit 5",
     )
     assert [line.split()[1] for line in done.stdout.splitlines()] == [row[0] for row in expected]
@@ -397,7 +397,8 @@ def test_answers_that_the_book_keeping_of_the_shop_knows() -> None:
     name = "shop-healthy"
     truth = json.loads((help_.ROOT / name / "expected.json").read_text("utf-8"))
     replayed = truth["consumer_metadata"]["replay"]
-    assert len(answer("unread", name)) == replayed["restored_offsets"]
+    committed = [row for row in answer("unread", name) if row["committed_offset"] is not None]
+    assert len(committed) == replayed["restored_offsets"]
     assert len(answer("transaction_history", name)) == truth["journal"]["frames"]
 
 

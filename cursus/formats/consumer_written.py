@@ -10,6 +10,7 @@ Source: docs/spec/consumer-metadata.md, sections 2.2 and 3.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from operator import eq
 from typing import Annotated, Final, Literal
@@ -25,11 +26,12 @@ _LEAP_YEAR: Final = "(?:[0-9]{2}(?:0[48]|[2468][048]|[13579][26])|(?:[02468][048
 _DAY: Final = (
     "(?:0[1-9]|1[0-2])-(?:0[1-9]|1[0-9]|2[0-8])|(?:0[13-9]|1[0-2])-(?:29|30)|(?:0[13578]|1[02])-31"
 )
-#: A real date and time in UTC, with at most nine digits of fraction.
-_TIME: Final = (
-    rf"\A(?:[0-9]{{4}}-(?:{_DAY})|{_LEAP_YEAR}-02-29)"
-    r"T(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{1,9})?Z\Z"
-)
+#: A real date and time in UTC, with at most nine digits of fraction. As a constraint of the
+#: struct, the same pattern would take three times as long.
+_is_time: Final = re.compile(
+    rf"(?:[0-9]{{4}}-(?:{_DAY})|{_LEAP_YEAR}-02-29)"
+    r"T(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{1,9})?Z"
+).fullmatch
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
@@ -56,7 +58,7 @@ class Written(
     epoch: _Count
     revision: _Count = 0
     offsets: tuple[Item, ...] = ()
-    timestamp: Annotated[str, msgspec.Meta(pattern=_TIME)]
+    timestamp: str
 
 
 _decode: Final = msgspec.json.Decoder(Written).decode
@@ -70,6 +72,8 @@ def read(payload: bytes) -> Written | None:
     try:
         document = _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+    if not _is_time(document.timestamp):
         return None
     # Brokers escape a few characters that msgspec does not.
     if _encode(document) == payload or canonical_json.compact(_plain(document)) == payload:
@@ -85,7 +89,8 @@ def read_all(payloads: list[bytes]) -> Sequence[Written | None]:
         except (msgspec.DecodeError, UnicodeDecodeError):
             pass
         else:
-            if all(map(eq, map(_encode, documents), payloads)):
+            times = [document.timestamp for document in documents]
+            if all(map(eq, map(_encode, documents), payloads)) and all(map(_is_time, times)):
                 return documents
     return list(map(read, payloads))
 

@@ -11,7 +11,6 @@ Source: docs/spec/consumer-metadata.md, sections 3 and 5.5.
 
 from __future__ import annotations
 
-import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from itertools import accumulate, chain, groupby, islice, pairwise
 from operator import add, attrgetter, lt, sub
 from typing import Final, cast
 
+import cramjam
 import msgspec
 
 from cursus.findings import FormatError
@@ -32,7 +32,6 @@ from cursus.formats.record_columns import RecordColumns
 _COMPRESSED_FROM: Final = 256
 #: No batch has steps with more bytes than this.
 _MAX_STEP_BYTES: Final = 128 << 20
-_PLAIN, _COMPRESSED = b"\0", b"\1"
 _ROW: Final = attrgetter("address.row")
 
 
@@ -110,13 +109,7 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def steps(self) -> Steps:
         """Unpack the later snapshots. Raises ``ValueError`` if the run has been changed."""
-        data = self.packed[1:]
-        if self.packed[:1] == _COMPRESSED:
-            try:
-                data = zlib.decompressobj().decompress(data, _MAX_STEP_BYTES)
-            except zlib.error as error:
-                raise ValueError(str(error)) from None
-        return _STEPS.decode(data)
+        return _STEPS.decode(_unpacked(self.packed))
 
     def singles(self) -> Iterator[Run]:
         """Each snapshot as a run of its own."""
@@ -187,6 +180,27 @@ class ConsumerBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 _RUNS: Final = msgspec.msgpack.Decoder(list[Run])
 _STEPS: Final = msgspec.msgpack.Decoder(Steps)
+
+
+def _compressed(data: bytes) -> bytes:
+    """Four bytes with the size of ``data`` if it is compressed, or else with 0; then the data."""
+    if len(data) < _COMPRESSED_FROM:
+        return bytes(4) + data
+    return len(data).to_bytes(4, "big") + bytes(cramjam.zstd.compress(data, 1))
+
+
+def _unpacked(packed: bytes) -> bytes | bytearray:
+    size = int.from_bytes(packed[:4], "big")
+    if not size:
+        return packed[4:]
+    if size > _MAX_STEP_BYTES:
+        raise ValueError("the run is larger than any batch")
+    data = bytearray(size)
+    try:
+        cramjam.zstd.decompress_into(packed[4:], data)
+    except cramjam.DecompressionError as error:
+        raise ValueError(str(error)) from None
+    return data
 
 
 def exactly_encoded(value: object) -> bytes:
@@ -311,10 +325,7 @@ class _Reducer:
             times,
             moves,
         )
-        data = msgspec.msgpack.encode(steps)
-        return (
-            _PLAIN + data if len(data) < _COMPRESSED_FROM else _COMPRESSED + zlib.compress(data, 1)
-        )
+        return _compressed(msgspec.msgpack.encode(steps))
 
     def _single(self, key: bytes, row: int, *, maybe_snapshot: bool) -> None:
         address, payload = self._address(row), self.payloads[row]

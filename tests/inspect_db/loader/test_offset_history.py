@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import apsw
+import msgspec
 import pytest
 from support import commit_histories, consumer_vectors, database_help
 
@@ -150,6 +151,19 @@ def test_an_update_forgets_the_marks_of_a_segment_that_is_gone(tmp_path: Path) -
     assert not built(log_dir, update=True)[1].full
     assert database_help.rows(path, marks) == [(0, 0)]
     assert digest_of(path) == digest_of(built(log_dir, "fresh")[0])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda it: it[:-5], lambda it: b"\xff" + it[1:], lambda it: b"\0\0\0\7" + it[4:]],
+    ids=["cut", "huge", "longer than it says"],
+)
+def test_a_stored_run_that_was_changed_is_refused(change) -> None:
+    result = consumer_vectors.replay(commit_histories.steady(30), 4)
+    ((held,),) = result.snapshots.histories.values()
+    assert [single.first for single in held.run.singles()] == [[10 * n] for n in range(1, 31)]
+    with pytest.raises(ValueError):
+        msgspec.structs.replace(held.run, packed=change(held.run.packed)).steps()
 
 
 def test_a_large_inventory_is_made_on_request(

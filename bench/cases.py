@@ -60,7 +60,7 @@ def damages(log_dir: Path) -> dict[str, Damage]:
         "zero_sector": (LOG, middle - middle % 4096, bytes(4096)),
         "wrong_offset": (LOG, middle + 22, b"\x01"),
         "broken_commit": (str(commits.relative_to(log_dir)), data.rindex(b'"offsets"'), b"?"),
-        "journal_checksum": (layout.JOURNAL, (log_dir / layout.JOURNAL).stat().st_size // 2, b"?"),
+        "journal_byte": (layout.JOURNAL, (log_dir / layout.JOURNAL).stat().st_size // 2, b"?"),
     }
 
 

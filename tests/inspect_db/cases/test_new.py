@@ -24,6 +24,7 @@ from inspect_db import fixtures, judging
 from inspect_db.cli.program import run
 from inspect_db.fixtures import redacted_files, redaction, reduction
 from inspect_db.fixtures.checking import check
+from inspect_db.fixtures.tree import modes_apply
 
 JOURNAL = layout.JOURNAL
 OFFSETS = layout.INTERNAL_TOPIC
@@ -353,3 +354,19 @@ def test_the_archive_names_no_owner(logs):
     _, folder = new(logs, "--redact")
     with tarfile.open(folder / fixtures.ARCHIVE) as packed:
         assert {(member.uname, member.uid) for member in packed} == {("", 0)}
+
+
+# -- unreadable entries ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("options", [(), ("--reduce", "--redact")])
+@pytest.mark.parametrize("name", [ORDERS, "orders"])
+def test_what_cannot_be_read_stays_unreadable(name, options, logs, capsys):
+    (logs / name).chmod(0)
+    with modes_apply():
+        status, folder = new(logs, *options)
+    (logs / name).chmod(0o700)
+    assert status == 0
+    assert "1 entry could not be read" in capsys.readouterr().err
+    assert fixtures.load(folder).case["broker"]["code"] == "file_unreadable"
+    assert check(reviewed(folder)).differences == ()

@@ -59,7 +59,10 @@ class Snapshots:
             raise RestoreError(f"{self._log}: the broker does not serve the saved snapshots")
 
     async def _current(self, store: EventStore) -> dict[bytes, int]:
-        """For each key, the number of the saved snapshot that the broker serves."""
+        """For each key, the number of the saved snapshot that the broker serves.
+
+        Raises :class:`RestoreError` if it serves another one, which sending would replace.
+        """
         # Only hashes are kept, because a snapshot can be large.
         served: dict[bytes, int] = {}
         found = {}
@@ -69,6 +72,11 @@ class Snapshots:
                 served[item.key] = hash(now and (now.version, now.value))
             if served[item.key] == hash((item.aggregate_version, item.value)):
                 found[item.key] = number
+        for key, value in served.items():
+            if key not in found and value != hash(None):
+                raise RestoreError(
+                    f"{self._log} holds a snapshot of {key.decode()} that is not in the salvage"
+                )
         return found
 
 

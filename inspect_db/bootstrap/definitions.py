@@ -89,12 +89,18 @@ def _definitions(evidence: Evidence, doubts: list[str]) -> list[Any]:
 
 
 def _topics_by_name(evidence: Evidence) -> tuple[ExpectedTopic, ...]:
-    """Derive the topics, and the number of partitions of each topic, from the file names."""
+    """Derive the topics, their partitions and event sourcing from the file names."""
     counts: dict[str, int] = {}
+    with_events = set()
     for item in survey(evidence).partitions:
         if not item.internal:
             counts[item.topic] = max(counts.get(item.topic, 0), item.partition + 1)
-    return tuple(ExpectedTopic(name, count) for name, count in sorted(counts.items()))
+            if item.aggregates:
+                with_events.add(item.topic)
+    return tuple(
+        ExpectedTopic(name, count, event_sourcing=name in with_events)
+        for name, count in sorted(counts.items())
+    )
 
 
 def _groups(evidence: Evidence) -> Iterator[ExpectedGroup]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 
 import pytest
@@ -14,6 +15,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.client import sync
 from cursus.formats.record import Record
 from cursus.restore import records
+from inspect_db.cli.program import run as inspect
 from inspect_db.salvage import salvage
 
 ORDERS = [(b"a", b"one"), (b"", b""), (b"\xff k", b" \x00\xff\n"), (b"a", b"four"), (b"b", b"five")]
@@ -282,3 +284,25 @@ def test_with_logins_only_the_principal_is_admitted(
         assert "complete:" in found.err
         audit = cursus("topic", "describe", "audit", "--json").json["definition"]
         assert (audit["read_acl"], audit["write_acl"]) == (["eve"], ["ann"])
+
+
+def test_a_newer_snapshot_is_not_replaced(cursus, client, saved):
+    assert cursus("restore", str(saved), "--execute").status == 0
+    store = sync.EventStore(client, "carts")
+    store.save_snapshot("x", "newer", version=3)
+    found = cursus("restore", str(saved), "--execute")
+    assert found.status == 1
+    assert "a snapshot of x that is not in the salvage" in found.err
+    assert store.snapshot("x").value == b"newer"
+
+
+def test_events_stay_events_without_a_manifest(cursus, client, original, tmp_path):
+    logs = shutil.copytree(original / "logs", tmp_path / "old")
+    os.truncate(logs / "__topic_metadata.json", 100)
+    salvage(str(logs), str(tmp_path / "saved"))
+    expected = str(tmp_path / "expected.json")
+    assert inspect(["bootstrap-plan", str(logs), "--expect", expected]) == 0
+    found = cursus("restore", str(tmp_path / "saved"), "--expect", expected, "--execute")
+    assert found.status == 0, found.err
+    assert sync.EventStore(client, "carts").snapshot("x").value == b"state 3"
+    assert not client.describe("orders").definition.event_sourcing

@@ -34,6 +34,7 @@ SALVAGED = frozenset({0, 3})
 NOT_RUN = {
     "bootstrap-check": "asks a broker, and reads no directory",
     "completion": "prints a script, and reads no directory",
+    "fixture check": "examines only its own copy of a case",
     "orphan archive": "moves a directory",
     "serve": "reads evidence when a page asks for it, by the functions of query",
 }

@@ -80,6 +80,14 @@ class FileKind(StrEnum):
     MIGRATION_AUTHORITY = "migration_authority"  # __consumer_metadata_migration.json
     MANIFEST_MIGRATION_TEMP = "manifest_migration_temp"  # .topic-metadata-migration-N
     COMPACTED_RANGE = "compacted_range"  # from later releases that support clusters
+    # Files of later releases (docs/spec/later-generations.md, section 5).
+    AGGREGATE_SNAPSHOTS_V2 = "aggregate_snapshots_v2"
+    BOOTSTRAP_PENDING = "bootstrap_pending"  # the replacement of a replica is unfinished
+    BOOTSTRAP = "bootstrap"  # all other files and directories of such a replacement
+    LINEAGE = "lineage"
+    CLEANUP_GENERATION = "cleanup_generation"
+    CONSUMER_CACHE = "consumer_cache"
+    RAFT_FORMAT = "raft_format"
     UNKNOWN = "unknown"
 
 
@@ -191,6 +199,7 @@ DECODED_KINDS: Final = (
     FileKind.AGGREGATE_INDEX,
     FileKind.AGGREGATE_KEYS,
     FileKind.AGGREGATE_SNAPSHOTS,
+    FileKind.AGGREGATE_SNAPSHOTS_V2,
 )
 
 
@@ -210,6 +219,13 @@ def is_topic_name(name: str) -> bool:
 
 def classify(parts: tuple[str, ...], *, directory: bool) -> Name:
     """Classify a path. ``parts`` are its components, relative to ``log_dir``."""
+    name = _classify(parts, directory=directory)
+    if name.kind is FileKind.UNKNOWN:
+        return _later("/".join(parts) + "/" * directory) or name
+    return name
+
+
+def _classify(parts: tuple[str, ...], *, directory: bool) -> Name:
     if len(parts) == 1:
         return _in_log_dir(parts[0], directory=directory)
     topic = parts[0]
@@ -340,18 +356,59 @@ def is_litter(name: str, *, directory: bool) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in LITTER_FILES)
 
 
-_OF_PARTITION = f"{_TOPIC_NAME.pattern}/partition_{_N}"
-_LATER_FILE: Final = re.compile(
-    rf"{_OF_PARTITION}(/partition_{_N})?_snapshots_v2\.dat"
-    rf"|{_OF_PARTITION}\.(lineage|cleanup-generation|bootstrap\.(pending|completed)(\.tmp)?)"
-    r"|\.consumer-replay-index\.json(\.tmp)?"
-    r"|\.consumer-cleanup/([0-9a-f]{64}\.json|\.cleanup-[^/]*)"
+#: Paths below ``log_dir`` that only later releases create. A directory ends with a slash.
+_LATER_IN_LOG_DIR: Final = (
+    (re.compile(r"\.consumer-replay-index\.json(\.tmp)?"), FileKind.CONSUMER_CACHE),
+    (
+        re.compile(r"\.consumer-cleanup/([0-9a-f]{64}\.json|\.cleanup-[^/]*)"),
+        FileKind.CONSUMER_CACHE,
+    ),
+    (re.compile(r"\.cursus-raft-format"), FileKind.RAFT_FORMAT),
+    (
+        re.compile(r"([^/]+/)?\.detached\.bootstrap-[0-9a-f]{32}/.*", re.DOTALL),
+        FileKind.BOOTSTRAP,
+    ),
 )
+#: The same below a topic directory. The first group is the partition.
+_LATER_IN_TOPIC: Final = (
+    (
+        re.compile(rf"partition_{_N}(?:/partition_\1)?_snapshots_v2\.dat"),
+        FileKind.AGGREGATE_SNAPSHOTS_V2,
+    ),
+    (re.compile(rf"partition_{_N}\.bootstrap\.pending"), FileKind.BOOTSTRAP_PENDING),
+    (
+        re.compile(
+            rf"partition_{_N}\.bootstrap(?:\.pending\.tmp|\.completed(?:\.tmp)?|-[^/]+/.*)",
+            re.DOTALL,
+        ),
+        FileKind.BOOTSTRAP,
+    ),
+    (re.compile(rf"partition_{_N}\.lineage"), FileKind.LINEAGE),
+    (re.compile(rf"partition_{_N}\.cleanup-generation"), FileKind.CLEANUP_GENERATION),
+)
+#: Kinds of files that only later releases create.
+LATER_KINDS: Final = frozenset(kind for _, kind in (*_LATER_IN_LOG_DIR, *_LATER_IN_TOPIC))
+
+
+def _later(path: str) -> Name | None:
+    for pattern, kind in _LATER_IN_LOG_DIR:
+        if pattern.fullmatch(path):
+            return Name(kind)
+    topic, _, inside = path.partition("/")
+    for pattern, kind in _LATER_IN_TOPIC if is_topic_name(topic) else ():
+        if match := pattern.fullmatch(inside):
+            return Name(kind, topic, int(match[1]))
+    return None
 
 
 def is_later_name(path: str, *, directory: bool) -> bool:
-    """Check whether only later releases create ``path``, which is relative to ``log_dir``."""
-    return path == ".consumer-cleanup" if directory else _LATER_FILE.fullmatch(path) is not None
+    """Check whether ``path`` is a file of later releases, or the directory of their caches.
+
+    ``path`` is relative to ``log_dir``.
+    """
+    if directory:
+        return path == ".consumer-cleanup"
+    return classify(tuple(path.split("/")), directory=False).kind in LATER_KINDS
 
 
 def absolute(path: str) -> str:
@@ -447,3 +504,9 @@ def aggregate_file(partition: int, kind: FileKind) -> str:
 def aggregate_path(topic: str, partition: int, kind: FileKind) -> str:
     """Return the path of an aggregate file, relative to ``log_dir``."""
     return f"{topic}/{aggregate_directory(partition)}/{aggregate_file(partition, kind)}"
+
+
+def later_snapshot_paths(topic: str, partition: int) -> tuple[str, str]:
+    """Return both paths at which later releases look for their snapshot file."""
+    name = f"partition_{partition}_snapshots_v2.dat"
+    return topic_file(topic, name), f"{topic}/{aggregate_directory(partition)}/{name}"

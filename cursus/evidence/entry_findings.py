@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from cursus import layout
 from cursus.findings import Effect, Finding, Step, finding
@@ -58,6 +58,17 @@ _NOTEWORTHY: Final[dict[FileKind, tuple[str, str]]] = {
         "the state of a distributed broker: __consumer_offsets is not authoritative here",
     ),
 }
+#: What the files of later releases are for (docs/spec/later-generations.md, section 5).
+_LATER: Final = {
+    FileKind.AGGREGATE_SNAPSHOTS_V2: "aggregate snapshots, which this broker does not read",
+    FileKind.BOOTSTRAP_PENDING: "the replacement of this replica is unfinished",
+    FileKind.BOOTSTRAP: "a part of the replacement of a replica",
+    FileKind.LINEAGE: "the lineage of the partition, which is derived from other files",
+    FileKind.CLEANUP_GENERATION: "a disposable token of the log cleanup",
+    FileKind.CONSUMER_CACHE: "a cache of consumer metadata",
+    FileKind.RAFT_FORMAT: "the format marker of a cluster",
+}
+assert _LATER.keys() == layout.LATER_KINDS
 
 
 def unreadable(path: str, error: OSError, kind: FileKind | None = None) -> Finding:
@@ -103,9 +114,9 @@ class _EntryFindings:
         self.items: list[Finding] = []
         self._limit = Limit()
 
-    def add(self, code: str, path: str, message: str) -> None:
+    def add(self, code: str, path: str, message: str, **detail: Any) -> None:
         if self._limit.admits(code):
-            self.items.append(finding(code, path, message=message))
+            self.items.append(finding(code, path, message=message, **detail))
 
     def look(self, entry: Entry, parent: FileKind | None) -> None:
         known = _NOTEWORTHY.get(entry.kind)
@@ -114,6 +125,9 @@ class _EntryFindings:
             if self.in_use and layout.file_class(entry.kind) is FileClass.TEMPORARY:
                 message = "a broker may be writing it right now"
             self.add(code, entry.path, message)
+        elif entry.kind in _LATER and parent is not FileKind.BOOTSTRAP:
+            named = f"{entry.kind.replace('_', ' ')} files"
+            self.add("newer_storage", entry.path, _LATER[entry.kind], later_format=named)
         elif entry.kind is FileKind.UNKNOWN and parent is not FileKind.UNKNOWN:
             if entry.type == "symlink" and layout.is_topic_name(entry.path):
                 return  # another check reports links whose name is a topic name
@@ -135,7 +149,7 @@ def findings_of_names(by_path: Mapping[str, Entry], in_use: bool | None) -> list
         for moment in (entry.mtime_ns, entry.ctime_ns):
             if not -(2**63) <= moment < 2**63:
                 found.add("file_time_out_of_range", path, f"its time is {moment} ns after 1970")
-        if entry.kind is FileKind.UNKNOWN or entry.kind in _NOTEWORTHY:
+        if entry.kind is FileKind.UNKNOWN or entry.kind in _NOTEWORTHY or entry.kind in _LATER:
             parent = by_path.get(path.rpartition("/")[0])
             found.look(entry, parent.kind if parent else None)
     return found.close()

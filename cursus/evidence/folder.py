@@ -170,7 +170,8 @@ def _has_root_names(entries: Mapping[str, bool]) -> bool:
 
 
 def _has_topic_files(entries: Mapping[str, bool]) -> bool:
-    vague = {FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG}
+    # The snapshot file of later releases can also be in a directory below the topic.
+    vague = {FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG, FileKind.AGGREGATE_SNAPSHOTS_V2}
     return any(
         layout.persisted_partition(name) is not None
         or layout.classify(("topic", name), directory=False).kind not in vague

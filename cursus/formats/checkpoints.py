@@ -3,6 +3,7 @@
 High watermark, ``partition_<p>.hwm``::
 
     decimal u64, "\\n"             consumers can read the records before this offset
+    {"version":2,"hwm":12}        the form of later releases, which this broker replaces
 
 Lifecycle marker, ``.cursus_lifecycle_epoch``::
 
@@ -20,7 +21,8 @@ zeros. They accept no sign, no underscore, and no digits other than 0-9. A produ
 name "version". So the file has a version only if ``version`` is a number *and* there is a member
 ``producers``.
 
-Source: docs/spec/journal.md, sections 5.1, 6.1 and 6.2.
+Source: docs/spec/journal.md, sections 5.1, 6.1 and 6.2; docs/spec/later-generations.md,
+section 5.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ import msgspec
 from cursus.findings import FormatError
 from cursus.formats import canonical_json
 from cursus.formats.canonical_json import UINT64, JsonError, JsonValue, Number
-from cursus.formats.json_members import Reader, Table
+from cursus.formats.json_members import Member, Reader, Table
 from cursus.layout import name_order
 
 #: Maximum size of a file that contains one number. The rest of a longer file is not read.
@@ -54,6 +56,8 @@ _DIGITS: Final = re.compile("[0-9]+")
 _READER: Final = Reader("producer_checkpoint_invalid")
 _ENTRY: Final = Table("an entry", epoch="i64", seq="u64")
 _ENTRY_WITH_OFFSET: Final = Table("an entry", epoch="i64", seq="u64", offset="u64")
+
+_LATER_HWM: Final = Table("a checkpoint", version="i64", hwm=Member("u64", nullable=True))
 
 Form = Literal["sequence_only", "epoch_sequence", "version_2", "version_4"]
 
@@ -77,6 +81,21 @@ def decode_hwm(data: bytes) -> int:
     Raises :class:`FormatError` ``hwm_checkpoint_invalid``.
     """
     return _decode_number(data, "hwm_checkpoint_invalid")
+
+
+def later_hwm(data: bytes) -> int | None:
+    """Return the high watermark in the JSON form of later releases, or ``None`` for other bytes."""
+    try:
+        found = _READER.object(canonical_json.parse(data), _LATER_HWM)
+    except (JsonError, FormatError):
+        return None
+    return found["hwm"] if found["version"] == 2 and len(data) <= MAX_NUMBER_BYTES else None
+
+
+def decode_any_hwm(data: bytes) -> int:
+    """Like :func:`decode_hwm`, but also for the form of later releases."""
+    later = later_hwm(data) if data.lstrip().startswith(b"{") else None
+    return decode_hwm(data) if later is None else later
 
 
 def encode_hwm(offset: int) -> bytes:

@@ -31,11 +31,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import numpy as np
+from msgspec.structs import astuple
 from numpy.typing import NDArray
 
+from cursus.formats.later_records import IDS, ExtendedRecord, checksum_matches
 from cursus.formats.record import MAGIC, MAX_TEXT, MIN_RECORD_BYTES, Record
 from cursus.formats.record_fields import VALUES
 from cursus.formats.text_column import ROOM, Bytes, Int64s, Mask, TextColumn, UInt64s
@@ -54,6 +56,7 @@ NUMBER_FIELDS: Final[dict[str, type[np.generic]]] = {
 }
 _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transaction_marker")
 _CONTROL_FIELDS: Final = ("control_type", "control_key", "control_value")
+_NOT_LATER: Final = ExtendedRecord(record_format="CDM2")
 assert {*VALUES, *NUMBER_FIELDS} == set(Record.__struct_fields__)
 
 
@@ -98,7 +101,7 @@ class RecordColumns:
         column: TextColumn = getattr(self, field)
         return column
 
-    def rows(self, chosen: Mask | NDArray[np.intp] | slice) -> RecordColumns:
+    def rows(self, chosen: Mask | NDArray[np.intp] | slice) -> Self:
         """Return the columns with only the given rows."""
         taken: dict[str, Any] = {"data": self.data}
         for item in fields(self):
@@ -107,7 +110,7 @@ class RecordColumns:
                 taken[item.name] = value.rows(chosen)
             elif item.name != "data":
                 taken[item.name] = value[chosen]
-        return RecordColumns(**taken)
+        return type(self)(**taken)
 
     def record(self, row: int) -> Record:
         """Return one row as a :class:`Record`."""
@@ -125,6 +128,41 @@ class RecordColumns:
         return map(Record, *values)
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class ExtendedColumns(RecordColumns):
+    """The columns of records of which some or all are from later releases.
+
+    ``generation`` is the digit in the magic. ``leader_epoch`` is -1, and ``append_time_ms`` is 0,
+    if the format does not have the field.
+    """
+
+    generation: Int64s
+    leader_epoch: Int64s
+    event_id: TextColumn
+    payload_digest: TextColumn
+    append_time_ms: Int64s
+
+    def record(self, row: int) -> Record:
+        """Return one row as a record."""
+        return next(self.rows(np.array([row], np.intp)).records())
+
+    def records(self) -> Iterator[Record]:
+        """Return all rows. Those of later releases are of type :class:`ExtendedRecord`."""
+        rows = zip(
+            RecordColumns.records(self),
+            self.generation.tolist(),
+            self.leader_epoch.tolist(),
+            self.event_id.values(),
+            self.payload_digest.values(),
+            self.append_time_ms.tolist(),
+            strict=True,
+        )
+        for record, digit, leader, event_id, digest, time in rows:
+            added = (f"CDM{digit}", None if leader < 0 else leader, event_id, digest, time or None)
+            values: tuple[Any, ...] = (*astuple(record), *added)
+            yield record if digit == 2 else ExtendedRecord(*values)
+
+
 def from_records(
     records: Sequence[Record], positions: Iterable[int], lengths: Iterable[int]
 ) -> RecordColumns:
@@ -137,29 +175,41 @@ def from_records(
     columns["position"] = np.fromiter(positions, np.int64, count)
     columns["length"] = np.fromiter(lengths, np.int64, count)
     parts = [getattr(item, name) for name in VALUES for item in records]
+    extended = ExtendedRecord in map(type, records)
+    if extended:
+        later = [item if isinstance(item, ExtendedRecord) else _NOT_LATER for item in records]
+        parts += (getattr(item, name) for name in IDS for item in later)
+        numbers = {
+            "generation": (int(item.record_format[3]) for item in later),
+            "leader_epoch": (-1 if it.leader_epoch is None else it.leader_epoch for it in later),
+            "append_time_ms": (item.append_time_ms or 0 for item in later),
+        }
+        columns |= {name: np.fromiter(values, np.int64, count) for name, values in numbers.items()}
     data = np.frombuffer(b"".join([*parts, bytes(ROOM)]), np.uint8)
     sizes = np.fromiter(map(len, parts), np.int64, len(parts))
     starts = np.cumsum(sizes) - sizes
-    for number, name in enumerate(VALUES):
+    for number, name in enumerate((*VALUES, *IDS) if extended else VALUES):
         part = slice(number * count, (number + 1) * count)
         columns[name] = TextColumn(data, starts[part], sizes[part])
-    return RecordColumns(data=data, **columns)
+    return (ExtendedColumns if extended else RecordColumns)(data=data, **columns)
 
 
 # -- decoding ------------------------------------------------------------------------------
 
 #: Number of additional bytes that the buffer must contain after the last frame. A record has 2
-#: values of at most 65,535 bytes before the payload, and 9 after the payload. After each group, the
+#: values of at most 65,535 bytes before the payload, and up to 11 after it. After each group, the
 #: current position is compared with the end of the frame. So the decoder never reads more than this
 #: number of bytes after a frame.
 SLACK: Final = 1 << 20
-assert 11 * (2 + MAX_TEXT) + 256 < SLACK
+assert 13 * (2 + MAX_TEXT) + 256 < SLACK
 
 _PREFIX_AT: Final = 4  # size of the length field, which is followed by magic, topic and partition
 #: Number of bytes that the decoder copies from each record at once.
 _BLOCK: Final = 64
 #: The last fields of a record without a transaction: 4 empty values, 2 zeros, 2 empty values.
 _PLAIN_TAIL: Final = bytes(4 * 2 + 2 + 8 + 2 * 2)
+#: The formats that can be decoded by columns.
+MAGICS: Final = (MAGIC, b"CDM5", b"CDM6")
 
 
 def record_prefix(topic: bytes, partition: int) -> bytes:
@@ -170,11 +220,12 @@ def record_prefix(topic: bytes, partition: int) -> bytes:
 def decode_frames(
     data: Bytes, start: Int64s, length: Int64s, position: Int64s, begins: bytes
 ) -> tuple[RecordColumns, bool]:
-    """Decode ``CDM2`` frames, and stop before the first invalid frame.
+    """Decode frames with the magic of ``begins``, and stop before the first other frame.
 
     For each frame, ``start`` contains its position in ``data``, ``length`` contains its size,
     including the length field, and ``position`` contains its position in the file. ``begins`` is
-    the :func:`record_prefix` of the partition. ``data`` must contain at least :data:`SLACK` bytes
+    the :func:`record_prefix` of the partition, with one of :data:`MAGICS`.
+    ``data`` must contain at least :data:`SLACK` bytes
     after the last frame. Otherwise, the function raises ``ValueError``.
 
     Returns the columns, and True if every record begins with ``begins``. In that case, the caller
@@ -229,6 +280,7 @@ class _Decoder:
         sequence = self._number(">u8", np.uint64)
         epoch = self._number(">i8", np.int64)
         self._demand(epoch >= 0)  # a negative number means that the unsigned number is above 2^63-1
+        leader_epoch = None if begins[:4] == MAGIC else self._number(">i8", np.int64)
         payload = self._text(">u4")
         self._demand(self._at() <= self.end)
         columns = RecordColumns(
@@ -249,8 +301,28 @@ class _Decoder:
             key=self._text(),
             **self._tail(),
         )
+        if leader_epoch is not None:
+            return self._extended(columns, int(begins[3:4]), leader_epoch), alike
         self._demand(self._at() == self.end)
         return columns, alike
+
+    def _extended(self, columns: RecordColumns, digit: int, leader_epoch: Int64s) -> RecordColumns:
+        """Read the last fields of ``CDM5`` or ``CDM6`` records, and check their checksums."""
+        count = len(columns)
+        event_id, digest = self._text(), self._text()
+        times = self._number(">i8", np.int64) if digit == 6 else np.zeros(count, np.int64)
+        self._demand((self._at() + 4 == self.end) & (leader_epoch >= 0) & (times >= digit - 5))
+        spans = map(slice, (self.start + _PREFIX_AT).tolist(), self.end.tolist())
+        records = map(bytes, map(self.data.data.__getitem__, spans))
+        self._demand(np.fromiter(map(checksum_matches, records), np.bool_, count))
+        return ExtendedColumns(
+            **{item.name: getattr(columns, item.name) for item in fields(columns)},
+            generation=np.full(count, digit, np.int64),
+            leader_epoch=leader_epoch,
+            event_id=event_id,
+            payload_digest=digest,
+            append_time_ms=times,
+        )
 
     def _demand(self, good: Mask) -> None:
         if not good.all():
@@ -314,7 +386,7 @@ class _Decoder:
             size = np.full(count, len(begins) - 10, np.int64)
             topic = TextColumn(self.data, self.start + (_PREFIX_AT + 6), size)
             return True, topic, np.full(count, int.from_bytes(begins[-4:], "big"), np.int64)
-        self._demand(self._number(">u4", np.uint32) == int.from_bytes(MAGIC, "big"))
+        self._demand(self._number(">u4", np.uint32) == int.from_bytes(begins[:4], "big"))
         topic = self._text()
         partition = self._number(">u4", np.int64)
         self._demand(partition <= MAX_PARTITION)

@@ -55,13 +55,22 @@ FIELDS: Final[Mapping[str, Form]] = {
     "control_value": _TEXT,
 }
 #: All fields, including those that exist only in the formats of other releases.
-FORMS: Final = {**FIELDS, "event_id": _TEXT, "payload_digest": _TEXT, "checksum": _U32_FORM}
+FORMS: Final = {
+    **FIELDS,
+    "leader_epoch": _U64_FORM,
+    "event_id": _TEXT,
+    "payload_digest": _TEXT,
+    "append_time_ms": _U64_FORM,
+    "checksum": _U32_FORM,
+}
 #: Names of the fields with values of variable length.
 VALUES: Final = tuple(name for name, form in FIELDS.items() if form.value)
 #: For each limited field: the highest valid number, its text in messages, and the error code.
 _LIMITS: Final = {
     "partition": (MAX_PARTITION, str(MAX_PARTITION), "record_partition_out_of_range"),
     "epoch": (MAX_EPOCH, "2^63-1", "record_epoch_out_of_range"),
+    "leader_epoch": (MAX_EPOCH, "2^63-1", "record_epoch_out_of_range"),
+    "append_time_ms": (MAX_EPOCH, "2^63-1", "record_append_time_out_of_range"),
 }
 
 
@@ -88,6 +97,8 @@ def walk_fields(
             if number > limit:
                 text = f"{name} {number} is above {shown}"
                 raise FormatError(code, text, position=at, found=number)
+            if not number and name == "append_time_ms":
+                raise FormatError(code, f"{name} is 0", position=at, found=number)
         yield name, at, at + size
         at += size
 

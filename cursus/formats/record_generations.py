@@ -3,9 +3,8 @@
 ::
 
     unversioned   no magic, fields 2 to 8 of ``CDM2``, then optional groups of fields
-    CDM3          the fields of CDM2, then event_id and payload_digest, or a u32 CRC32C
-    CDM4          the fields of CDM3, then a u32 CRC32C of all previous bytes
-    CDM5 to CDM9  recognised, but not decoded
+    CDM3 to CDM6  see ``later_records``
+    CDM7 to CDM9  recognised, but not decoded
 
 The inspector shows these records, but they never change the state of a broker.
 
@@ -17,16 +16,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, cast
 
-import google_crc32c
-
 from cursus.findings import FormatError
+from cursus.formats import later_records
+from cursus.formats.later_records import IDS, ExtendedRecord, crc32c
 from cursus.formats.record import MAGIC, Record, decode, unsupported
 from cursus.formats.record_fields import FIELDS, FieldReader
 
+__all__ = ["ForeignRecord", "Generation", "crc32c", "decode_any"]
+
 Generation = Literal["CDM2", "CDM3", "CDM4", "CDM5", "CDM6", "CDM7", "CDM8", "CDM9", "unversioned"]
 
-#: The additional fields of ``CDM3`` and ``CDM4``.
-_IDS: Final = ("event_id", "payload_digest")
 #: The fields that every unversioned record has, and the optional groups of fields after them.
 _HEAD: Final = tuple(FIELDS)[:7]
 _TAILS: Final = (
@@ -35,7 +34,7 @@ _TAILS: Final = (
     ("transactional_id", "transaction_state", "transaction_marker"),
     ("control_type", "control_version", "control_coordinator_epoch"),
     ("control_key", "control_value"),
-    _IDS,
+    IDS,
 )
 
 
@@ -45,6 +44,7 @@ class ForeignRecord:
 
     ``record`` is ``None`` if the format is recognised but not decoded. ``side_line`` is True for
     the ``CDM3`` records of one development branch. They end with a checksum instead of an event ID.
+    From ``CDM3`` on, ``extended`` has all fields of the record.
     """
 
     generation: Generation
@@ -52,11 +52,7 @@ class ForeignRecord:
     event_id: bytes = b""
     payload_digest: bytes = b""
     side_line: bool = False
-
-
-def crc32c(data: bytes) -> int:
-    """Return the CRC32C (Castagnoli) checksum. ``crc32c(b"123456789") == 0xE3069283``."""
-    return int(google_crc32c.value(data))
+    extended: ExtendedRecord | None = None
 
 
 def decode_any(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
@@ -78,51 +74,44 @@ def _as_current(data: bytes) -> ForeignRecord:
     return ForeignRecord("CDM2", decode(data))
 
 
-def _decode_cdm3(data: bytes) -> ForeignRecord:
-    reader = FieldReader(data, 4)
-    record = Record(**reader.read(FIELDS))
-    left = data[reader.position :]
-    if len(left) == 4 and left != b"\0\0\0\0":
-        # If all four bytes are zero, they are the lengths of two empty strings. Otherwise, they are
-        # a checksum that was written by a development branch.
-        if int.from_bytes(left, "big") == crc32c(data[:-4]):
-            return ForeignRecord("CDM3", record, side_line=True)
-        raise _wrong_checksum(reader.position)
-    more = reader.read(_IDS)
-    reader.finish()
-    return ForeignRecord("CDM3", record, **more)
+def _decode_later(data: bytes) -> ForeignRecord:
+    try:
+        found = later_records.decode(data)
+    except FormatError:
+        if data[:4] >= b"CDM5":
+            if later_records.checksum_matches(data):
+                # No byte has changed, so some build wrote a layout that is unknown here.
+                return ForeignRecord(cast(Generation, data[:4].decode()), None)
+            _refuse_changed_magic(data)
+        raise
+    assert isinstance(found, ExtendedRecord)
+    record = Record(*(getattr(found, name) for name in FIELDS))
+    ids = (found.event_id, found.payload_digest)
+    side_line = found.record_format == "CDM3" and not any(ids) and any(data[-4:])
+    return ForeignRecord(cast(Generation, found.record_format), record, *ids, side_line, found)
 
 
-def _decode_cdm4(data: bytes) -> ForeignRecord:
-    if len(data) < 8 or int.from_bytes(data[-4:], "big") != crc32c(data[:-4]):
-        raise _wrong_checksum(max(len(data) - 4, 0))
-    reader = FieldReader(data[:-4], 4)
-    record = Record(**reader.read(FIELDS))
-    more = reader.read(_IDS)
-    reader.finish()
-    return ForeignRecord("CDM4", record, **more)
+def _name_unknown(data: bytes) -> ForeignRecord:
+    _refuse_changed_magic(data)
+    if any(later_records.checksum_matches(magic + data[4:]) for magic in later_records.LAYOUTS):
+        raise later_records.wrong_checksum(data)  # only the magic has changed
+    return ForeignRecord(cast(Generation, data[:4].decode()), None)
 
 
-def _wrong_checksum(position: int) -> FormatError:
-    text = "CRC32C at the end of the record does not match"
-    return FormatError("record_checksum_mismatch", text, position=position)
-
-
-def _name_later(data: bytes) -> ForeignRecord:
+def _refuse_changed_magic(data: bytes) -> None:
+    """Raise an error for a ``CDM2`` record with a damaged magic. One bit turns "2" into "6"."""
     try:
         decode(MAGIC + data[4:])
     except FormatError:
-        return ForeignRecord(cast(Generation, data[:4].decode()), None)
-    # This is a CDM2 record with a damaged magic. One flipped bit turns "2" into "6".
-    raise unsupported(data)
+        return
+    raise unsupported(data) from None
 
 
 #: The decoder for each magic (docs/spec/README.md, decision 1).
 _GENERATIONS = {
     b"CDM2": _as_current,
-    b"CDM3": _decode_cdm3,
-    b"CDM4": _decode_cdm4,
-    **{b"CDM%d" % number: _name_later for number in range(5, 10)},
+    **dict.fromkeys(later_records.LAYOUTS, _decode_later),
+    **dict.fromkeys((b"CDM7", b"CDM8", b"CDM9"), _name_unknown),
 }
 
 
@@ -139,5 +128,5 @@ def _decode_unversioned(data: bytes, topic: bytes, partition: int) -> ForeignRec
         raise unsupported(data) from None
     if values["topic"] != topic or values["partition"] != partition:
         raise unsupported(data)
-    ids = {name: values.pop(name, b"") for name in _IDS}
+    ids = {name: values.pop(name, b"") for name in IDS}
     return ForeignRecord("unversioned", Record(**values), **ids)

@@ -45,6 +45,11 @@ class RecordLine(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown
     schema_version: int = 0
     aggregate_version: int = 0
     metadata: Data = ""
+    #: Only a salvage of later releases has these fields. This broker does not store them.
+    event_id: Data = ""
+    payload_digest: Data = ""
+    append_time_ms: int | None = None
+    leader_epoch: int | None = None
 
 
 _DECODER: Final = msgspec.json.Decoder(RecordLine)

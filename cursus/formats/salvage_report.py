@@ -50,7 +50,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     ``records`` counts the lines of ``file``. The last ``from_journal`` of them were only in the
     transaction journal. ``repaired`` has the offsets of records whose length field was wrong.
     ``unread_bytes`` is the number of bytes that do not belong to a complete record, and
-    ``undecoded`` counts the records of a later release that were not saved. ``skipped`` lists
+    ``undecoded`` counts the records in an unknown format of a later release. ``skipped`` lists
     segments that are not regular files, such as symbolic links. ``problems`` has all other reasons
     why data may be missing, including those that concern the whole directory. ``sha256`` and
     ``snapshots_sha256`` are the digests of ``file`` and ``snapshots_file``.
@@ -91,15 +91,19 @@ class Salvaged(msgspec.Struct, frozen=True):
         return not (left_out or self.lost or self.problems)
 
 
-class SavedTopic(msgspec.Struct, frozen=True):
-    """A topic. Without a ``definition``, its settings are unknown, including who has access."""
+class SavedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A topic. Without a ``definition``, its settings are unknown, including who has access.
+
+    ``later`` has the members that the manifest of a later release adds to the definition.
+    """
 
     topic: str
     definition: TopicDefinition | None
+    later: dict[str, str | int | bool] = {}
 
 
 class SavedGroup(msgspec.Struct, frozen=True):
-    """A consumer group. ``topic`` can be a pattern.
+    """A consumer group. ``topic`` can be a pattern, or in later releases a list with commas.
 
     ``offsets`` has the next offset to read, by topic and partition, after decided commits.
     ``partitions`` is the number of partitions that the group reads, or 0 if it is unknown.

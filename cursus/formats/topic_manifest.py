@@ -250,12 +250,13 @@ def check_compaction(definition: TopicDefinition) -> None:
 # -- reading -------------------------------------------------------------------
 
 
-def _unknown(name: str, table: Table) -> FormatError:
+def unknown_field(name: str, table: Table) -> FormatError:
+    """Return the error for a member that ``table`` does not have."""
     shown = f'unknown field "{canonical_json.shorten(name)}" in {table.what}'
     return FormatError("manifest_unknown_field", shown, field=name)
 
 
-_READER: Final = Reader("manifest_json_invalid", _unknown)
+_READER: Final = Reader("manifest_json_invalid", unknown_field)
 #: The members in the order in which they are written.
 POLICY: Final = Table(
     "a policy",
@@ -324,7 +325,7 @@ def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
             _at(data, items, number, partial(_check_required, definition))
     seen: dict[str, TopicDefinition] = {}
     for number, definition in enumerate(raw):
-        _at(data, items, number, partial(_take, definition, seen, whole_definition_rules))
+        _at(data, items, number, partial(take, definition, seen, whole_definition_rules))
     return Manifest(tuple(seen[name] for name in sorted(seen)))
 
 
@@ -361,7 +362,8 @@ def _check_required(definition: TopicDefinition) -> None:
             raise FormatError(code, f'topic "{canonical_json.shorten(definition.name)}": {problem}')
 
 
-def _take(definition: TopicDefinition, seen: dict[str, TopicDefinition], whole: bool) -> None:
+def take(definition: TopicDefinition, seen: dict[str, TopicDefinition], whole: bool) -> None:
+    """Check a definition, and add its canonical form to ``seen``. Raises :class:`FormatError`."""
     if not whole:
         _check_required(definition)
     found = normalize(definition)
@@ -437,7 +439,7 @@ def encode(definitions: Iterable[TopicDefinition]) -> bytes:
     """
     checked: dict[str, TopicDefinition] = {}
     for definition in definitions:
-        _take(definition, checked, whole=True)
+        take(definition, checked, whole=True)
     data = canonical_json.pretty(
         {
             "version": VERSION,

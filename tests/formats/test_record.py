@@ -320,9 +320,9 @@ def test_the_cdm3_of_the_side_line_ends_in_a_checksum() -> None:
     assert caught.value.code == "record_checksum_mismatch"
 
 
-def test_cdm5_is_named_and_not_decoded() -> None:
-    found = decode_any(b"CDM5 and whatever follows", b"orders", 0)
-    assert (found.generation, found.record) == ("CDM5", None)
+def test_cdm7_is_named_and_not_decoded() -> None:
+    found = decode_any(b"CDM7 and whatever follows", b"orders", 0)
+    assert (found.generation, found.record) == ("CDM7", None)
 
 
 def test_identity_tail_of_an_unversioned_record() -> None:

@@ -1,0 +1,160 @@
+"""The record formats ``CDM3`` to ``CDM6`` of later releases.
+
+They have the frames and the fields of ``CDM2`` (:mod:`cursus.formats.record`), and add these::
+
+    field            size   place                  CDM3  CDM4  CDM5  CDM6
+    leader_epoch     8      after epoch                        x     x     at most 2^63-1
+    event_id         2+n    after control_value    x     x     x     x
+    payload_digest   2+n                           x     x     x     x     no reader checks it
+    append_time_ms   8                                               x     Unix time, 1 to 2^63-1
+    checksum         4      last                         x     x     x
+
+The checksum is the CRC32C of all bytes from the magic on. It is checked before the fields. One
+development branch used the magic ``CDM3`` for the fields of ``CDM2`` followed by a checksum. A
+segment can mix all formats.
+
+Source: docs/spec/segments.md, section 20; docs/spec/later-generations.md, section 1.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import google_crc32c
+
+from cursus.findings import FormatError
+from cursus.formats import record as current
+from cursus.formats.record import Record
+from cursus.formats.record_fields import FIELDS, FORMS, MAX_EPOCH, FieldReader, walk_fields
+from cursus.layout import MAX_PARTITION
+
+IDS: Final = ("event_id", "payload_digest")
+_HEAD, _REST = tuple(FIELDS)[:6], tuple(FIELDS)[6:]
+#: The fields after each magic, in their order on disk.
+LAYOUTS: Final[Mapping[bytes, tuple[str, ...]]] = {
+    b"CDM3": (*FIELDS, *IDS),
+    b"CDM4": (*FIELDS, *IDS, "checksum"),
+    b"CDM5": (*_HEAD, "leader_epoch", *_REST, *IDS, "checksum"),
+    b"CDM6": (*_HEAD, "leader_epoch", *_REST, *IDS, "append_time_ms", "checksum"),
+}
+assert [4 + sum(FORMS[name].size for name in LAYOUTS[m]) for m in (b"CDM5", b"CDM6")] == [96, 104]
+
+_CODES: Final = {2: "H", 4: "I", 8: "Q"}
+
+
+def _step(name: str) -> tuple[str, Callable[[bytes, int], tuple[Any, ...]], int, bool]:
+    size, value, signed = FORMS[name]
+    code = _CODES[size].lower() if signed else _CODES[size]
+    return name, struct.Struct(f">{code}").unpack_from, size, value
+
+
+_STEPS: Final = {magic: tuple(map(_step, names)) for magic, names in LAYOUTS.items()}
+
+
+class ExtendedRecord(Record, frozen=True, gc=False):
+    """A record of a later release. A number is ``None`` if the format does not have it."""
+
+    record_format: str = ""
+    leader_epoch: int | None = None
+    event_id: bytes = b""
+    payload_digest: bytes = b""
+    append_time_ms: int | None = None
+
+    @property
+    def has_checksum(self) -> bool:
+        """Does every record of this format have a checksum?"""
+        return self.record_format != "CDM3"
+
+
+def crc32c(data: bytes) -> int:
+    """Return the CRC32C (Castagnoli) checksum. ``crc32c(b"123456789") == 0xE3069283``."""
+    return int(google_crc32c.value(data))
+
+
+def checksum_matches(data: bytes) -> bool:
+    """Does a record end with the checksum of its other bytes?"""
+    return len(data) >= 8 and int.from_bytes(data[-4:], "big") == crc32c(data[:-4])
+
+
+def wrong_checksum(data: bytes) -> FormatError:
+    """Return the error for a record that does not match its checksum."""
+    text = "CRC32C at the end of the record does not match"
+    return FormatError("record_checksum_mismatch", text, position=max(len(data) - 4, 0))
+
+
+def decode(data: bytes) -> Record:
+    """Decode a record of ``CDM2`` to ``CDM6`` without its length field.
+
+    From ``CDM3`` on, the result is an :class:`ExtendedRecord`. Raises :class:`FormatError`:
+    ``record_checksum_mismatch``, ``record_append_time_out_of_range``, or one of the codes of
+    :func:`cursus.formats.record.decode`.
+    """
+    magic = data[:4]
+    if magic not in LAYOUTS:
+        return current.decode(data)
+    if magic == b"CDM3":
+        values = _cdm3(data)
+    elif checksum_matches(data):
+        values = _valid_fields(data) or _checked_fields(data)
+    else:
+        raise wrong_checksum(data)
+    return ExtendedRecord(record_format=magic.decode(), **values)
+
+
+def _valid_fields(data: bytes) -> dict[str, Any] | None:
+    """Read the fields of a valid record quickly. For any other record, the result is ``None``."""
+    values: dict[str, Any] = {}
+    at = 4
+    try:
+        for name, unpack, size, has_length in _STEPS[data[:4]]:
+            (number,) = unpack(data, at)
+            at += size
+            if has_length:
+                values[name] = data[at : at + number]
+                at += number
+            else:
+                values[name] = number
+    except struct.error:
+        return None
+    del values["checksum"]
+    time = values.get("append_time_ms", 1)
+    largest = max(values["epoch"], values.get("leader_epoch", 0), time)
+    good = time and largest <= MAX_EPOCH and values["partition"] <= MAX_PARTITION
+    return values if good and at == len(data) else None
+
+
+def _checked_fields(data: bytes) -> dict[str, Any]:
+    reader = FieldReader(data[:-4], 4)
+    values = reader.read(LAYOUTS[data[:4]][:-1])
+    reader.finish()
+    return values
+
+
+def _cdm3(data: bytes) -> dict[str, Any]:
+    reader = FieldReader(data, 4)
+    values = reader.read(FIELDS)
+    # Four zeros are the lengths of two empty IDs. Any other four bytes are a checksum.
+    if reader.left == 4 and any(data[-4:]):
+        if not checksum_matches(data):
+            raise wrong_checksum(data)
+        return values
+    values |= reader.read(IDS)
+    reader.finish()
+    return values
+
+
+def record_length(read: Callable[[int, int], bytes], start: int, end: int) -> int | None:
+    """Like :func:`cursus.formats.record.record_length`, for ``CDM2`` to ``CDM6``.
+
+    The checksum is not checked.
+    """
+    names = LAYOUTS.get(read(start, 4)) if end - start >= 4 else None
+    if names is None:
+        return current.record_length(read, start, end)
+    try:
+        *_, (_, _, at) = walk_fields(read, names, start + 4, end)
+    except FormatError:
+        return None
+    return at - start

@@ -48,7 +48,7 @@ _ALWAYS: Final = _Part(
 _TOPIC_FILES: Final = _Part(
     "topics partitions segments damage largest_records _record_headers _record_rows producers "
     "producer_gaps checkpoints aggregates aggregate_gaps aggregate_snapshots unreachable_runs "
-    "producer_runs",
+    "producer_runs _later_records",
     "aggregate_gaps aggregate_snapshots_ahead changed_files checkpoints copies damage "
     "keys_with_most_versions largest_records other_files payload_search producer_gaps "
     "producers_only_in_checkpoint records_of_key segment_seams",
@@ -65,7 +65,8 @@ _GROUPS: Final = _Part(
     ),
 )
 _GROUP_FILES: Final = _Part(
-    "historical_offsets", "historical_offsets late_commits offsets_at rejected_records"
+    "historical_offsets later_consumer_records later_consumer_items",
+    "historical_offsets late_commits offsets_at rejected_records",
 )
 _WITHOUT_LOGS: Final = _Part(
     unknown=(

@@ -12,6 +12,7 @@ reported as a line of type ``finding``, with the same fields as in ``verdict --j
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -30,6 +31,9 @@ from cursus.formats import (
     checkpoints,
     compaction_marker,
     consumer_metadata,
+    later_consumers,
+    later_manifest,
+    later_snapshots,
     offset_index,
     timestamps,
     topic_manifest,
@@ -215,7 +219,7 @@ def _segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emit) ->
         for item in batch:
             values = _record_values(item.record)
             if ref.internal:
-                values |= _consumer_values(item.record.payload)
+                values |= _consumer_values(item.record)
             emit(Row(item.position, item.length, "record", values, batch.reachable))
 
     for item in scan_segment(source, ref, visit).findings:
@@ -245,6 +249,7 @@ def _reference(path: Path, name: layout.Name, size: int) -> SegmentRef:
         internal=topic == layout.INTERNAL_TOPIC,
         in_use=is_path_in_use(str(path.absolute().parent.parent)),
         following=following,
+        later_formats=True,
     )
 
 
@@ -270,11 +275,22 @@ def _record_values(record: Record) -> dict[str, Any]:
     return values | {"payload": record.payload}
 
 
-def _consumer_values(payload: bytes) -> dict[str, Any]:
+def _later_consumer_values(stored: Record) -> dict[str, Any]:
+    """The members of a record of versions 2 to 7, or nothing for any other record."""
     try:
-        record = consumer_metadata.decode(payload)
+        record = later_consumers.decode(stored.payload)
+    except FormatError:
+        return {}
+    problem = later_consumers.broken_rule(record, stored.key)
+    return {"consumer": json.loads(stored.payload), "consumer_problem": problem}
+
+
+def _consumer_values(stored: Record) -> dict[str, Any]:
+    try:
+        record = consumer_metadata.decode(stored.payload)
     except FormatError as error:
-        return {"consumer_code": error.code, "consumer_message": error.message}
+        refusal = {"consumer_code": error.code, "consumer_message": error.message}
+        return refusal | _later_consumer_values(stored)
     return {
         "consumer": {
             "type": record.type,
@@ -370,7 +386,14 @@ def _index(data: bytes, path: Path, emit: Emit) -> None:
 
 
 def _manifest(data: bytes, path: Path, emit: Emit) -> None:
-    for item in topic_manifest.decode(data).definitions:
+    if topic_manifest.later_format(data):
+        later = later_manifest.decode(data)
+        head = {"version": later.version, "retention_time": later.retention_time}
+        emit(Row(0, len(data), "manifest", head))
+        topics = [(topic.definition, topic.additions()) for topic in later.topics.values()]
+    else:
+        topics = [(item, {}) for item in topic_manifest.decode(data).definitions]
+    for item, additions in topics:
         policy = written(item.policy, topic_manifest.POLICY)
         values = {
             "name": item.name,
@@ -382,11 +405,11 @@ def _manifest(data: bytes, path: Path, emit: Emit) -> None:
             "event_sourcing": item.event_sourcing,
             "policy": policy,
         }
-        emit(Row(0, len(data), "topic", values))
+        emit(Row(0, len(data), "topic", values | additions))
 
 
 def _hwm(data: bytes, path: Path, emit: Emit) -> None:
-    emit(Row(0, len(data), "high_watermark", {"value": checkpoints.decode_hwm(data)}))
+    emit(Row(0, len(data), "high_watermark", {"value": checkpoints.decode_any_hwm(data)}))
 
 
 def _lifecycle(data: bytes, path: Path, emit: Emit) -> None:
@@ -440,6 +463,16 @@ def _aggregate_snapshots(data: bytes, path: Path, emit: Emit) -> None:
     _unfinished(data, end, emit)
 
 
+def _later_snapshots(data: bytes, path: Path, emit: Emit) -> None:
+    found = later_snapshots.read(lambda at, length: data[at : at + length], len(data))
+    for item in found:
+        if isinstance(item, FormatError):
+            emit(_problem(item.code, path, item.position, item.message))
+        else:
+            values = {"key": item.key, "version": item.version, "payload": item.payload}
+            emit(Row(item.at, item.length, "aggregate_snapshot", values))
+
+
 def _unfinished(data: bytes, end: int, emit: Emit) -> None:
     if end < len(data):
         emit(Row(end, len(data) - end, "unfinished", {"bytes": data[end : end + 64]}, False))
@@ -455,4 +488,5 @@ _READERS: Final[Mapping[FileKind, Callable[[bytes, Path, Emit], None]]] = {
     FileKind.AGGREGATE_INDEX: _aggregate_index,
     FileKind.AGGREGATE_KEYS: _aggregate_keys,
     FileKind.AGGREGATE_SNAPSHOTS: _aggregate_snapshots,
+    FileKind.AGGREGATE_SNAPSHOTS_V2: _later_snapshots,
 }

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from typing import Any
 
 from cursus.findings import FormatError
+from cursus.formats import later_records
 from cursus.formats import record as codec
 from inspect_db.reading import (
     DEFAULT_LIMIT,
@@ -82,7 +83,7 @@ def _decoded(data: bytes | None) -> codec.Record | None:
     if data is None:
         return None
     try:
-        return codec.decode(data)
+        return later_records.decode(data)
     except FormatError:
         return None
 

@@ -178,10 +178,17 @@ def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
     return verdict_text.headline(verdict, list(_stored_findings(rows, f"code in ({codes})")))
 
 
+_OF_LATER = "detail like '%\"later_release\"%' or code = 'unsupported_record_format'"
+
+
 def later_formats(rows: Rows) -> tuple[str, ...]:
     """The formats of later releases that the build found. Usually there are none."""
-    marked = "detail like '%\"later_release\"%' or code = 'unsupported_record_format'"
-    return later_release.signs(_stored_findings(rows, marked))
+    return later_release.signs(_stored_findings(rows, _OF_LATER))
+
+
+def later_damage(rows: Rows) -> bool:
+    """Did the build find damage that a later release would also find?"""
+    return later_release.is_damaged(_stored_findings(rows, _OF_LATER))
 
 
 def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:

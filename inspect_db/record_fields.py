@@ -3,7 +3,7 @@
 :mod:`cursus.formats.record` describes the format. This module finds the fields in the bytes of one
 frame. In a damaged frame, it stops at the first field that would extend past the end of the frame,
 and marks the remaining bytes. Older and newer formats have the same fields in the same order. Newer
-formats have additional fields at the end, and the oldest format has no magic.
+formats have additional fields, and the oldest format has no magic.
 """
 
 from __future__ import annotations
@@ -13,15 +13,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus.formats import record as codec
+from cursus.formats.later_records import LAYOUTS
 from cursus.formats.record_fields import FIELDS, FORMS
 
-#: Fields that newer formats add after the fields of ``CDM2``. The key is the magic number of the
-#: format.
-_ADDED: Final[dict[bytes, tuple[str, ...]]] = {
-    codec.MAGIC: (),
-    b"CDM3": ("event_id", "payload_digest"),
-    b"CDM4": ("event_id", "payload_digest", "checksum"),
-}
+#: The fields after each magic.
+_LAYOUTS: Final = {codec.MAGIC: tuple(FIELDS), **LAYOUTS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,13 +43,13 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
     names = tuple(FIELDS)
     if not unversioned:
         magic = frame[at : at + 4]
-        if magic not in _ADDED:
+        if magic not in _LAYOUTS:
             if at < end:
                 yield Field("not a record that is known", at, end, frame[at:])
             return
         yield Field("magic", at, at + 4, magic)
         at += 4
-        names += _ADDED[magic]
+        names = _LAYOUTS[magic]
     for name in names:
         if unversioned and at == end:
             return  # the last fields are optional

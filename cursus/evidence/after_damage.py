@@ -4,7 +4,8 @@ These frames show what truncating the file would lose.
 
 The search looks for the topic and partition that follow the magic of a record. A match counts if
 the length before it is plausible, and the record is complete and valid. Later releases begin their
-records in the same way. Their first record is noted, because no advice may delete such storage.
+records in the same way. The first record of each later format is noted, because no advice may
+delete such storage.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 2.
 """
@@ -18,7 +19,8 @@ from typing import Final, NamedTuple
 
 from cursus.evidence.window import Window
 from cursus.findings import FormatError
-from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES, Record, decode, record_length
+from cursus.formats import later_records
+from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES, Record, decode
 from cursus.formats.record_generations import decode_any
 from cursus.replay.interfaces import UnreachableRun
 from cursus.replay.replay_rows import ScannedRecord
@@ -33,11 +35,14 @@ _U32 = struct.Struct(">I")
 
 
 class LaterFrame(NamedTuple):
-    """A frame of a later release. ``generation`` is its magic."""
+    """A frame of a later release. ``generation`` is its magic, and ``decoded`` means that its
+    layout is known.
+    """
 
     position: int
     generation: str
     offset: int
+    decoded: bool
 
 
 class FramesAfterDamage:
@@ -54,10 +59,12 @@ class FramesAfterDamage:
         deliver: Callable[[Sequence[ScannedRecord]], None] | None,
     ) -> None:
         self.runs: list[UnreachableRun] = []
-        self.later: LaterFrame | None = None
+        #: The first frame of each later format that was found, by its magic and layout.
+        self.later: dict[tuple[str, bool], LaterFrame] = {}
         self._window = window
-        # Each byte is read for a later format about once, so that false matches do not take long.
-        self._later_budget = 2 * window.size
+        # Each byte is read in vain only about twice, so that false matches do not take long.
+        # Frames whose fields fit their length have their own budget, because they are likely.
+        self._budgets = dict.fromkeys((False, True), 2 * window.size)
         self._record_prefix = record_prefix
         self._send = deliver
         self._batch: list[ScannedRecord] = []
@@ -71,17 +78,16 @@ class FramesAfterDamage:
         address = self._record_prefix[4:].lstrip(b"\0")
         before = 4 + len(self._record_prefix) - len(address)
         while position + 4 + MIN_RECORD_BYTES <= size:
-            length = self._frame_at(position)
-            if length is None:
+            frame = self._frame_at(position)
+            if frame is None:
                 self._end_run()
-                self._note_later(position)
                 found = self._window.find(address, position + before + 1)
                 if found is None:
                     break
                 position = found - before
                 continue
-            self._take(position, 4 + length, decode(self._window.get(position + 4, length)))
-            position += 4 + length
+            self._take(position, frame.length, frame.record)
+            position += frame.length
         self._close()
 
     def walk_other_generations(self, position: int, topic: bytes, partition: int) -> int:
@@ -96,49 +102,50 @@ class FramesAfterDamage:
                 break
             try:
                 data = self._window.get(position + 4, length)
-                record = decode_any(data, topic, partition).record
+                found = decode_any(data, topic, partition)
             except FormatError:
                 break
-            if record is not None:
+            if (record := found.extended or found.record) is not None:
                 self._take(position, 4 + length, record)
             position += 4 + length
         self._close()
         return position
 
-    def _note_later(self, position: int) -> None:
-        """Set ``later`` if the first complete frame of a later release begins at ``position``."""
-        need = 4 + len(self._record_prefix) + 8
-        if self.later is not None or position + need > self._window.size:
-            return
-        head = self._window.probe(position, need)
-        (length,) = _U32.unpack_from(head, 0)
-        if not b"CDM3" <= head[4:8] <= b"CDM9" or head[8:-8] != self._record_prefix[4:]:
-            return
-        room = min(MAX_RECORD_BYTES, self._window.size - position - 4, self._later_budget)
-        if not MIN_RECORD_BYTES <= length <= room:
-            return
-        self._later_budget -= length
-        with suppress(FormatError):
-            found = decode_any(self._window.probe(position + 4, length), b"", 0)
-            self.later = LaterFrame(position, found.generation, int.from_bytes(head[-8:], "big"))
-
-    def _frame_at(self, position: int) -> int | None:
-        """Return the record length if a complete frame begins at ``position``, otherwise ``None``.
+    def _frame_at(self, position: int) -> ScannedRecord | None:
+        """Return the record if a complete and valid frame begins at ``position``.
 
         Fast checks come first, so that a file full of false matches does not take long.
         """
-        size = self._window.size
-        need = 4 + len(self._record_prefix)
-        if position + need > size:
-            return None
-        head = self._window.probe(position, need)
+        window = self._window
+        head = window.probe(position, min(4 + len(self._record_prefix) + 8, window.size - position))
         (length,) = _U32.unpack_from(head, 0)
-        if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES or position + 4 + length > size:
+        magic, end = head[4:8], position + 4 + length
+        if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES or end > window.size:
             return None
-        if head[4:] != self._record_prefix:
+        if not MAGIC <= magic <= b"CDM9" or head[8:-8] != self._record_prefix[4:]:
             return None
-        own = record_length(self._window.probe, position + 4, position + 4 + length)
-        return length if own == length else None
+        fits = later_records.record_length(window.probe, position + 4, end) == length
+        if magic != MAGIC:
+            return self._later_frame(position, length, int.from_bytes(head[-8:], "big"), fits)
+        if not fits:
+            return None
+        return ScannedRecord(position, 4 + length, decode(window.get(position + 4, length)))
+
+    def _later_frame(
+        self, position: int, length: int, offset: int, fits: bool
+    ) -> ScannedRecord | None:
+        """Note a frame of a later release, and return its record if its layout is known."""
+        if length > self._budgets[fits]:
+            return None
+        with suppress(FormatError):
+            found = decode_any(self._window.probe(position + 4, length), b"", 0)
+            name, record = found.generation, found.extended
+            known = record is not None
+            self.later.setdefault((name, known), LaterFrame(position, name, offset, known))
+            if record is not None:
+                return ScannedRecord(position, 4 + length, record)
+        self._budgets[fits] -= length
+        return None
 
     def _take(self, position: int, length: int, record: Record) -> None:
         """Add the next frame to the current run, or begin a new one."""

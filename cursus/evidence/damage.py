@@ -16,7 +16,7 @@ from typing import Final
 from cursus.catalogue import FINDINGS
 from cursus.findings import FormatError, Lost
 from cursus.formats import text_mode
-from cursus.formats.record import decode
+from cursus.formats.later_records import decode
 from cursus.formats.terminal import counted, spanned
 from cursus.replay.interfaces import SegmentRef, UnreachableRun
 
@@ -130,6 +130,8 @@ def explain(place: Place, found: str) -> Damage:
         found = f"its length differs from {length} in a single bit"
     elif _is_complete(place):
         pass  # only the length is wrong, so zeros in the payload are not damage
+    elif place.length == int.from_bytes(place.data[:4], "big"):
+        pass  # all lengths are right, so nothing shows which bytes have changed
     elif (zeros := _zeros(place)) is not None:
         at, count = zeros
         detail["zeros"] = [at, count]
@@ -151,8 +153,10 @@ def unreadable_record(error: FormatError) -> str:
             return f"its field {field} runs past the end of the record"
         case "record_trailing_bytes", {"trailing": int(count)}:
             return f"{counted(count, 'byte')} follow its last field"
-        case "record_partition_out_of_range" | "record_epoch_out_of_range", _:
+        case code, _ if code.endswith("_out_of_range"):
             return f"its {error.message}"
+        case "record_checksum_mismatch", _:
+            return "its checksum does not match its content"
     return "it does not begin like a record"
 
 
@@ -200,7 +204,7 @@ def _was_copied_as_text(data: bytes) -> bool:
         return False
     length = int.from_bytes(original[:4], "big")
     try:
-        decode(original, 4, 4 + length)
+        decode(original[4 : 4 + length])
     except FormatError:
         return False
     return 4 + length <= len(original)
@@ -215,7 +219,7 @@ def _flipped_length(place: Place) -> int | None:
     if true is None or true <= 0 or (stored ^ true).bit_count() != 1:
         return None
     try:
-        decode(place.data, 4, 4 + true)
+        decode(place.data[4 : 4 + true])
     except FormatError:
         return None
     return true
@@ -225,7 +229,7 @@ def _is_complete(place: Place) -> bool:
     """Is the record valid if it extends to the next readable record, or to the end of the file?"""
     end = place.runs[0].position if place.runs else place.ref.size
     try:
-        decode(place.data, 4, end - place.position)
+        decode(place.data[4 : end - place.position])
     except FormatError:
         return False
     return True

@@ -12,6 +12,9 @@ A tail counts as torn only if both of these rules apply:
 * Rule B: no complete frame of this partition with a higher offset follows. If one follows, the code
   is ``corrupt_non_tail``.
 
+A broker of this release refuses the records of later releases, but they are not damage. With
+``SegmentRef.later_formats``, the scan reports the first record of each such format and continues.
+
 ``after_damage`` finds the frames after a damaged part of the segment. ``damage`` finds the cause of
 the damage.
 
@@ -33,8 +36,9 @@ from cursus.evidence.index_comparison import IndexComparison
 from cursus.evidence.scan_findings import ScanFindings
 from cursus.evidence.window import ShortReadError, Window
 from cursus.findings import FormatError, Lost
+from cursus.formats import later_records
 from cursus.formats.offset_index import Prefix
-from cursus.formats.record import MAX_RECORD_BYTES, decode, record_length
+from cursus.formats.record import MAX_RECORD_BYTES, Record, decode
 from cursus.formats.record_columns import record_prefix
 from cursus.formats.record_generations import decode_any
 from cursus.formats.terminal import counted
@@ -75,6 +79,10 @@ def _evidence_for(visit: Visit, ref: SegmentRef) -> Callable[[Sequence[ScannedRe
     return lambda items: visit(Batch(ref, items, reachable=False))
 
 
+def _own_length(data: bytes) -> int | None:
+    return later_records.record_length(lambda at, size: data[at : at + size], 0, len(data))
+
+
 class Scan:
     """The state of a scan. ``position`` is the current end of the valid frames."""
 
@@ -100,6 +108,7 @@ class Scan:
         self.count = 0
         self.first: int | None = None
         self.last: int | None = None
+        self._later_formats: set[tuple[str, bool]] = set()
         deliver = _evidence_for(visit, ref) if visit is not None else None
         self.after_damage = FramesAfterDamage(self.window, self.record_prefix, deliver)
         if resume_from is not None:
@@ -180,7 +189,10 @@ class Scan:
                 try:
                     record = decode(buffer, at + 4, at + 4 + length)
                 except FormatError:
-                    break
+                    later = self._later_record(position, buffer[at + 4 : at + 4 + length])
+                    if later is None:
+                        break
+                    record = later
                 offset = record.offset
                 if record.topic != topic or record.partition != partition:
                     found = record.topic[:KEPT_TOPIC]
@@ -198,6 +210,28 @@ class Scan:
                     batch, batch_bytes = [], 0
         finally:
             self._deliver(batch, position, last)
+
+    def _later_record(self, position: int, data: bytes) -> Record | None:
+        """Return the valid record of a later release, if the scan accepts such records."""
+        if not self.ref.later_formats:
+            return None
+        try:
+            record = later_records.decode(data)
+        except FormatError:
+            return None
+        self.report_format(position, data[:4].decode())
+        return record
+
+    def report_format(self, position: int, generation: str, *, decoded: bool = True) -> None:
+        """Report the first record of a later format. ``decoded`` means that its layout is known."""
+        if (generation, decoded) not in self._later_formats:
+            self._later_formats.add((generation, decoded))
+            self.findings.add(
+                "unsupported_record_format",
+                position,
+                f"a later release wrote {generation} records from byte {position} on",
+                detail={"record_format": generation, "reason": generation, "decoded": decoded},
+            )
 
     def _deliver(self, batch: list[ScannedRecord], position: int, last: int) -> None:
         self.position = position
@@ -245,13 +279,13 @@ class Scan:
         The frame is a torn tail, or its length field is wrong.
         """
         position = self.position
-        own = record_length(self.window.get, position + 4, self.ref.size)
+        own = later_records.record_length(self.window.get, position + 4, self.ref.size)
         self.after_damage.search(position + 1)
         says = f"its length field says {length:,} bytes"
         facts = {"expected": self.expected, "found_length": length}
-        later = self.after_damage.later
         offsets = [run.last_offset for run in self.after_damage.runs]
-        if max([*offsets, later.offset if later else 0]) > self.expected:
+        offsets += (frame.offset for frame in self.after_damage.later.values())
+        if max(offsets, default=0) > self.expected:
             message = f"{says}, but only {left - 4:,} remain in the file"
             return self._damaged("corrupt_non_tail", message, facts)
         if own is not None:
@@ -296,22 +330,41 @@ class Scan:
             try:
                 foreign = decode_any(data, self.topic, self.ref.partition)
             except FormatError as other:
+                if self.ref.later_formats and self._is_later(other, data):
+                    return self._damaged_later(other, data)
                 if data[:3] == b"CDM":
                     magic = data[:4].decode("latin-1")
                     message = f"it begins like a {magic} record of another build, but is damaged"
                     detail |= {"record_format": magic, "reason": other.code}
             else:
-                return self._of_another_build(foreign.generation)
+                return self._of_another_build(foreign.generation, foreign.record is not None)
         self.after_damage.search(self.position + 1)
         return self._damaged(error.code, message, detail)
 
-    def _of_another_build(self, generation: str) -> End:
+    def _is_later(self, error: FormatError, data: bytes) -> bool:
+        """Is it certain that a later release wrote this invalid record?"""
+        if error.code == "unsupported_record_format":
+            return False
+        return bool(self._later_formats) or _own_length(data) == len(data)
+
+    def _damaged_later(self, error: FormatError, data: bytes) -> End:
+        """Report an invalid record of a later release."""
+        generation = data[:4].decode("latin-1")
+        if not self._later_formats:
+            self.report_format(self.position, generation)
+        self.after_damage.search(self.position + 1)
+        detail = {**error.detail, "record_format": generation}
+        own = len(data) if _own_length(data) == len(data) else None
+        return self._damaged(error.code, unreadable_record(error), detail, own)
+
+    def _of_another_build(self, generation: str, decoded: bool) -> End:
         """Report records that an older or newer build wrote, from the current position onwards."""
         position = self.position
         end = self.after_damage.walk_other_generations(position, self.topic, self.ref.partition)
         self.after_damage.search(end)
         lost = self._place(None).lost
         old = generation == "unversioned"
+        self._later_formats.add((generation, decoded))
         self.findings.add(
             "unsupported_record_format",
             position,
@@ -321,10 +374,10 @@ class Scan:
             detail={
                 "record_format": generation,
                 "reason": "unversioned_record" if old else generation,
+                "decoded": decoded,
             },
         )
-        if old:
-            self._report_later()
+        self._report_later()
         return "damaged"
 
     def _damaged(
@@ -333,6 +386,7 @@ class Scan:
         """Report a damaged part of the file. The caller has already searched for later frames."""
         place = self._place(own)
         damage = explain(place, found)
+        certain = code == "record_checksum_mismatch"
         self.findings.add(
             code,
             self.position,
@@ -340,21 +394,15 @@ class Scan:
             length=self.ref.size - self.position,
             lost=place.lost,
             detail={**detail, **damage.detail},
-            action=damage.action,
+            action=None if certain else damage.action,
         )
         self._report_later()
         return "damaged"
 
     def _report_later(self) -> None:
         """Report records of a later release that follow a damaged part of the file."""
-        if (later := self.after_damage.later) is not None:
-            self.findings.add(
-                "unsupported_record_format",
-                later.position,
-                f"a newer build wrote the records from offset {later.offset} on",
-                length=self.ref.size - later.position,
-                detail={"record_format": later.generation, "reason": later.generation},
-            )
+        for frame in self.after_damage.later.values():
+            self.report_format(frame.position, frame.generation, decoded=frame.decoded)
 
     def _place(self, own: int | None) -> Place:
         runs = self.after_damage.runs

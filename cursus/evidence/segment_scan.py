@@ -24,8 +24,8 @@ from cursus.evidence.plain_scan import KEPT_TOPIC, Scan, VisitError
 from cursus.evidence.window import FrameWindow, OnBytes, OnHole
 from cursus.formats.compaction_marker import follows
 from cursus.formats.offset_index import Prefix
-from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES
-from cursus.formats.record_columns import RecordColumns, decode_frames
+from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES
+from cursus.formats.record_columns import MAGICS, RecordColumns, decode_frames
 from cursus.formats.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
@@ -177,7 +177,8 @@ class _ColumnScan(Scan):
             return walked.stop
         self.frame_bytes = walked.stop // len(starts)
         lengths = np.append(starts[1:], walked.stop) - starts
-        for begin in range(0, len(starts), self.tuning.records):
+        begin = 0
+        while begin < len(starts):
             part = slice(begin, begin + self.tuning.records)
             start, length = starts[part], lengths[part]
             data = self.frames.buffer.data
@@ -187,13 +188,27 @@ class _ColumnScan(Scan):
             count = len(columns)
             if count:
                 self._deliver_columns(columns, alike=alike)
-            if count < len(start):
+            if count < len(start) and not self._change_format(int(start[count])):
                 return int(start[count])
+            begin += count
         return walked.stop
+
+    def _change_format(self, at: int) -> bool:
+        """Continue with the format of the frame at this place in the buffer, if it is newer.
+
+        Upgrades only lead to newer formats. The plain scan reads any other mixture.
+        """
+        magic = bytes(self.frames.buffer.raw[at + 4 : at + 8])
+        if not (self.ref.later_formats and magic in MAGICS and magic > self.record_prefix[:4]):
+            return False
+        self.record_prefix = magic + self.record_prefix[4:]
+        return True
 
     # -- the checks of a chunk -------------------------------------------------------------
 
     def _deliver_columns(self, columns: RecordColumns, *, alike: bool) -> None:
+        if self.record_prefix[:4] != MAGIC:
+            self.report_format(int(columns.position[0]), self.record_prefix[:4].decode())
         self._judge(columns, alike=alike)
         end = int(columns.position[-1]) + int(columns.length[-1])
         if self.first is None:

@@ -145,7 +145,8 @@ class SegmentRef:
 
     ``gaps_allowed`` is True if the segment is not active and has a valid compaction marker for its
     current size. ``internal`` is True for the segments of ``__consumer_offsets``. ``following`` is
-    the base offset of the next segment, or ``None``.
+    the base offset of the next segment, or ``None``. With ``later_formats``, a scan continues
+    through the valid records of later releases. Otherwise it ends there, as this broker does.
     """
 
     path: str
@@ -159,6 +160,7 @@ class SegmentRef:
     internal: bool
     in_use: bool | None = None
     following: int | None = None
+    later_formats: bool = False
 
 
 class RecordBatch(Protocol):

@@ -51,8 +51,8 @@ from cursus.replay.changes.storage_state import (
 )
 from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex
 from cursus.replay.checks.checkpoints import HwmCheckpoint, explain_torn_tail, judge_hwm
-from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_state import ConsumerResult
+from cursus.replay.checks.later_groups import LaterReplay
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog, judge_partition
 from cursus.replay.checks.transaction_records import TransactionIndex
@@ -135,7 +135,7 @@ class _Judge:
         if text := self.config.exceeded_limit(manifest.partitions or {}):
             self._add([finding("topic_capacity_exceeded", layout.MANIFEST, message=text)], 1)
         self._add(topics.findings, 2)
-        consumers = ConsumerReplay(self._internal_partitions())
+        consumers = LaterReplay(self._internal_partitions())
         for files in self.survey.partitions:
             self._take(files, consumers)
         groups = self._consumers(manifest, consumers)
@@ -186,7 +186,7 @@ class _Judge:
 
     # -- steps 2 and 3: the logs -----------------------------------------------------
 
-    def _take(self, files: SurveyedPartition, consumers: ConsumerReplay) -> None:
+    def _take(self, files: SurveyedPartition, consumers: LaterReplay) -> None:
         """Add the scans of one partition."""
         topic, partition = files.topic, files.partition
         start = files.segments[0].ref.base if files.segments else 0
@@ -248,13 +248,14 @@ class _Judge:
         declared = internal.definition.partitions if internal.definition else 0
         return max(INTERNAL_PARTITIONS, declared, max(internal.partitions, default=-1) + 1)
 
-    def _consumers(self, manifest: ManifestReplay, replay: ConsumerReplay) -> ConsumerResult:
+    def _consumers(self, manifest: ManifestReplay, replay: LaterReplay) -> ConsumerResult:
         failure = next((item for item in self.found[3] if stops(item)), None)
         bounds = {
             key: (part.log.log_start, part.log.next_offset)
             for key, part in self.parts.items()
             if part.openable
         }
+        replay.refused |= bool(later_release.signs(filter(stops, chain(*self.found.values()))))
         result = replay.finish(
             declared=manifest.partitions,
             bounds=bounds,
@@ -407,7 +408,7 @@ class _Judge:
         partitions: Mapping[PartitionKey, Partition],
         planner: Planner,
     ) -> Plan:
-        if later_release.signs(chain(*self.found.values())):
+        if later_release.signs(chain(*self.found.values(), self.without_step)):
             for items in (*self.found.values(), self.without_step):
                 items[:] = map(later_release.advised, items)
         steps = outcomes(self.found)

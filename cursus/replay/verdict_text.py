@@ -166,7 +166,8 @@ def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     """Return the lines of the page."""
     later = later_release.signs(judged.findings)
     if later:
-        yield safe_text(later_release.notice(later))
+        damaged = later_release.is_damaged(judged.findings)
+        yield safe_text(later_release.notice(later, damaged=damaged))
         yield ""
     word, sentence = headline(judged.verdict, judged.findings)
     if later:

@@ -101,7 +101,8 @@ async def plan(
         raise RestoreError(*refusals)
     await planner.add_groups(everything=not only)
     found = planner.found
-    found.whole = salvage.whole and not (only or planner.changed or found.left_out)
+    later = salvage.report is not None and salvage.report.later_release
+    found.whole = salvage.whole and not (only or planner.changed or found.left_out or later)
     return found
 
 
@@ -119,7 +120,10 @@ def _about(salvage: Salvage) -> Iterator[str]:
         )
         return
     if report.later_release:
-        yield "a later release wrote the storage, so the salvage cannot replace it; keep it"
+        yield (
+            "a later release wrote the storage, so keep it; this broker does not store its event "
+            "IDs, payload digests, append times, leader epochs or topic instances"
+        )
     if not report.complete:
         names = [
             f"{item.topic}-{item.partition}" for item in report.partitions if not item.complete
@@ -301,6 +305,8 @@ class _Planner:
                 count = group.partitions or count
             if now is not None and now.topic_name != group.topic:
                 reason = f"it reads {now.topic_name} on the broker"
+            elif "," in group.topic:
+                reason = "a group of this broker cannot list several topics"
             elif not (matched or is_pattern(group.topic)):
                 reason = "the topic is not restored"
             elif not _is_sendable(group):

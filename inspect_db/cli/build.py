@@ -98,7 +98,7 @@ def command(
     from cursus.replay import later_release
     from inspect_db.coverage import coverage_of
     from inspect_db.database import reading
-    from inspect_db.judging import later_formats
+    from inspect_db.judging import later_damage, later_formats
     from inspect_db.load import BuildOptions, build
 
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
@@ -107,7 +107,7 @@ def command(
     if result.verdict in {"refuses", "undetermined"}:
         with reading(output) as rows:
             if later := later_formats(rows):
-                say(later_release.notice(later))
+                say(later_release.notice(later, damaged=later_damage(rows)))
             if coverage := coverage_of(rows):
                 say(f"note: {coverage.note}")
     if result.full:

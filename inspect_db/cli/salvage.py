@@ -59,8 +59,8 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     found = report.partitions
     if report.later_release:
         say(
-            f"a later release wrote this storage ({', '.join(report.later_release)}). This is not "
-            "damage. Keep the directory, and read it with that release"
+            f"a later release wrote this storage ({', '.join(report.later_release[:5])}). That "
+            "alone is not damage. Keep the directory, because that release may still start on it"
         )
     if as_json:
         write_json(msgspec.to_builtins(found))
@@ -76,7 +76,7 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
         return 0
     incomplete = [item for item in found if not item.complete]
     verb = "are" if all(item.lost for item in incomplete) else "may be"
-    if report.later_release:
+    if any(item.undecoded for item in found):
         say(f"{output} cannot replace the log directory, see above")
     else:
         say(f"records {verb} missing from {len(incomplete)} of {partitions}, see above")

@@ -11,15 +11,16 @@ from dataclasses import dataclass, replace
 from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_state import (
     ConsumerResult,
     ConsumerRow,
     GroupState,
     Snapshots,
 )
+from cursus.replay.checks.later_groups import LaterReplay, LaterResult
 from cursus.replay.survey.survey import Survey
 from inspect_db.load.histories import Commits, Summaries, summarise
+from inspect_db.load.later import load_later
 from inspect_db.load.logs import Logs
 from inspect_db.load.partition_offsets import NO_LOG, PartitionOffsets, Reached
 from inspect_db.load.scan_cache import KnownSegments
@@ -38,7 +39,8 @@ def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> 
     reports = [known.report(files) for item in partitions for files in item.segments]
     if all(item.live for item in partitions) and not any(r.scan.unreachable for r in reports):
         return judged
-    replay = ConsumerReplay(max((item.partition for item in partitions), default=0) + 1)
+    replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
+    replay.refused = isinstance(judged, LaterResult)
     for scanned in known.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
             replay.visit(replace(batch, reachable=True))
@@ -72,6 +74,8 @@ def load_consumers(
     _load_dispositions(writer, result.snapshots, summaries)
     rows = (_consumer_row(row, _state(row, logs.reached)) for row in result.others)
     writer.insert("consumer_records", rows)
+    if isinstance(result, LaterResult):
+        load_later(writer, result.later, lambda row: _state(row, logs.reached))
     writer.insert("lifecycle_records", map(_lifecycle_row, read))
     writer.insert("initial_offsets", (row for item in read for row in _initial(item)))
     writer.insert(

@@ -21,6 +21,7 @@ from cursus.evidence.location import Location
 from cursus.evidence.looking import Looks, settled
 from cursus.evidence.segment_scan import DEFAULT
 from cursus.evidence.walk import LogDirectory
+from cursus.replay.checks.later_groups import served
 from cursus.replay.interfaces import Entry, Evidence, SegmentScan
 from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
@@ -272,7 +273,7 @@ def load_plan(
     logs = judge_logs(evidence, judged, summaries)
     load_partitions(writer, judged, logs, summaries)
     load_largest(writer, summaries)
-    load_consumers(writer, judged.consumers, logs)
+    load_consumers(writer, served(judged.consumers, judged.journal), logs)
     load_transactions(writer, evidence, judged, summaries)
     load_producers(writer, evidence, judged, summaries)
     load_checkpoints(writer, judged)

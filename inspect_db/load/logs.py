@@ -35,10 +35,14 @@ def load_topics(writer: Writer, judged: Plan) -> None:
     """Write the topics that are in the manifest or have a directory."""
     definitions, storage = judged.manifest.by_name, judged.topics.topics
     known = judged.manifest.definitions is not None
+    later = judged.manifest.later.topics if judged.manifest.later else {}
     writer.insert(
         "topics",
         (
-            _topic(topic, definitions.get(topic), storage.get(topic), known=known)
+            {
+                **_topic(topic, definitions.get(topic), storage.get(topic), known=known),
+                **(later[topic].additions() if topic in later else {}),
+            }
             for topic in sorted({*definitions, *storage})
         ),
     )
@@ -111,13 +115,13 @@ def judge_logs(evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary
         if not partition.live:
             # The broker does not open this partition, but its checkpoint may be readable.
             hwm = judge_hwm(evidence, log, openable=False)
-        logs.hwm[key] = hwm.stored
+        logs.hwm[key] = hwm.written
         live = [LiveSegment.of(scan, summaries[scan.segment.path].runs) for scan in log.segments]
         logs.reached.update((item.scan.segment.path, item.reached) for item in live)
         logs.offsets[key] = partition_offsets(
             live,
             keeps_head=_keeps_head(log, judged.manifest.by_name.get(log.topic)),
-            hwm=hwm.stored,
+            hwm=hwm.written,
         )
     return logs
 

@@ -16,7 +16,7 @@ import apsw
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.record_columns import RecordColumns
+from cursus.formats.record_columns import ExtendedColumns, RecordColumns
 from cursus.formats.text_column import Int64s, TextColumn, UInt64s
 from cursus.replay.interfaces import SegmentRef
 from inspect_db.values import SIGNED_MAX, name, name_or_none, number
@@ -112,6 +112,7 @@ def insert_rows(
     keys = _shared_keys(columns) if segment.internal else None
     _insert(
         connection,
+        "_record_rows",
         count,
         {
             "file_id": file_id,
@@ -127,9 +128,28 @@ def insert_rows(
             "payload": _payloads(columns.payload, payload_bytes) if payload_bytes else None,
         },
     )
+    if isinstance(columns, ExtendedColumns):
+        _insert_later(connection, file_id, columns)
 
 
-def _insert(connection: apsw.Connection, count: int, columns: Mapping[str, Column]) -> None:
+def _insert_later(connection: apsw.Connection, file_id: int, columns: ExtendedColumns) -> None:
+    """Write the additional fields of the records that later releases wrote."""
+    later = columns.rows(columns.generation > 2)
+    values: dict[str, Column] = {
+        "file_id": file_id,
+        "position": later.position.tolist(),
+        "generation": _same_or_each(later.generation),
+        "leader_epoch": [None if epoch < 0 else epoch for epoch in later.leader_epoch.tolist()],
+        "append_time_ms": _unsigned_or_none(later.append_time_ms.astype(np.uint64)),
+        "event_id": _names(later.event_id),
+        "payload_digest": _names(later.payload_digest),
+    }
+    _insert(connection, "_later_records", len(later), values)
+
+
+def _insert(
+    connection: apsw.Connection, table: str, count: int, columns: Mapping[str, Column]
+) -> None:
     found = columns.values()
     common = [column for column in found if column is not None and not isinstance(column, list)]
     each = [column for column in found if isinstance(column, list)]
@@ -149,13 +169,13 @@ def _insert(connection: apsw.Connection, count: int, columns: Mapping[str, Colum
             yield common + values[at : at + step]
 
     if whole:
-        connection.executemany(_statement(form, ROWS), bindings())
+        connection.executemany(_statement(table, form, ROWS), bindings())
     if whole < count:
-        connection.execute(_statement(form, count - whole), common + values[width * whole :])
+        connection.execute(_statement(table, form, count - whole), common + values[width * whole :])
 
 
 @cache
-def _statement(form: tuple[tuple[str, str], ...], rows: int) -> str:
+def _statement(table: str, form: tuple[tuple[str, str], ...], rows: int) -> str:
     """The statement that inserts ``rows`` rows.
 
     ``form`` has the name and the kind of each column. The kind is ``c`` for a value that all rows
@@ -173,7 +193,7 @@ def _statement(form: tuple[tuple[str, str], ...], rows: int) -> str:
             for kind in kinds
         ]
         lines.append(f"({', '.join(marks)})")
-    return f"insert or ignore into _record_rows ({', '.join(names)}) values {', '.join(lines)}"
+    return f"insert or ignore into {table} ({', '.join(names)}) values {', '.join(lines)}"
 
 
 # -- column values -------------------------------------------------------------------------

@@ -33,7 +33,7 @@ def _partitions(judged: Plan) -> Iterator[dict[str, object]]:
             "path": hwm.path,
             "kind": "hwm",
             "present": hwm.present,
-            **_compared(hwm.stored, hwm.effective),
+            **_compared(hwm.written, hwm.effective),
         }
         checkpoint = producers.checkpoint
         yield {
@@ -90,13 +90,8 @@ def load_aggregates(writer: Writer, judged: Plan) -> None:
                 "version": row.version,
                 "payload_bytes": row.payload_bytes,
                 "current": row.current,
-                "file_id": "/".join(
-                    (
-                        item.topic,
-                        layout.aggregate_directory(item.partition),
-                        layout.aggregate_file(item.partition, FileKind.AGGREGATE_SNAPSHOTS),
-                    )
-                ),
+                "file_id": row.later_path
+                or layout.aggregate_path(item.topic, item.partition, FileKind.AGGREGATE_SNAPSHOTS),
                 "position": row.position,
                 "length": row.length,
             }

@@ -49,7 +49,7 @@ from inspect_db.values import from_name, from_number, number
 
 #: Tables with the results of scans. An update keeps the rows of unchanged segments in these tables.
 SCANNED: Final = (
-    *("_record_rows", "_consumer_records", "_base_offsets"),
+    *("_record_rows", "_later_records", "_consumer_records", "_base_offsets"),
     *("_batches", "_scans", "_file_blocks"),
 )
 #: If a segment has grown, its rows in these tables are replaced.

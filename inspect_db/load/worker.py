@@ -35,7 +35,7 @@ from inspect_db.load.writer import open_for_writing
 #: A worker begins a new shard after it has scanned this many bytes.
 SHARD_BYTES: Final = 48 << 20
 #: Tables of a shard. They have the same columns as in the database.
-TABLES: Final = ("_record_headers", "_record_rows", "_batches")
+TABLES: Final = ("_record_headers", "_record_rows", "_later_records", "_batches")
 _PR_SET_PDEATHSIG: Final = 1
 
 

@@ -5,14 +5,17 @@ from __future__ import annotations
 import msgspec
 
 from cursus import layout
-from cursus.formats import canonical_json, topic_manifest
+from cursus.formats import canonical_json, later_manifest, topic_manifest
 from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
 from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.commit import staged_offsets
+from cursus.replay.checks.later_groups import LaterResult, served
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
+from inspect_db.salvage import later
 from inspect_db.salvage.problems import is_grave
+from inspect_db.salvage.transactions import COMMITS
 
 
 class _AnyManifest(msgspec.Struct):
@@ -27,7 +30,7 @@ def declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefinition
         return None
     if plan.manifest.definitions is not None:
         return plan.manifest.by_name
-    if plan.manifest.version in {None, topic_manifest.VERSION}:
+    if plan.manifest.version in {None, *later_manifest.VERSIONS}:
         # A damaged member would read as its default, and the default gives everyone access.
         return None
     try:
@@ -40,11 +43,19 @@ def declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefinition
 
 def doubt_about_offsets(plan: Plan) -> str | None:
     """The first reason to distrust the committed offsets, or ``None``."""
-    for item in plan.findings:
+    result = plan.consumers
+    # The replay for later releases has judged these records with the rules of those releases.
+    replayed = result.findings if isinstance(result, LaterResult) else ()
+    judged = {(item.code, item.path) for item in replayed}
+    for item in filter(is_grave, plan.findings):
         source = item.path.partition("/")[0]
-        if source in {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST} and is_grave(item):
+        if (item.code, item.path) in judged or later.is_decoded(item, plan):
+            continue
+        if source in {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST}:
             return f"{item.path}: {item.message}"
-    return plan.consumers.failure.text if plan.consumers.failure else None
+    if isinstance(result, LaterResult):
+        return result.doubt
+    return result.failure.text if result.failure else None
 
 
 def replayed_groups(plan: Plan) -> list[SavedGroup]:
@@ -56,7 +67,7 @@ def replayed_groups(plan: Plan) -> list[SavedGroup]:
             {key: dict(at) for key, at in item.offsets.items()},
             item.partition_count,
         )
-        for name, item in sorted(plan.consumers.groups.items())
+        for name, item in sorted(served(plan.consumers, plan.journal, COMMITS).groups.items())
     }
     for state in plan.journal.transactions.values():
         if state.state != "committing" or state.expired:
@@ -71,7 +82,7 @@ def replayed_groups(plan: Plan) -> list[SavedGroup]:
 def readable_groups(plan: Plan) -> list[SavedGroup]:
     """The groups without offsets, also from unversioned records and from records after damage."""
     topics = {group: (topic, 0) for group, topic, _ in plan.consumers.historical}
-    records = [row.decoded for row in plan.consumers.rows if row.decoded is not None]
+    records = [row.decoded for row in plan.consumers.others if row.decoded is not None]
     for record in sorted(records, key=lambda record: record.epoch):
         if record.type == REGISTRATION:
             topics[record.group] = record.topic, record.partition_count

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.formats import salvage_report
-from cursus.formats.salvage_report import Report, Salvaged, SavedTopic
+from cursus.formats.salvage_report import Report, Salvaged, SavedGroup, SavedTopic
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import topic_matches
 from cursus.layout import FileKind
@@ -24,7 +24,7 @@ from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreada
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.judging import examined
-from inspect_db.salvage import definitions
+from inspect_db.salvage import definitions, later
 from inspect_db.salvage.output import new_directory, write
 from inspect_db.salvage.partition import PartitionSalvage
 from inspect_db.salvage.problems import Problems
@@ -79,9 +79,7 @@ class _Directory:
             key for key in keys if key[0] != layout.INTERNAL_TOPIC and only in {None, key[0]}
         )
         self._problems = Problems(evidence, plan, {key[0] for key in keys}, everything=not only)
-        if self._later:
-            self._problems.add("this release cannot check what a later release has stored")
-        elif declared is None:
+        if declared is None:
             self._problems.add(
                 "without a readable manifest, it is unknown which topics and partitions existed, "
                 "and their settings are not saved"
@@ -127,9 +125,9 @@ class _Directory:
                 "that somebody has removed would look the same"
             )
         notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
-        doubt = (
-            "a later release wrote them" if self._later else definitions.doubt_about_offsets(plan)
-        )
+        notes += later.reservations(plan)
+        added = plan.manifest.later.topics if plan.manifest.later else {}
+        doubt = definitions.doubt_about_offsets(plan)
         if doubt:
             notes.append(f"committed offsets are not saved, and groups may be missing: {doubt}")
         groups = definitions.readable_groups(plan) if doubt else definitions.replayed_groups(plan)
@@ -138,11 +136,20 @@ class _Directory:
             only_topic=only,
             later_release=self._later,
             notes=tuple(notes),
-            topics=tuple(SavedTopic(name, self._declared.get(name)) for name in topics),
+            topics=tuple(
+                SavedTopic(
+                    name, self._declared.get(name), added[name].additions() if name in added else {}
+                )
+                for name in topics
+            ),
             offsets_replayed=not doubt,
-            groups=tuple(item for item in groups if not only or topic_matches(item.topic, only)),
+            groups=tuple(item for item in groups if not only or _reads(item, only)),
             partitions=tuple(partitions),
         )
+
+
+def _reads(group: SavedGroup, topic: str) -> bool:
+    return any(topic_matches(pattern, topic) for pattern in group.topic.split(","))
 
 
 def _absent(

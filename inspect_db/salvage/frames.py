@@ -1,6 +1,7 @@
 """Find the records of one segment, and decide which of them may be wrong.
 
-Records have no checksum, so only their surroundings can show a change. A record is doubtful if
+A record with a wrong checksum is never found. Most formats have no checksum, so only their
+surroundings can show a change. A record is doubtful if
 
 * it names another topic or partition than its file,
 * its offset fits neither the record before it nor the record after it,
@@ -8,7 +9,7 @@ Records have no checksum, so only their surroundings can show a change. A record
 * it lies inside a damaged frame, so that it may be a part of another record's value.
 
 The bytes between the records that the scan finds are holes. A hole can hold a record whose only
-fault is its length field, or records of a later release.
+fault is its length field, or records in an unknown format of a later release.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 39.
 """
@@ -24,7 +25,14 @@ from numpy.typing import NDArray
 
 from cursus.evidence.window import ShortReadError, Window
 from cursus.findings import FormatError
-from cursus.formats.record import MAX_RECORD_BYTES, Record, decode, record_length
+from cursus.formats.later_records import (
+    LAYOUTS,
+    ExtendedRecord,
+    checksum_matches,
+    decode,
+    record_length,
+)
+from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
 from cursus.formats.record_columns import record_prefix
 from cursus.formats.record_generations import decode_any
 from cursus.layout import MAX_OFFSET
@@ -47,6 +55,7 @@ FRAME: Final = np.dtype(
 )
 Frames = NDArray[np.void]
 NO_FRAMES: Final[Frames] = np.empty(0, FRAME)
+_KNOWN: Final = frozenset({MAGIC, *LAYOUTS})
 _ROWS_AT_ONCE: Final = 1 << 16
 
 
@@ -54,7 +63,7 @@ class Segment:
     """The records of one segment, in file order.
 
     ``repaired`` has the offsets of records with a wrong length field. ``undecoded`` counts the
-    records of a later release, and ``unread_bytes`` the bytes that belong to no record.
+    records in an unknown format, and ``unread_bytes`` the bytes that belong to no record.
     """
 
     def __init__(self, evidence: Evidence, ref: SegmentRef, number: int, hwm: int) -> None:
@@ -111,7 +120,7 @@ class Segment:
         self.frames = frames
 
     def _examine_holes(self, window: Window) -> None:
-        later = any(map(later_release.sign, self.scan.findings))
+        later = any(map(later_release.is_unknown_record, self.scan.findings))
         for _, start, stop in _holes(self.frames, window.size):
             if later:
                 self._count_undecoded(window, start, stop)
@@ -121,7 +130,7 @@ class Segment:
         ends = frames["position"] + frames["length"]
         for row, start, stop in _holes(frames, window.size):
             head = window.probe(start, min(4 + len(prefix), stop - start))
-            if head[4:] == prefix:
+            if head[4:8] in _KNOWN and head[8:] == prefix[4:]:
                 claimed = start + 4 + int.from_bytes(head[:4], "big")
                 frames["doubtful"][row : np.searchsorted(ends, claimed)] = True
             elif row and not any(head[:4]):
@@ -141,7 +150,10 @@ class Segment:
             # Zeros in a record read as empty fields, so its own length needs a second proof.
             if end != stop and not (wrong_bits <= 1 and _is_border(window, end)):
                 return
-            record = decode(window.probe(start + 4, length))
+            try:
+                record = decode(window.probe(start + 4, length))
+            except FormatError:  # a wrong checksum
+                return
             found = ScannedRecord(start, 4 + length, record)
             self._visit(Batch(self.ref, [found], reachable=False))
             # The same holds for a file that was cut among such zeros.
@@ -154,10 +166,15 @@ class Segment:
         prefix = record_prefix(self._topic, self.ref.partition)
         address = prefix[4:].lstrip(b"\0")
         before = 4 + len(prefix) - len(address)
+        budget = 2 * (stop - start)  # limits the bytes that are read in vain
         while start + 8 <= stop:
             head = window.get(start, 8)
             length = 4 + int.from_bytes(head[:4], "big")
-            if not (b"CDM3" <= head[4:] <= b"CDM9" and 8 <= length <= stop - start):
+            later = b"CDM5" <= head[4:] <= b"CDM9" and 8 <= length <= min(stop - start, budget)
+            if later and head[4:] in _KNOWN:
+                later = checksum_matches(window.probe(start + 4, length - 4))
+                budget -= 0 if later else length
+            if not later:
                 found = window.find(address, start + before + 1)
                 start = stop if found is None else found - before
                 continue
@@ -201,7 +218,7 @@ def read(
 
 def _decode(data: bytes, ref: SegmentRef) -> Record:
     try:
-        if data.startswith(b"CDM2"):
+        if data[:4] in _KNOWN:
             return decode(data)
         record = decode_any(data, os.fsencode(ref.topic), ref.partition).record
     except FormatError:
@@ -226,7 +243,7 @@ def _holes(frames: Frames, size: int) -> Iterator[tuple[int, int, int]]:
 def _is_border(window: Window, position: int) -> bool:
     """Does the file end here, or does another record begin here?"""
     left = window.size - position
-    return not left or (left >= 8 and window.probe(position + 4, 4) == b"CDM2")
+    return not left or (left >= 8 and window.probe(position + 4, 4) in _KNOWN)
 
 
 def _may_be_zeroed(record: Record) -> bool:
@@ -234,6 +251,11 @@ def _may_be_zeroed(record: Record) -> bool:
 
     The fields after that value are zeros anyway, so such a record is still valid.
     """
+    if isinstance(record, ExtendedRecord):
+        if record.has_checksum:
+            return False
+        if record.payload_digest or record.event_id:
+            return (record.payload_digest or record.event_id).endswith(b"\0")
     if record.transaction_state or record.transaction_marker:
         return (record.transaction_marker or record.transaction_state).endswith(b"\0")
     # Two numbers follow the event type, and any of their bytes can be zero.

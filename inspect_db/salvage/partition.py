@@ -6,21 +6,23 @@ order of their offsets.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 import numpy as np
+from msgspec import structs
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import checkpoints, record_lines
+from cursus.formats import checkpoints, later_snapshots, record_lines
+from cursus.formats.later_records import ExtendedRecord, checksum_matches
 from cursus.formats.record import Record
 from cursus.formats.salvage_report import Salvaged
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.layout import FileKind
-from cursus.replay.checks.aggregates import AggregateIndex
+from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
 from cursus.replay.interfaces import Evidence, SegmentRef, UnreadableError
 from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
@@ -162,53 +164,91 @@ class PartitionSalvage:
             for record in self._decisions.gone():
                 self._problem("the journal has committed records that the log has lost")
                 yield _DOUBTFUL, self._line(record, None)
+        for record in self._decisions.unwritten():
+            self._problem("it is unknown where a later release would write a decided commit")
+            yield _DOUBTFUL, self._line(record, None)
 
     def _snapshot_lines(self) -> _Lines:
-        """The snapshots in the order of their file. A broker serves the last one of each key."""
-        key = (self._files.topic, self._files.partition)
-        path = layout.aggregate_path(*key, FileKind.AGGREGATE_SNAPSHOTS)
-        entry, checked = self._evidence.get(path), self._checked
-        if entry is None or checked is None:
+        """The snapshots in the order of their files. A broker serves the last one of each key."""
+        key, checked = (self._files.topic, self._files.partition), self._checked
+        if checked is None:
             return
         found = checked.aggregates
         if not checked.live:
             found = AggregateIndex(*key).finish(self._evidence, checked.log, openable=False)
+        path = layout.aggregate_path(*key, FileKind.AGGREGATE_SNAPSHOTS)
+        yield from self._plain_snapshots(path, [it for it in found.snapshots if not it.later_path])
+        for path in layout.later_snapshot_paths(*key):
+            rows = [row for row in found.snapshots if row.later_path == path]
+            yield from self._later_snapshots(path, rows)
+
+    def _later_snapshots(self, path: str, rows: Sequence[SnapshotRow]) -> _Lines:
+        """``rows`` are the snapshots with a right checksum."""
+        entry = self._evidence.get(path)
+        if entry is None or not entry.size:
+            return
+        if unread := entry.size - len(later_snapshots.MAGIC) - sum(row.length for row in rows):
+            self._problem(
+                f"no valid snapshot can be read from {counted(abs(unread), 'byte')} of {path}"
+            )
+        if not rows:
+            return
+        with self._evidence.open(path) as source:
+            for row in rows:
+                data = source.pread(row.length, row.position)
+                payload = data[
+                    row.payload_position - row.position : -later_snapshots.CHECKSUM_BYTES
+                ]
+                yield self._snapshot(row, payload, sound=checksum_matches(data))
+
+    def _plain_snapshots(self, path: str, rows: Sequence[SnapshotRow]) -> _Lines:
+        entry = self._evidence.get(path)
+        if entry is None:
+            return
         # Zeros read as snapshots without a key or a version, and can begin in the snapshot before.
-        size = sum(row.length for row in found.snapshots)
-        sound = next(
-            (row.position for row in found.snapshots if not (row.key and row.version)), size
-        )
+        size = sum(row.length for row in rows)
+        sound = next((row.position for row in rows if not (row.key and row.version)), size)
         if sound != entry.size:
             self._problem(f"the snapshots in {path} cannot be read from byte {sound} on")
         if not size:
             return
         with self._evidence.open(path) as source:
-            for row in (row for row in found.snapshots if row.key):
+            for row in (row for row in rows if row.key):
                 end = row.position + row.length
                 payload = source.pread(row.payload_bytes, end - row.payload_bytes)
                 zeroed = end > sound or (end == sound != entry.size and not any(payload[-1:]))
-                ahead = row.version > self._versions.get(row.key, 0)
-                good = self._trusted and len(payload) == row.payload_bytes and not (zeroed or ahead)
-                record = Record(key=row.key, aggregate_version=row.version, payload=payload)
-                yield _SNAPSHOTS if good else _DOUBTFUL_SNAPSHOTS, self._line(record, None)
+                yield self._snapshot(row, payload, sound=not zeroed)
+
+    def _snapshot(self, row: SnapshotRow, payload: bytes, *, sound: bool) -> tuple[str, bytes]:
+        ahead = row.version > self._versions.get(row.key, 0)
+        good = self._trusted and sound and len(payload) == row.payload_bytes and not ahead
+        record = Record(key=row.key, aggregate_version=row.version, payload=payload)
+        return _SNAPSHOTS if good else _DOUBTFUL_SNAPSHOTS, self._line(record, None)
 
     def _read(self, frames: Frames) -> Iterator[tuple[SegmentRef, Record]]:
         return read(self._evidence, self._segments, frames)
 
     def _line(self, record: Record, offset: int | None) -> bytes:
-        return record_lines.encode(
-            record_lines.RecordLine(
-                record_lines.data(record.payload),
-                self._files.topic,
-                self._files.partition,
-                offset,
-                record_lines.data(record.key),
-                record_lines.data(record.event_type),
-                record.schema_version,
-                record.aggregate_version,
-                record_lines.data(record.metadata),
-            )
+        line = record_lines.RecordLine(
+            record_lines.data(record.payload),
+            self._files.topic,
+            self._files.partition,
+            offset,
+            record_lines.data(record.key),
+            record_lines.data(record.event_type),
+            record.schema_version,
+            record.aggregate_version,
+            record_lines.data(record.metadata),
         )
+        if isinstance(record, ExtendedRecord):
+            line = structs.replace(
+                line,
+                event_id=record_lines.data(record.event_id),
+                payload_digest=record_lines.data(record.payload_digest),
+                append_time_ms=record.append_time_ms,
+                leader_epoch=record.leader_epoch,
+            )
+        return record_lines.encode(line)
 
     # -- signs of a loss -------------------------------------------------------------------
 
@@ -230,7 +270,9 @@ class PartitionSalvage:
         if self._evidence.get(path) is None:
             return 0
         try:
-            return checkpoints.decode_hwm(self._evidence.read(path, checkpoints.MAX_NUMBER_BYTES))
+            return checkpoints.decode_any_hwm(
+                self._evidence.read(path, checkpoints.MAX_NUMBER_BYTES)
+            )
         except (FormatError, UnreadableError):
             return 0
 
@@ -241,6 +283,8 @@ class PartitionSalvage:
                 self._problem(f"{segment.ref.path}: {segment.scan.findings[-1].message}")
         if count := self._decisions.unresolved:
             self._problem(f"neither a marker nor the journal decides {counted(count, 'record')}")
+        if self._decisions.lacks_records():
+            self._problem("the log lacks records of a commit that the journal has decided")
         if any(segment.undecoded for segment in self._segments):
             return
         ends = known_ends(self._evidence, self._plan, self._files)

@@ -15,16 +15,19 @@ from cursus.catalogue import FINDINGS
 from cursus.findings import Finding
 from cursus.formats import aggregate_files
 from cursus.layout import FileKind
+from cursus.replay import later_release
 from cursus.replay.index_check import load_index
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import SurveyedPartition
+from inspect_db.salvage import later
 
 _GRAVE: Final = frozenset({"refuses", "unknown", "data_missing", "repairs"})
 #: A broker starts in spite of these findings, but they can mean that data is gone.
 _SIGNS: Final = frozenset(
     {
         "offsets_without_registration",
+        "snapshot_file_damaged",
         "snapshot_record_torn",
         "topic_entry_symlink",
         "txn_marker_decision_conflict",
@@ -73,6 +76,8 @@ class Problems:
             name = item.path.partition("/")[0]
             if item.code in _ACCOUNTED or (item.path, item.code) in in_frames:
                 continue
+            if later.is_decoded(item, plan):
+                continue
             if name in {layout.INTERNAL_TOPIC, layout.MANIFEST, layout.LOG_DIR_LOCK}:
                 continue  # they hold no records; see ``definitions``
             text = f"{item.path or '.'}: {item.message}"
@@ -81,6 +86,11 @@ class Problems:
                 self.add(text, name, item.detail.get("partition", entry and entry.partition))
             elif name in {"", layout.JOURNAL} or (everything and layout.is_topic_name(name)):
                 self.add(text)
+        if later_release.signs(plan.findings):
+            for reason in later.unknowns(evidence):
+                self.add(*reason)
+            if plan.manifest.present and plan.manifest.definitions is None:
+                self.add("the manifest of this later release is damaged, or has an unknown format")
 
     def add(self, text: str, topic: str | None = None, partition: object = None) -> None:
         """Add a problem of a partition, a topic or the whole directory."""

@@ -18,45 +18,67 @@ from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import control_marker, transaction_journal
 from cursus.formats.record import Record
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.transaction_journal import StagedRecord, Transaction
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.checks.journal_scan import VERSIONS, import_problem
+from cursus.replay.checks.journal_scan import VERSIONS, Profile, import_problem
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import Evidence
 
 #: Transactional ID and epoch.
 _Key = tuple[bytes, int]
-_COMMITS: Final = frozenset({"committing", "committed", "prepare_commit"})
+COMMITS: Final = frozenset({"committing", "committed", "prepare_commit"})
+_NOT_COMMITTED: Final = frozenset({"open", "prepare_abort"})
 
 
 class Journal:
-    """The last readable state of each transactional ID, and the records of decided commits."""
+    """The last readable state of each transactional ID, and the records of decided commits.
+
+    Later releases write records to the log before the decision. For their unfinished commits,
+    ``events`` has the staged events, and ``sequences`` the last sequence in each partition.
+    """
 
     def __init__(self, evidence: Evidence, replay: JournalReplay) -> None:
         self.states: dict[_Key, str] = {}
         self.staged: dict[PartitionKey, dict[_Key, list[Record]]] = {}
-        latest = replay.transactions | {item.id: item for item in _after_damage(evidence, replay)}
+        self.events: dict[PartitionKey, dict[_Key, list[Record]]] = {}
+        self.sequences: dict[str, dict[_Key, int]] = {}
+        self.is_later = replay.later_complete
+        profile: Profile = "B" if replay.later_versions else "A"
+        latest = replay.transactions | {
+            item.id: item for item in _after_damage(evidence, replay, profile)
+        }
         for name in sorted(latest, key=layout.name_order):
             state = latest[name]
-            if state.expired or import_problem(state) is not None:
+            if state.expired or import_problem(state, profile) is not None:
                 continue
             key = (name.encode("utf-8", "surrogateescape"), state.epoch)
             # In a damaged journal, a lost frame may have decided an open transaction.
-            if replay.complete or state.state in _COMMITS:
+            if replay.complete or replay.later_complete or state.state in COMMITS:
                 self.states[key] = state.state
-            if state.state in _COMMITS:
+            if state.state in COMMITS:
                 for partition, records in staged_records(state).items():
                     self.staged.setdefault(partition, {})[key] = records
+            if state.state == "prepare_commit":
+                self._add_unfinished(key, state)
+
+    def _add_unfinished(self, key: _Key, state: Transaction) -> None:
+        for place, sequence in state.sequence_by_partition.items():
+            self.sequences.setdefault(place, {})[key] = sequence
+        staged = [StagedRecord(it["Topic"], it["Partition"], it["Message"]) for it in state.streams]
+        for partition, records in staged_records(structs.replace(state, messages=staged)).items():
+            self.events.setdefault(partition, {})[key] = records
 
 
-def _after_damage(evidence: Evidence, replay: JournalReplay) -> Iterator[Transaction]:
+def _after_damage(
+    evidence: Evidence, replay: JournalReplay, profile: Profile
+) -> Iterator[Transaction]:
     """The states after a damaged part of the journal. Their checksums are correct."""
     for frame in {frame.transactional_id: frame for frame in replay.salvage}.values():
         with evidence.open(layout.JOURNAL) as source:
             data = source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
         try:
-            state = transaction_journal.decode(data, versions=VERSIONS["A"]).transaction
+            state = transaction_journal.decode(data, versions=VERSIONS[profile]).transaction
         except FormatError:
             continue  # the damaged journal is reported anyway
         if state is not None:
@@ -75,6 +97,9 @@ class Decisions:
     ) -> None:
         self.unresolved = 0
         self._states = journal.states
+        self._is_later = journal.is_later
+        self._events = {key: list(it) for key, it in journal.events.get(partition, {}).items()}
+        self._sequences = dict(journal.sequences.get("{}:{}".format(*partition), {}))
         self._markers: dict[_Key, list[tuple[int, bytes]]] = {}
         for marker in markers:
             found = self._markers.setdefault((marker.transactional_id, marker.epoch), [])
@@ -95,15 +120,21 @@ class Decisions:
         )
         if decided:
             del self._absent[key][record.sequence]
+        if record.sequence >= self._sequences.get(key, 0):
+            self._sequences.pop(key, None)
+        if events := self._events.get(key):
+            events[:] = (it for it in events if it.payload != record.payload)
         markers, state = self._markers.get(key, []), self._states.get(key)
         after = bisect_right(markers, record.offset, key=lambda marker: marker[0])
         marker = markers[after][1] if after < len(markers) else None
         if marker == b"abort" or record.transaction_state == b"aborted":
             return "doubtful" if decided else "undecided"
         if marker is None:
-            self.unresolved += not decided
+            # A later release writes the marker of a prepared transaction when it starts.
+            decided |= state == "prepare_commit" and staged is None
+            self.unresolved += not (decided or (self._is_later and state in _NOT_COMMITTED))
             return "committed" if decided else "undecided"
-        agrees = (state is None or state in _COMMITS) and (decided or staged is None)
+        agrees = (state is None or state in COMMITS) and (decided or staged is None)
         return "committed" if marker == b"commit" and agrees else "doubtful"
 
     def due(self, end: int) -> Iterator[Record]:
@@ -127,3 +158,15 @@ class Decisions:
         for key, records in self._absent.items():
             if self._states[key] == "committed":
                 yield from records.values()
+
+    def unwritten(self) -> Iterator[Record]:
+        """The records of a later release's unfinished commits that are only in the journal."""
+        for key, records in self._absent.items():
+            if self._states[key] == "prepare_commit":
+                yield from records.values()
+        for events in self._events.values():
+            yield from events
+
+    def lacks_records(self) -> bool:
+        """Does such a commit have a higher sequence number than its records in the log?"""
+        return bool(self._sequences)

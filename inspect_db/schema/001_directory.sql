@@ -62,7 +62,11 @@ create table topics ( -- Every topic that the manifest declares or that has a di
     retention_bytes any, -- Retention size in bytes; 0 means the broker's default.
     directory integer, -- Deprecated: use the `files` table.
     partitions any as (declared_partitions), -- Deprecated: use `declared_partitions`.
-    storage_partitions integer -- Deprecated: use `partitions_on_disk`.
+    storage_partitions integer, -- Deprecated: use `partitions_on_disk`.
+    instance_id any, -- ID that a later release gave to this instance of the topic, or null.
+    truncate_revision any, -- Revision at which a later release last truncated this instance, or null.
+    truncate_epoch any, -- Lifecycle epoch that this truncation began, or null.
+    aggregate_replay integer -- 1 if a later release has turned on the replay of aggregates, or null.
 ) strict, without rowid;
 
 create table partitions ( -- Every partition that has files, and the offsets at which its log begins and ends.
@@ -181,6 +185,18 @@ create table _record_rows ( -- One row for each record. Use the `records` view t
     primary key (file_id, position)
 ) strict, without rowid;
 
+create table _later_records ( -- The additional fields of records that later releases wrote. Use the `records` view to read them.
+    file_id integer not null, -- ID of the file.
+    position integer not null, -- Byte position of the record in the file.
+    generation integer not null, -- The digit in the magic of the record.
+    leader_epoch integer, -- Leader epoch, or null.
+    append_time_ms integer, -- Append time, or null.
+    event_id any, -- Event ID, or null.
+    payload_digest any, -- Digest of the payload, or null.
+    primary key (file_id, position)
+) strict, without rowid;
+
+-- The last columns are subqueries, which cost nothing unless a query uses them.
 create view records ( -- Every record of the segment files.
     topic, -- Name of the topic.
     partition, -- Number of the partition.
@@ -212,7 +228,12 @@ create view records ( -- Every record of the segment files.
     length, -- Size of the record in bytes, including the length prefix.
     epoch, -- Deprecated: use `producer_epoch`.
     deleted, -- Deprecated: use `state`.
-    reachable -- Deprecated: use `state`.
+    reachable, -- Deprecated: use `state`.
+    later_format, -- `CDM3` to `CDM6` if a later release wrote the record, otherwise null. From `CDM4` on, the record has a checksum, and has a row only if the checksum is right.
+    leader_epoch, -- Epoch of the partition's leader; null before `CDM5`.
+    append_time_ms, -- When the broker appended the record, in milliseconds since 1970; null before `CDM6`.
+    event_id, -- Event ID that a later release stored, or null.
+    payload_digest -- Digest of the payload that a later release stored, or null. It is not checked.
 ) as
 select
     s.topic,
@@ -249,7 +270,12 @@ select
     r.length,
     h.producer_epoch,
     s.state = 'deleted',
-    r.position < s.reachable_bytes
+    r.position < s.reachable_bytes,
+    (select 'CDM' || generation from _later_records where (file_id, position) = (r.file_id, r.position)),
+    (select leader_epoch from _later_records where (file_id, position) = (r.file_id, r.position)),
+    (select append_time_ms from _later_records where (file_id, position) = (r.file_id, r.position)),
+    (select event_id from _later_records where (file_id, position) = (r.file_id, r.position)),
+    (select payload_digest from _later_records where (file_id, position) = (r.file_id, r.position))
 from segments as s
 join files as f on f.file_id = s.file_id
 join _record_rows as r on r.file_id = s.file_id

@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from support import later_storage
 from support.database_help import log_dir
 
 from cursus import layout
@@ -137,11 +138,8 @@ def test_a_directory_in_use_is_not_complete(logs, save):
     assert "a broker is using the directory" in said
 
 
-@pytest.mark.parametrize("magic", ["CDM5", "CDM6"])
-def test_records_of_a_later_release_are_not_damaged(logs, save, magic):
-    vectors = json.loads((FIXTURES / "golden/later/vectors.json").read_bytes())["records"]
-    record = bytes.fromhex(next(item["record_hex"] for item in vectors if item["magic"] == magic))
-    frame = len(record).to_bytes(4) + record
+def test_records_of_an_unknown_later_format_are_not_damaged(logs, save):
+    frame = later_storage.frame(7, "other", 1, "value")
     (logs / LOG).write_bytes((logs / LOG).read_bytes()[:FRAME] + 4 * frame)
     status, said, values = save()
     assert (status, values) == (3, VALUES[:1])

@@ -1,4 +1,4 @@
-"""A salvage tells records of a later release from the damage before them."""
+"""A salvage tells later records with an unknown layout from the damage before them."""
 
 import shutil
 
@@ -11,7 +11,7 @@ from cursus.formats.record_generations import crc32c
 from inspect_db.salvage import salvage
 
 
-@pytest.mark.parametrize("magic", [b"CDM4", b"CDM5"])
+@pytest.mark.parametrize("magic", [b"CDM5", b"CDM7"])
 @pytest.mark.parametrize(
     ("zeroed", "gaps", "undecoded"),
     [(1, [(1, 1, "damaged"), (5, 99, "later_release")], 95), (5, [(5, 99, "later_release")], 94)],

@@ -7,7 +7,7 @@ the index can be missing, because the broker does not sync it. After retention, 
 have entries for deleted events.
 
 The files are read in parts. Every length in them is checked, and the payloads of snapshots are
-never read.
+read only to check the checksums of later releases.
 
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decision 36.
 """
@@ -19,13 +19,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Final
+from itertools import islice
+from typing import Final, cast
 
 import numpy as np
 
 from cursus import layout
-from cursus.findings import Finding, Lost, finding
+from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats import aggregate_files as af
+from cursus.formats import later_snapshots
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.terminal import counted
 from cursus.layout import FileKind
@@ -49,7 +51,10 @@ _CHUNK: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRow:
-    """A record of the snapshot file. ``current`` is True for the last snapshot of its key."""
+    """A record of a snapshot file. ``current`` is True for the last snapshot of its key.
+
+    ``later_path`` is set if the record is in the file of a later release, and has a right checksum.
+    """
 
     key: bytes
     version: int
@@ -57,6 +62,12 @@ class SnapshotRow:
     position: int
     length: int
     current: bool
+    later_path: str | None = None
+
+    @property
+    def payload_position(self) -> int:
+        """The byte position of the payload in the file."""
+        return self.position + 2 + len(self.key) + af.VERSION_LENGTH.size
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +207,10 @@ class AggregateIndex:
                     rows = _snapshots(file, found)
                     if self.event_sourcing and openable and not evidence.in_use:
                         found.extend(self._ahead_of_log(file.path, rows))
+        for path in layout.later_snapshot_paths(self.topic, self.partition):
+            with _opened(evidence, path, found) as file:
+                if file is not None:
+                    rows = _marked([*rows, *_later_snapshots(file, found)])
         return AggregateFiles(
             topic=self.topic,
             partition=self.partition,
@@ -408,3 +423,22 @@ def _snapshots(file: _File, found: list[Finding]) -> list[SnapshotRow]:
             )
         )
     return rows
+
+
+def _later_snapshots(file: _File, found: list[Finding]) -> Iterator[SnapshotRow]:
+    """Return the valid snapshots in the file of a later release."""
+    problems = 0
+    for item in islice(later_snapshots.read(file.get, file.size), MAX_SNAPSHOTS):
+        if not isinstance(item, FormatError):
+            size = len(item.payload)
+            yield SnapshotRow(item.key, item.version, size, item.at, item.length, True, file.path)
+        elif (problems := problems + 1) <= MAX_GAPS:
+            length = cast(int, item.detail["length"])
+            at, text = item.position, item.message
+            found.append(finding(item.code, file.path, position=at, length=length, message=text))
+
+
+def _marked(rows: list[SnapshotRow]) -> list[SnapshotRow]:
+    """Mark only the last snapshot of each key as current."""
+    last = {row.key: row for row in rows}
+    return [row if last[row.key] is row else replace(row, current=False) for row in rows]

@@ -36,7 +36,8 @@ class HwmCheckpoint:
 
     ``stored`` is the value in the file, or ``None`` if the file is missing or invalid.
     ``effective`` is the value after startup, which is the next offset of the log. It is ``None`` if
-    the broker cannot open the log.
+    the broker cannot open the log. ``later`` is the value in a file of a later release, which is
+    invalid for this broker.
     """
 
     topic: str
@@ -46,6 +47,12 @@ class HwmCheckpoint:
     stored: int | None
     effective: int | None
     findings: tuple[Finding, ...]
+    later: int | None = None
+
+    @property
+    def written(self) -> int | None:
+        """The value in the file, whichever release wrote it."""
+        return self.later if self.stored is None else self.stored
 
     @classmethod
     def of_none(cls, log: CheckedLog) -> HwmCheckpoint:
@@ -81,7 +88,9 @@ def judge_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmChec
         # The highest value in a checkpoint is 2^64-1, even if the next offset is higher.
         problem = _compare(evidence, log, path, stored, min(effective, layout.MAX_OFFSET))
     told = () if problem is None else (problem,)
-    return HwmCheckpoint(log.topic, log.partition, path, True, stored, effective, told)
+    later = problem.detail.get("later_hwm") if problem is not None else None
+    assert later is None or isinstance(later, int)
+    return HwmCheckpoint(log.topic, log.partition, path, True, stored, effective, told, later)
 
 
 def explain_torn_tail(log: CheckedLog, hwm: HwmCheckpoint) -> tuple[list[Finding], HwmCheckpoint]:
@@ -114,10 +123,15 @@ def _read(
         text = not_a_file("the high-watermark checkpoint", kind)
         return None, _finding("checkpoint_not_regular", log, path, text)
     try:
-        return checkpoints.decode_hwm(evidence.read(path, checkpoints.MAX_NUMBER_BYTES)), None
+        data = evidence.read(path, checkpoints.MAX_NUMBER_BYTES)
+        return checkpoints.decode_hwm(data), None
     except UnreadableError as error:
         return None, replace(error.finding, step=5)
     except FormatError as error:
+        if (later := checkpoints.later_hwm(data)) is not None:
+            text = f"the checkpoint says {later} in JSON, which this broker does not read"
+            form = "JSON high watermarks"
+            return None, _finding(error.code, log, path, text, later_hwm=later, later_format=form)
         return None, finding(
             error.code,
             path,

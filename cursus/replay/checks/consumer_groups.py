@@ -228,6 +228,9 @@ class ConsumerReplay:
         text = f"the record at offset {row.log_offset} is not valid: {reason}"
         text = text if row.unversioned is None else OLD_OFFSETS
         self._keeper.tell(place, error.code, text, **facts)
+        self._tell_later(row, place)
+
+    def _tell_later(self, row: ConsumerRow, place: Place) -> None:
         if row.later is not None:
             self._keeper.tell(
                 place,

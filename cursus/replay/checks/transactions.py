@@ -58,6 +58,8 @@ class JournalReplay:
     positions: dict[str, int] = field(default_factory=dict)
     later_versions: tuple[int, ...] = ()
     live: bool = False
+    #: Has every frame of a later release's journal been read?
+    later_complete: bool = False
 
     def decision(self, transactional_id: str, epoch: int) -> str | None:
         """Return the state of a transaction, or ``None`` if it is unknown or has expired."""
@@ -116,6 +118,9 @@ def replay_journal(evidence: Evidence) -> JournalReplay:
             cut = (scan.problem.position, scan.size - scan.problem.position)
     found.extend(_unknown_members(later.frames if later else scan.frames))
     if later is not None:
+        if later.problem is not None:
+            # This broker never gets so far, so it does not repair anything.
+            found.append(replace(problem_finding(later), effect="refuses"))
         found.extend(_about_manifest(evidence, later))
     found.extend(_import(scan))
     complete = scan.problem is None or scan.problem.repair
@@ -132,6 +137,7 @@ def replay_journal(evidence: Evidence) -> JournalReplay:
         positions=scan.positions,
         later_versions=tuple(sorted({f.version for f in shown if f.version != 1})),
         live=bool(evidence.in_use),
+        later_complete=later is not None and later.problem is None,
     )
 
 

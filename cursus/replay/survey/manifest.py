@@ -9,8 +9,9 @@ from dataclasses import dataclass, replace
 
 from cursus import layout
 from cursus.findings import Finding, FormatError, finding
-from cursus.formats import topic_manifest
+from cursus.formats import later_manifest, topic_manifest
 from cursus.formats.canonical_json import INT64
+from cursus.formats.later_manifest import LaterManifest
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
@@ -21,7 +22,8 @@ from cursus.replay.limited import not_a_file
 class ManifestReplay:
     """The result of step 1.
 
-    ``definitions`` is ``None`` if the manifest cannot be read, or does not have version 3.
+    ``definitions`` is ``None`` if the manifest cannot be read. ``later`` is set for a valid
+    manifest of a later release. This broker refuses it, but its topics are known.
     """
 
     present: bool
@@ -29,6 +31,7 @@ class ManifestReplay:
     definitions: tuple[TopicDefinition, ...] | None
     names_as_evidence: tuple[str, ...]
     findings: tuple[Finding, ...]
+    later: LaterManifest | None = None
 
     @property
     def by_name(self) -> dict[str, TopicDefinition]:
@@ -92,6 +95,14 @@ def _decode(data: bytes) -> ManifestReplay:
         problem = _manifest_finding(error, len(data))
         if later := topic_manifest.later_format(data):
             problem = replace(problem, detail={**problem.detail, "later_format": later})
+            try:
+                known = later_manifest.decode(data)
+            except FormatError as other:
+                text = f"{problem.message}. Its topics are unknown: {other.message}"
+                problem = replace(problem, message=text)
+            else:
+                definitions = tuple(topic.definition for topic in known.topics.values())
+                return ManifestReplay(True, version, definitions, names, (problem,), known)
         return ManifestReplay(True, version, None, names, (problem,))
     found: list[Finding] = []
     for definition in manifest.definitions:

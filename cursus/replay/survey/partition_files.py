@@ -83,10 +83,12 @@ def survey_partition(
         active = number == len(files.logs) - 1
         following = None if active else files.logs[number + 1].base
         gaps = entry.path in proven and not active
-        ref = segment_ref(evidence, entry, active=active, gaps=gaps, following=following)
+        ref = segment_ref(
+            evidence, entry, active=active, gaps=gaps, following=following, later_formats=True
+        )
         segments.append(SegmentFiles(ref, files.indexes.get(entry.base or 0), aggregates))
     for entry in files.deleted:
-        ref = segment_ref(evidence, entry, active=False, gaps=False)
+        ref = segment_ref(evidence, entry, active=False, gaps=False, later_formats=True)
         segments.append(SegmentFiles(ref, None, aggregates))
     return SurveyedPartition(
         topic, partition, internal, live, aggregates, files, tuple(segments), tuple(found)
@@ -94,7 +96,13 @@ def survey_partition(
 
 
 def segment_ref(
-    evidence: Evidence, entry: Entry, *, active: bool, gaps: bool, following: int | None = None
+    evidence: Evidence,
+    entry: Entry,
+    *,
+    active: bool,
+    gaps: bool,
+    following: int | None = None,
+    later_formats: bool = False,
 ) -> SegmentRef:
     """Describe the log ``entry`` for a scan. ``gaps`` is True if its offsets can have gaps."""
     return SegmentRef(
@@ -109,6 +117,7 @@ def segment_ref(
         internal=entry.topic == layout.INTERNAL_TOPIC,
         in_use=evidence.in_use,
         following=following,
+        later_formats=later_formats,
     )
 
 

@@ -37,7 +37,7 @@ def vanished_log(
     path = layout.topic_file(topic, layout.hwm(partition))
     source, end = path, 0
     with suppress(UnreadableError, FormatError):
-        end = checkpoints.decode_hwm(evidence.read(path, checkpoints.MAX_NUMBER_BYTES))
+        end = checkpoints.decode_any_hwm(evidence.read(path, checkpoints.MAX_NUMBER_BYTES))
     if not end and files.indexes:
         base = max(files.indexes)
         source, end = files.indexes[base].path, base

@@ -1,0 +1,67 @@
+"""What a salvage must know about the storage of a later release.
+
+A format that is known does not make a salvage incomplete. Everything that the specification leaves
+open does, because it may hold records.
+
+Source: docs/spec/later-generations.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from cursus import layout
+from cursus.findings import Finding
+from cursus.formats.later_consumers import RESERVATIONS
+from cursus.layout import FileKind
+from cursus.replay import later_release
+from cursus.replay.checks.later_groups import LaterResult
+from cursus.replay.interfaces import Evidence
+from cursus.replay.limited import listed
+from cursus.replay.plan import Plan
+
+_CLUSTER: Final = frozenset({FileKind.RAFT_FILE, FileKind.RAFT_FORMAT})
+
+
+def is_decoded(item: Finding, plan: Plan) -> bool:
+    """Does this finding only say that this broker refuses something that the salvage can read?"""
+    if later_release.sign(item) is None:
+        return False
+    if item.path == layout.MANIFEST:
+        return plan.manifest.later is not None
+    if item.path == layout.JOURNAL:
+        return item.detail["later_format"] in {"journal version 2", "journal version 3"}
+    return not later_release.is_unknown_record(item)
+
+
+def unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | None]]:
+    """Each reason why records may be elsewhere, with its topic and partition if it has one."""
+    strange, cluster = [], False
+    for entry in evidence.entries:
+        cluster |= entry.kind in _CLUSTER
+        if entry.kind is FileKind.BOOTSTRAP_PENDING:
+            text = f"{entry.path}: the replacement of this replica is unfinished"
+            yield text, entry.topic, entry.partition
+        elif entry.kind is FileKind.COMPACTED_RANGE:
+            yield f"{entry.path}: a compaction is unfinished", entry.topic, entry.partition
+        elif entry.kind is FileKind.UNKNOWN and entry.type != "directory":
+            first, name = entry.path.partition("/")[0], entry.path.rpartition("/")[2]
+            litter = layout.is_litter(first, directory=True)
+            if not (litter or layout.is_litter(name, directory=False)) and entry.size:
+                strange.append(entry.path)
+        elif entry.kind is FileKind.BOOTSTRAP and layout.is_log_name(entry.path) and entry.size:
+            text = f"{entry.path} belongs to the replacement of a replica, and was not read"
+            yield text, entry.topic, entry.partition
+    if cluster:
+        yield "this is one node of a cluster, so other nodes may have more records", None, None
+    if strange:
+        yield f"it is unknown what a later release stores in {listed(strange)}", None, None
+
+
+def reservations(plan: Plan) -> Iterator[str]:
+    """A note about the groups whose offsets an undecided transaction may still raise."""
+    rows = plan.consumers.later if isinstance(plan.consumers, LaterResult) else ()
+    records = (row.record for row in rows if row.current and row.record is not None)
+    if groups := [it.group for it in records if it.type == RESERVATIONS and it.reservations]:
+        yield f"transactions have reserved offsets of the groups {listed(groups)}"

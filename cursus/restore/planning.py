@@ -270,6 +270,13 @@ class _Planner:
                 f"the salvage has {log}, but the topic would have "
                 f"{counted(wanted.partitions, 'partition')}; give the right number with --expect"
             )
+        saved = self._saved.get(log.topic)
+        has_events = log.snapshot_file.path.exists() or (saved is not None and saved.event_sourcing)
+        if has_events and not wanted.event_sourcing:
+            raise RestoreError(
+                f"{log.topic} holds events, but would not use event sourcing; set event_sourcing "
+                "in the file of expectations, and delete the topic if it already exists"
+            )
         log.events = wanted.event_sourcing
         committed = self._committed[log.topic, log.partition].values()
         snapshots = Snapshots(log, await log.scan(committed, self._progress), wanted.partitions)

@@ -178,13 +178,25 @@ _ZERO_NUMBERS: Final = (
 )
 
 
+class Mark(msgspec.Struct, frozen=True):
+    """The offset of a record and a hash of its contents, by which this process recognises it."""
+
+    offset: int
+    digest: int
+
+
+def _mark(offset: int, value: bytes, key: bytes, producer: bytes, sequence: int) -> Mark:
+    return Mark(offset, hash((value, key, producer, sequence)))
+
+
 class Fetched:
     """The answer to a fetch, for one partition.
 
-    ``first`` is the offset of the first record that is not a control marker, or ``None``. ``next``
-    is the next offset to fetch, or ``None`` if the answer contains no records. :meth:`records`
-    creates the record objects only when the application needs them. The constructor raises
-    :class:`cursus.wire.errors.WireError`.
+    ``first`` is the offset of the first record that is not a control marker, or ``None``. ``start``
+    is the offset of the first record, ``last`` is the mark of the last one, and ``next`` is the
+    next offset to fetch. These three are ``None`` if the answer contains no records.
+    :meth:`records` creates the record objects only when the application needs them.
+    The constructor raises :class:`cursus.wire.errors.WireError`.
     """
 
     def __init__(self, data: bytes, topic: str) -> None:
@@ -193,16 +205,23 @@ class Fetched:
         self._make: Callable[[], list[Record]]
         self.first: int | None = None
         self.next: int | None = None
+        self.start: int | None = None
+        self.last: Mark | None = None
         if found is not None and _plain(found[0]):
             columns = found[0]
             self._make = partial(_many, columns, topic, head.partition)
             self.first, self.next = int(columns.offset[0]), int(columns.offset[-1]) + 1
+            self.start = self.first
+            texts = columns.payload.at(-1), columns.key.at(-1), columns.producer_id.at(-1)
+            self.last = _mark(self.next - 1, *texts, int(columns.sequence[-1]))
             return
         records = decode_batch(data).records
         shown = [_record(topic, record) for record in records if not record.control_type]
         self._make = partial(list, shown)
         if records:
-            self.next = records[-1].offset + 1
+            last = records[-1]
+            self.start, self.next = records[0].offset, last.offset + 1
+            self.last = _mark(last.offset, last.payload, last.key, last.producer_id, last.sequence)
         if shown:
             self.first = shown[0].offset
 

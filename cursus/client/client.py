@@ -65,8 +65,9 @@ class Client:
     ``address`` is ``host`` or ``host:port``. ``tls`` is an SSL context, or True to use TLS with the
     certificate authorities of the system. ``timeout`` is in seconds and applies to each call that
     does not set its own. A consumer raises an error if the broker is unreachable for
-    ``reconnect_timeout`` seconds. Simulations pass ``dial`` and ``random`` to control the
-    connections, the generated names and the delays.
+    ``reconnect_timeout`` seconds. Producers and consumers look for new partitions every
+    ``refresh`` seconds. Simulations pass ``dial`` and ``random`` to control the connections, the
+    generated names and the delays.
     """
 
     def __init__(
@@ -79,15 +80,19 @@ class Client:
         compression: str = "none",
         timeout: float = 30.0,
         reconnect_timeout: float = 300.0,
+        refresh: float = 20.0,
         dial: Dial = dial,
         random: Random | None = None,
     ) -> None:
+        if not refresh > 0:
+            raise ValueError(f"refresh must be more than 0 seconds, not {refresh}")
         host, port = parse_address(address)
         context = ssl.create_default_context() if tls is True else tls or None
         method = Compression[compression.upper()]
         self.address = Address(host, port, context, principal, token, method)
         self.timeout = timeout
         self.reconnect_timeout = reconnect_timeout
+        self.refresh = refresh
         self.random = random or SystemRandom()
         #: Counters for metrics. Their names are the same as in the official client.
         self.counters: Counter[str] = Counter()

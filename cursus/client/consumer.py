@@ -18,10 +18,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Final, Literal, NamedTuple, Self
+from typing import Any, Final, Literal, NamedTuple, Self
 
 from cursus.client.answers import Assignment, PartitionOffsets
 from cursus.client.batches import Record
@@ -41,6 +41,7 @@ from cursus.client.fetching import Fetcher, Reset
 from cursus.client.membership import Membership
 from cursus.client.subscription import Page, Reading
 from cursus.client.transaction import Progress
+from cursus.client.unread import beyond_the_end, unread_partitions
 
 log = logging.getLogger("cursus.client")
 
@@ -63,6 +64,15 @@ class PartitionStatus(NamedTuple):
     position: int
     committed: int
     silence: float
+
+
+def _first(found: PartitionOffsets, start: Start | int | Mapping[int, int]) -> int:
+    """Return the first offset to read in a partition, for a consumer without a group."""
+    if isinstance(start, Mapping):
+        start = start.get(found.partition, "earliest")
+    if isinstance(start, int):
+        return start
+    return found.latest if start == "latest" else found.earliest
 
 
 class Consumer:
@@ -98,6 +108,8 @@ class Consumer:
     ) -> None:
         if group is not None and partitions is not None:
             raise ValueError("a member of a group gets its partitions from the broker")
+        if group is not None and start not in ("earliest", "latest"):
+            log.warning("group %s begins at its committed offsets, not at %r", group, start)
         if push and until is not None:
             raise ValueError("a stream of the broker has no end; read until the end without push")
         self.client = client
@@ -109,7 +121,7 @@ class Consumer:
         self._commit_every = commit if group is not None else None
         self._on_rebalance = on_rebalance
         self._membership = (
-            Membership(client, topic, group, heartbeat, self._assign, self._fail)
+            Membership(client, topic, group, heartbeat, self._check_logs, self._assign, self._fail)
             if group is not None
             else None
         )
@@ -128,7 +140,10 @@ class Consumer:
         )
         self._wanted = asyncio.Event()
         self._error: BaseException | None = None
-        self._committer: asyncio.Task[None] | None = None
+        #: The tasks that commit offsets and look for new partitions.
+        self._tasks: list[asyncio.Task[None]] = []
+        #: The number of partitions that the topic had at the last look.
+        self._count = 0
         self._started = self._closed = False
         #: Has the application received uncommitted records of a partition that is now revoked?
         self._overtaken = False
@@ -160,10 +175,14 @@ class Consumer:
             if self._membership is not None:
                 await self._membership.start()
                 if self._commit_every is not None:
-                    self._committer = asyncio.ensure_future(self._commit_often(self._commit_every))
-                    self._committer.add_done_callback(self._task_ended)
+                    self._tasks.append(self._task(self._commit_often(self._commit_every)))
             else:
-                await self._read_alone()
+                await self._read_alone(self._partitions, self._start)
+            definition = await self.client.topic(self.topic)
+            self._fetcher.continuity.epoch = definition.lifecycle_epoch
+            if self._partitions is None and not self._closed:
+                self._tasks.append(self._task(self._watch_partitions()))
+                await self._grown_to(definition.partitions)
         except BaseException:
             await self.close(_INTERRUPTED_SECONDS)
             raise
@@ -183,7 +202,7 @@ class Consumer:
             reading.drop()
         if self._membership is not None:
             await self._membership.stop()  # so that no new partitions are assigned
-        await self._cancel([*self._fetchers.values(), *filter(None, [self._committer])])
+        await self._cancel([*self._fetchers.values(), *self._tasks])
         left = self._due()
         try:
             if left and timeout:
@@ -215,9 +234,14 @@ class Consumer:
         self._records = iter(())
         self._news.set()
 
+    def _task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.ensure_future(work)
+        task.add_done_callback(self._task_ended)
+        return task
+
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         """Report the error of a task, unless this consumer has cancelled it."""
-        if self._closed or task not in {self._committer, *self._fetchers.values()}:
+        if self._closed or task not in {*self._tasks, *self._fetchers.values()}:
             if not task.cancelled():
                 task.exception()
         elif task.cancelled():
@@ -227,24 +251,40 @@ class Consumer:
 
     # -- which partitions ------------------------------------------------------------------
 
-    async def _read_alone(self) -> None:
+    async def _read_alone(
+        self, partitions: Iterable[int] | None, start: Start | int | Mapping[int, int]
+    ) -> None:
         offsets = {item.partition: item for item in await self.client.offsets(self.topic)}
-        wanted = tuple(offsets) if self._partitions is None else self._partitions
-        for partition in wanted:
+        for partition in offsets if partitions is None else partitions:
             if partition not in offsets:
                 text = f"{self.topic} has no partition {partition}"
                 raise NotFound(text, code="partition_not_found", host=str(self.client.address))
-            found = offsets[partition]
-            self._read(partition, self._first(found), found.latest if self._until_end else None)
+            if partition not in self._readings:
+                self._begin(offsets[partition], _first(offsets[partition], start))
 
-    def _first(self, found: PartitionOffsets) -> int:
-        """Return the first offset to read in a partition, for a consumer without a group."""
-        start = self._start
-        if isinstance(start, Mapping):
-            start = start.get(found.partition, "earliest")
-        if isinstance(start, int):
-            return start
-        return found.latest if start == "latest" else found.earliest
+    async def _watch_partitions(self) -> None:
+        while True:
+            await asyncio.sleep(self.client.refresh)
+            with suppress(CursusError):  # the fetchers report a lost broker or a deleted topic
+                await self._grown_to((await self.client.topic(self.topic)).partitions)
+
+    async def _grown_to(self, count: int) -> None:
+        """Read new partitions from their beginning, or warn that the group does not read them."""
+        if count <= self._count:
+            return
+        if self.group is not None and count > len(self.assignment.partitions):
+            group = await self.client.group(self.group)
+            if group.partition_count < count:
+                log.warning("%s", unread_partitions(group, self.topic, count))
+        elif self.group is None and count > len(self._readings) and not self._until_end:
+            await self._read_alone(None, "earliest")
+        self._count = count
+
+    async def _check_logs(self) -> None:
+        """Keep the offsets of a deleted log out of the new group that a join would create."""
+        for reading in list(self._readings.values()):
+            if reading.fetched > reading.committed:
+                await self._fetcher.continuity.check(reading)
 
     async def _assign(self, partitions: Sequence[int], is_new: bool) -> None:
         """Read the partitions that the group has assigned. ``is_new`` is True for a new group."""
@@ -258,17 +298,19 @@ class Consumer:
             self._overtaken |= lost is self._current or lost.position > lost.committed
         assert self.group is not None
         gained = [partition for partition in partitions if partition not in self._readings]
-        ends: dict[int, int] = {}
         firsts: dict[int, int] = {}
-        if gained and (self._until_end or (is_new and self._start == "latest")):
-            ends = {item.partition: item.latest for item in await self.client.offsets(self.topic)}
-        for partition in partitions:
-            committed = await self.client.committed(self.group, self.topic, partition)
+        # The offsets come before the ends of the logs, or a new commit could seem beyond the end.
+        commits = {n: await self.client.committed(self.group, self.topic, n) for n in partitions}
+        logs = await self.client.offsets(self.topic) if gained else []
+        for partition, committed in commits.items():
             reading = self._readings.get(partition)
             if reading is None:
+                # A group on a pattern can have more partitions than one of its topics.
+                missing = partition >= len(logs)
+                found = PartitionOffsets(partition, 0, 0, 0, 0) if missing else logs[partition]
                 if is_new and not committed and self._start == "latest":
-                    committed = firsts[partition] = ends[partition]
-                self._read(partition, committed, ends[partition] if self._until_end else None)
+                    committed = firsts[partition] = found.latest
+                self._begin(found, committed)
             elif committed > reading.position:  # another member has read records in the meantime
                 reading.seek(committed)
         if any(firsts.values()):
@@ -279,12 +321,17 @@ class Consumer:
             self._on_rebalance(revoked, gained)
         self._news.set()
 
+    def _begin(self, found: PartitionOffsets, position: int) -> None:
+        partition = found.partition
+        if position > found.leo:
+            text = beyond_the_end(self.topic, partition, position, found.latest, self.group)
+            log.warning("%s", text)
+        self._read(partition, position, found.latest if self._until_end else None)
+
     def _read(self, partition: int, position: int, end: int | None) -> None:
         reading = self._readings[partition] = Reading(partition, position, end)
         reading.last_answer = asyncio.get_running_loop().time()
-        task = asyncio.ensure_future(self._fetcher.fetch(reading))
-        task.add_done_callback(self._task_ended)
-        self._fetchers[partition] = task
+        self._fetchers[partition] = self._task(self._fetcher.fetch(reading))
 
     # -- records ---------------------------------------------------------------------------
 
@@ -531,6 +578,7 @@ class Consumer:
             reading.drop()
             replaced.append(task)
             self._read(partition, reading.committed, reading.end)
+            self._readings[partition].last = reading.last
         await self._cancel(replaced)
 
     def rejoin(self) -> None:

@@ -31,7 +31,10 @@ _BLOCKED_SECONDS: Final = 2.0
 
 
 class Membership:
-    """A group member. If an error ends the membership, ``failed`` is called with this error."""
+    """A group member. If an error ends the membership, ``failed`` is called with this error.
+
+    ``check`` is called before each join. It raises an error if the consumer must not join.
+    """
 
     def __init__(
         self,
@@ -39,6 +42,7 @@ class Membership:
         topic: str,
         group: str,
         heartbeat: float,
+        check: Callable[[], Awaitable[None]],
         assign: Assign,
         failed: Callable[[BaseException], None],
     ) -> None:
@@ -46,6 +50,7 @@ class Membership:
         self._given = {"topic": topic, "group": group}
         self._name = client.unique_name()
         self._heartbeat = heartbeat
+        self._check = check
         self._assign = assign
         self._failed = failed
         self._shared = Shared(client)
@@ -85,6 +90,7 @@ class Membership:
     async def join(self, is_new: bool = False) -> None:
         """Join the group, or join it again. Raises a :class:`CursusError`."""
         given = {**self._given, "member": self._name}
+        await self._check()
         try:
             answer = await self._client.ask(Command.JOIN_GROUP, given, shared=self._shared)
         except asyncio.CancelledError:  # the broker may still execute the request

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
 from types import TracebackType
 from typing import Final, Literal, Self
@@ -96,7 +97,9 @@ class Producer:
         self._since_turn = 0
         self._wanting_room: deque[asyncio.Future[None]] = deque()
         self._lanes: dict[tuple[str, int], Lane] = {}
+        #: The number of partitions of each topic, and the task that keeps the numbers current.
         self._counts: dict[str, int] = {}
+        self._refreshing: asyncio.Task[None] | None = None
         #: For each topic, the current batch for records without a key.
         self._keyless: dict[str, Batch] = {}
         self._lost = RecordsLost("")
@@ -183,9 +186,8 @@ class Producer:
         if size > _LARGEST or len(key) > MAX_TEXT:
             text = f"a record of {size} bytes with a key of {len(key)} bytes is too large"
             raise InvalidRequest(text, code="record_too_large")
-        if topic not in self._counts:
-            definition = await self.client.topic(topic, timeout=self._sending.timeout)
-            self._counts[topic] = definition.partitions
+        if topic not in self._counts or (partition or 0) >= self._counts[topic]:
+            await self._look_up(topic)
         if self._since_turn >= _TURN:
             self._since_turn = 0
             await asyncio.sleep(0)
@@ -193,6 +195,8 @@ class Producer:
             await self._wait_for_room()
         if self._closed:
             raise ClientClosed("the producer is closed", code="client_closed")
+        if self._refreshing is None:
+            self._refreshing = asyncio.ensure_future(self._refresh())
         keyless = partition is None and not key
         batch = self._keyless.get(topic) if keyless else None
         if batch is None or not self._takes(batch, size):
@@ -212,6 +216,18 @@ class Producer:
         batch.granted += more
         batch.left = left
         return batch
+
+    async def _look_up(self, topic: str) -> None:
+        definition = await self.client.topic(topic, timeout=self._sending.timeout)
+        self._counts[topic] = definition.partitions
+
+    async def _refresh(self) -> None:
+        """Notice new partitions, so that all producers send a key to the same partition."""
+        while True:
+            await asyncio.sleep(self.client.refresh)
+            for topic in list(self._counts):
+                with suppress(CursusError):  # the next record of the topic reports the problem
+                    await self._look_up(topic)
 
     def _takes(self, batch: Batch, size: int) -> bool:
         """Check whether a batch has room for one more record."""
@@ -311,6 +327,9 @@ class Producer:
             await self.flush()
         finally:
             self.client.leave(self)
+            if self._refreshing is not None:
+                self._refreshing.cancel()
+                await asyncio.wait([self._refreshing])
             for lane in self._lanes.values():
                 await lane.close()
             await self._shared.close()

@@ -16,7 +16,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
 
-from cursus.client.batches import Fetched, Record
+from cursus.client.batches import Fetched, Mark, Record
 from cursus.client.errors import CursusError
 
 #: Maximum number of fetched pages. One more page can be in transit.
@@ -36,6 +36,8 @@ class Reading:
         self.end = end
         self.at_end = end is not None and position >= end
         self.last_answer = 0.0
+        #: The last record that was seen in the log (:mod:`cursus.client.continuity`).
+        self.last: Mark | None = None
         self.error: CursusError | None = None
         #: Increases when pages that were already taken become invalid.
         self.version = 0
@@ -48,7 +50,7 @@ class Reading:
         if found.next is None:
             self.at_end = self.end is not None
             return
-        self.fetched = found.next
+        self.fetched, self.last = found.next, found.last
         self.at_end = self.end is not None and found.next >= self.end
         if found.first is not None and (self.end is None or found.first < self.end):
             self._pages.append(found)

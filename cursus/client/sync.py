@@ -10,18 +10,20 @@
 
 This client runs the asyncio client in a separate thread. So heartbeats continue while the program
 processes a record, and Ctrl-C interrupts every call immediately. Several threads can use the same
-client, producer or consumer.
+client, producer or consumer. A forked process does not have the thread, so it needs a new client.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 import threading
 import warnings
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
+from contextlib import ExitStack
 from functools import wraps
 from types import TracebackType
 from typing import (
@@ -60,6 +62,7 @@ class ClientOptions(TypedDict, total=False):
     compression: str
     timeout: float
     reconnect_timeout: float
+    refresh: float
 
 
 class ProducerOptions(TypedDict, total=False):
@@ -95,6 +98,7 @@ class Portal:
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
+        self._process = os.getpid()
         self._thread = threading.Thread(target=self._run, name="cursus-client", daemon=True)
         self._thread.start()
 
@@ -107,10 +111,27 @@ class Portal:
         """Is the caller running in the thread of the loop?"""
         return threading.current_thread() is self._thread
 
+    @property
+    def inherited(self) -> bool:
+        """Was this process forked from the one that runs the loop?"""
+        return os.getpid() != self._process
+
+    def require_running(self) -> None:
+        """Raise :class:`ClientClosed` unless the loop runs in this process."""
+        if self.inherited:
+            text = "the client belongs to the parent process; create a new client after fork"
+            raise ClientClosed(text, code="forked")
+        if self.loop.is_closed():
+            raise ClientClosed("the client is closed", code="client_closed")
+
     def begin(self, work: Coroutine[Any, Any, _Result]) -> Future[_Result]:
-        """Start a coroutine in the loop. Raises :class:`ClientClosed` if the loop is closed."""
+        """Start a coroutine in the loop. Raises :class:`ClientClosed` if the loop does not run."""
         try:
+            self.require_running()
             return asyncio.run_coroutine_threadsafe(work, self.loop)
+        except ClientClosed:
+            work.close()
+            raise
         except RuntimeError as error:  # a signal handler may have closed the loop
             work.close()
             raise ClientClosed("the client is closed", code="client_closed") from error
@@ -129,9 +150,16 @@ class Portal:
             future.cancel()
             raise
 
+    def end(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine that closes something. A forked process leaves this to its parent."""
+        if self.inherited:
+            work.close()
+        else:
+            self.call(work)
+
     def close(self) -> None:
         """Cancel all waiting calls, and stop the loop and its thread."""
-        if not self.loop.is_closed():
+        if not self.loop.is_closed() and not self.inherited:
             self.call(_end_others())
             self.loop.call_soon_threadsafe(self.loop.stop)
             self._thread.join()
@@ -164,6 +192,8 @@ class Client:
     def __init__(self, address: str = "localhost:9000", **options: Unpack[ClientOptions]) -> None:
         self.inner = core.Client(address, **options)
         self.portal = Portal()
+        #: The open producers, whose queues the asyncio client does not know.
+        self.producers: set[Producer] = set()
 
     def __enter__(self) -> Self:
         try:
@@ -179,14 +209,15 @@ class Client:
     def close(self) -> None:
         """Close the client with its producers and consumers."""
         if not self.portal.loop.is_closed():
-            try:
-                self.portal.call(self.inner.close())
-            finally:
-                self.portal.close()
+            with ExitStack() as stack:
+                stack.callback(self.portal.close)
+                stack.callback(lambda: self.portal.end(self.inner.close()))
+                for producer in list(self.producers):
+                    stack.callback(producer.close)
 
     def __del__(self) -> None:
         portal = getattr(self, "portal", None)
-        if portal is not None and not portal.loop.is_closed():
+        if portal is not None and not portal.loop.is_closed() and not portal.inherited:
             warnings.warn(f"{self!r} was not closed", ResourceWarning, source=self, stacklevel=2)
 
     create_topic = _waits(core.Client.create_topic)
@@ -221,6 +252,9 @@ class Producer:
         self._lock = threading.Lock()
         self._room = threading.Event()
         self._failure: Exception | None = None
+        self._closed = False
+        self._open = client.producers
+        self._open.add(self)
 
     def __enter__(self) -> Self:
         return self
@@ -231,7 +265,9 @@ class Producer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.portal.call(self._end(error))
+        self._closed = True
+        self._open.discard(self)
+        self.portal.end(self._end(error))
 
     async def _end(self, error: BaseException | None) -> None:
         try:
@@ -255,9 +291,13 @@ class Producer:
 
         :meth:`flush` raises an error if records were lost.
         """
+        self.portal.require_running()
+        if self._closed:
+            raise ClientClosed("the producer is closed", code="client_closed")
         while len(self._queue) >= _MOST_HANDED_OVER:
             self._room.clear()
             self._room.wait(0.1)
+            self.portal.require_running()
         with self._lock:
             self._queue.append((topic, value, key, partition))
             if self._moving:
@@ -324,15 +364,19 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.portal.call(self.inner.__aexit__(kind, error, trace))
+        self.portal.end(self.inner.__aexit__(kind, error, trace))
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate over records until the consumer is closed or reaches the end."""
         while (page := self.portal.call(self.inner.page())) is not None:
-            yield from page
+            for record in page:
+                yield record
+                if self.portal.inherited:
+                    break  # the next call raises the error
 
     def commit_soon(self) -> None:
         """Commit the offsets of processed records in the background."""
+        self.portal.require_running()
         self.portal.loop.call_soon_threadsafe(self.inner.commit_soon)
 
     start = _waits(consuming.Consumer.start)

@@ -28,13 +28,14 @@ def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) 
     async def main() -> None:
         async with Client(f"127.0.0.1:{broker.port}") as client:
             await client.create_topic("t", 1)
-            for which in ("fetch", "membership", "commits"):
+            for which in ("fetch", "membership", "commits", "partitions"):
                 async with Consumer(client, "t", group="g") as consumer:
                     assert consumer._membership is not None
                     task = {
                         "fetch": consumer._fetchers[0],
                         "membership": consumer._membership._task,
-                        "commits": consumer._committer,
+                        "commits": consumer._tasks[0],
+                        "partitions": consumer._tasks[1],
                     }[which]
                     assert task is not None
                     task.cancel()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cursus.cli.completion import topic_names
-from cursus.cli.output import json_option, say, show, table, write
+from cursus.cli.output import json_option, say, shortened, show, table, write_lines
 from cursus.cli.target import REFUSED, Target, run, target_options
 
 if TYPE_CHECKING:
@@ -166,13 +166,15 @@ def _rows(history: History) -> list[list[object]]:
     from cursus.formats.display import safe_text
 
     def text(value: bytes) -> str:
+        if sys.stdout.isatty():
+            return shortened(value)  # a table on a terminal escapes its cells
         return safe_text(value.decode("utf-8", "surrogateescape"))
 
     rows: list[list[object]] = []
     if history.snapshot is not None:
         rows.append([history.snapshot.version, "snapshot", "", text(history.snapshot.value)])
     for event in history.events:
-        kind = safe_text(event.event_type)
+        kind = text(event.event_type.encode("utf-8", "surrogateescape"))
         rows.append([event.aggregate_version, "event", kind, text(event.value)])
     return rows
 
@@ -233,7 +235,7 @@ def snapshot(
             show({"version": found.version, "value": found.value.decode()}, True)
         else:
             say(f"version {found.version}")
-            write(found.value + b"\n")
+            write_lines([found.value])
         return 0
 
     run(target, work)

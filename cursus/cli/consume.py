@@ -3,37 +3,73 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Final, Literal
 
 import click
 
 from cursus.cli.completion import topic_names
-from cursus.cli.output import write
+from cursus.cli.output import for_terminal, json_for_terminal, write
 from cursus.cli.target import Target, partitions_option, run, target_options
+from cursus.cli.typed import unescaped
 
 if TYPE_CHECKING:
     from cursus.client import Client, Record
 
-_FIELD: Final = re.compile(r"\{(topic|partition|offset|key|value)\}")
+_FIELDS: Final = (
+    "topic",
+    "partition",
+    "offset",
+    "key",
+    "value",
+    "event_type",
+    "schema_version",
+    "aggregate_version",
+    "metadata",
+)
+#: An escaped character, or something that looks like a field. Braces of JSON do not.
+_FIELD: Final = re.compile(r"\\[\\{]|\{( *[A-Za-z_][\w.]* *(?:[:!][^{}\"]*)?)\}")
 
 
 def formatter(jsonl: bool, template: str | None) -> Callable[[Record], bytes]:
-    """Return the function that formats one record."""
+    """Return the function that formats one record for stdout."""
+    terminal = sys.stdout.isatty()
+    if jsonl and terminal:
+        return lambda record: json_for_terminal(_json_line(record)[:-1]) + b"\n"
     if jsonl:
         return _json_line
-    if template is None:
+    if template is None and not terminal:
         return lambda record: record.value + b"\n"
-    pieces = _FIELD.split(template.replace("\\n", "\n").replace("\\t", "\t"))
+    fields, rest = _parsed("{value}\n" if template is None else template)
 
     def formatted(record: Record) -> bytes:
         found = []
-        for at, piece in enumerate(pieces):
-            value = getattr(record, piece) if at % 2 else piece
-            found.append(value if isinstance(value, bytes) else str(value).encode())
-        return b"".join(found)
+        for before, name in fields:
+            value = getattr(record, name)
+            if not isinstance(value, bytes):
+                value = str(value).encode("utf-8", "surrogateescape")
+            found += before, for_terminal(value) if terminal else value
+        return b"".join(found) + rest
 
     return formatted
+
+
+def _parsed(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
+    """Return each field of a template with the text before it, and the text after the last."""
+    fields, at = [], 0
+    for found in _FIELD.finditer(template):
+        if found[1] is None:
+            continue
+        if found[1] not in _FIELDS:
+            raise click.UsageError(
+                f"--format has no field {found[0]}; the fields are {', '.join(_FIELDS)}; "
+                r"write \{ for a brace"
+            )
+        fields.append((unescaped(template[at : found.start()]), found[1]))
+        at = found.end()
+    return fields, unescaped(template[at:])
 
 
 def _json_line(record: Record) -> bytes:
@@ -59,9 +95,6 @@ async def start_offsets(client: Client, topic: str, start: str) -> Mapping[int, 
 
     ``start`` is ``earliest``, ``latest``, an offset, or ``-N`` for the last N records.
     """
-    if start not in {"earliest", "latest"} and re.fullmatch(r"-?\d+", start) is None:
-        text = f"--from is earliest, latest, an offset or -N, not {start!r}; records have no time"
-        raise click.UsageError(text)
     found = {}
     for item in await client.offsets(topic):
         if start in {"earliest", "latest"}:
@@ -73,30 +106,54 @@ async def start_offsets(client: Client, topic: str, start: str) -> Mapping[int, 
     return found
 
 
+async def _group_start(
+    client: Client, topic: str, group: str, start: str | None
+) -> Literal["earliest", "latest"]:
+    """Return where a new group starts. Refuse ``start`` if the group would start elsewhere."""
+    if start is None:
+        return "earliest"
+    if start in {"earliest", "latest"}:
+        if group not in await client.groups():
+            return "latest" if start == "latest" else "earliest"
+        logs = (await client.offsets(topic))[: (await client.group(group)).partition_count]
+        commits = [await client.committed(group, topic, item.partition) for item in logs]
+        pairs = zip(commits, logs, strict=True)
+        if all(max(offset, item.earliest) == getattr(item, start) for offset, item in pairs):
+            return "earliest"
+    raise click.UsageError(
+        f"group {group} starts at its committed offsets, not at {start}; leave out --from, "
+        "or move the group forward with `cursus offset reset`"
+    )
+
+
 @click.command()
 @click.argument("topic", shell_complete=topic_names)
 @click.option(
     "--from",
     "start",
-    default="earliest",
-    help="First offset: earliest, latest, a number, or -N for the last N records.",
+    help="First offset: earliest (the default), latest, a number, or -N for the last N records. "
+    "A new group can start at earliest or latest, and commits this position.",
 )
 @click.option("--until", type=click.Choice(["end"]), help="Stop at the current end of the log.")
-@click.option("--count", type=int, help="Stop after this number of records.")
+@click.option("--count", type=click.IntRange(0), help="Stop after this number of records.")
 @partitions_option
 @click.option("--group", help="Join this group and start at its committed offsets.")
 @click.option(
     "--commit", is_flag=True, help="With --group: commit the offsets of the printed records."
 )
 @click.option("--jsonl", is_flag=True, help="Print one JSON object per line, with the exact bytes.")
-@click.option("--format", "template", help=r"Output format, such as '{offset} {key} {value}\n'.")
+@click.option(
+    "--format",
+    "template",
+    help=rf"Output format, such as '{{offset}}\t{{value}}\n'. Fields: {', '.join(_FIELDS)}.",
+)
 @click.option(
     "--uncommitted", is_flag=True, help="Include records of unfinished and aborted transactions."
 )
 @target_options
 def consume(
     topic: str,
-    start: str,
+    start: str | None,
     until: str | None,
     count: int | None,
     partitions: tuple[int, ...],
@@ -109,7 +166,8 @@ def consume(
 ) -> None:
     """Print the records of a topic.
 
-    Without --group, the broker stores no offsets for this command.
+    Without --group, the broker stores no offsets for this command. On a terminal, long values are
+    shortened and control characters are escaped. A pipe or a file gets the exact bytes.
 
     \b
         cursus consume bills --until end
@@ -118,6 +176,11 @@ def consume(
     """
     if commit and group is None:
         raise click.UsageError("--commit needs --group")
+    if jsonl and template is not None:
+        raise click.UsageError("--jsonl and --format cannot be used together")
+    if start is not None and re.fullmatch(r"earliest|latest|-?\d{1,20}", start) is None:
+        text = f"--from is earliest, latest, an offset or -N, not {start!r}; records have no time"
+        raise click.UsageError(text)
     shown = formatter(jsonl, template)
 
     async def work(client: Client) -> None:
@@ -128,20 +191,19 @@ def consume(
             topic,
             group=group,
             partitions=partitions or None,
-            start="earliest" if group else await start_offsets(client, topic, start),
+            start=await _group_start(client, topic, group, start)
+            if group is not None
+            else await start_offsets(client, topic, start or "earliest"),
             until="end" if until else None,
             committed_only=not uncommitted,
             commit=5.0 if commit else None,
         )
-        left = -1 if count is None else count
+        left = sys.maxsize if count is None else count
         async with consumer:
             while left and (page := await consumer.page()) is not None:
-                found = []
-                for record in page:
-                    found.append(shown(record))
-                    left -= 1
-                    if not left:
-                        break
-                write(b"".join(found))
+                records = page.records[:left]
+                write(b"".join(map(shown, records)))
+                # Only records that were printed count as processed, and can be committed.
+                left -= sum(1 for _ in islice(page, len(records)))
 
     run(target, work)

@@ -63,7 +63,7 @@ def register(
         cursus group register watch 'bills-*'
         cursus group register --from expected.json
     """
-    if (topic is None) == (file is None):
+    if (topic is None) == (file is None) or (name is None) != (topic is None):
         raise click.UsageError("give a name and a topic, or --from FILE")
     if partitions and not is_pattern(topic or ""):
         raise click.UsageError("--partitions needs a pattern; other groups read all partitions")
@@ -110,6 +110,9 @@ async def matching(client: Client, pattern: str) -> list[str]:
 async def lags(client: Client, name: str) -> list[dict[str, Any]]:
     """Return the committed offset and the lag of each partition.
 
+    The lag counts only offsets that are still in the log. It includes the partitions that were
+    added after the group was created, whose rows have ``"assignable": False``.
+
     The committed offsets are read before the ends of the logs, so that no lag is negative. If a
     committed offset is still beyond the end of its log, this function prints a message, and the lag
     is ``None``.
@@ -120,16 +123,26 @@ async def lags(client: Client, name: str) -> list[dict[str, Any]]:
 
 
 async def _topic_lags(client: Client, found: GroupStatus, topic: str) -> list[dict[str, Any]]:
+    from cursus.client.unread import beyond_the_end, unread_partitions
+
     name = found.group_name
     owners = {part: member.member_id for member in found.members for part in member.assignments}
     committed = [await client.committed(name, topic, n) for n in range(found.partition_count)]
+    logs = await client.offsets(topic)
+    if len(logs) > found.partition_count:
+        say(f"warning: {unread_partitions(found, topic, len(logs))}")
     rows = []
-    for item in (await client.offsets(topic))[: found.partition_count]:
-        offset = committed[item.partition]
+    for item in logs:
+        assignable = item.partition < found.partition_count
+        offset = committed[item.partition] if assignable else 0
         ahead = offset > item.latest
         if ahead:
-            where = f"{topic} partition {item.partition}"
-            say(f"{where}: commit {offset} is beyond the end {item.latest}")
+            say(f"warning: {beyond_the_end(topic, item.partition, offset, item.latest, name)}")
+        elif 0 < offset < item.earliest:
+            say(
+                f"warning: retention has deleted offsets {offset} to {item.earliest - 1} of "
+                f"{topic} partition {item.partition} before group {name} committed them"
+            )
         rows.append(
             {
                 "topic": topic,
@@ -139,8 +152,9 @@ async def _topic_lags(client: Client, found: GroupStatus, topic: str) -> list[di
                 # 8.4).
                 "committed": "yes" if offset else "unknown",
                 "end": item.latest,
-                "lag": None if ahead else item.latest - offset,
+                "lag": None if ahead else item.latest - max(offset, item.earliest),
                 "member": owners.get(item.partition),
+                "assignable": assignable,
             }
         )
     return rows
@@ -151,6 +165,8 @@ def show_lags(rows: list[dict[str, Any]]) -> None:
     shown = [{**row, "offset": row["offset"] or "0 or none"} for row in rows]
     for row in shown:
         del row["committed"]
+        if not row.pop("assignable"):
+            row["offset"] = "never read"
     show(shown, False)
 
 

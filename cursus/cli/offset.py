@@ -65,6 +65,13 @@ _Wanted = Mapping[str, Mapping[int, int | str]]
     "Without GROUP, move all groups of the file.",
 )
 @click.option(
+    "--from-group",
+    "model",
+    metavar="OLD",
+    shell_complete=group_names,
+    help="Take the offsets from this group, to continue where it has stopped.",
+)
+@click.option(
     "--topic",
     shell_complete=topic_names,
     help="Use only this topic. A group on a pattern needs it with --to.",
@@ -79,6 +86,7 @@ def reset(
     group: str | None,
     to: str | None,
     file: str | None,
+    model: str | None,
     topic: str | None,
     partitions: tuple[int, ...],
     execute: bool,
@@ -95,9 +103,10 @@ def reset(
         cursus offset reset mail --to latest
         cursus offset reset mail --to latest --execute
         cursus offset reset mail --from saved/positions.json --execute
+        cursus offset reset mail-2 --from-group mail --execute
     """
-    if (to is None) == (file is None) or (to is not None and group is None):
-        raise click.UsageError("give a group and --to, or --from FILE")
+    if [to, file, model].count(None) != 2 or (file is None and group is None):
+        raise click.UsageError("give a group and --to or --from-group, or --from FILE")
     if to not in {None, "earliest", "latest"} and not (to and to.isascii() and to.isdigit()):
         text = f"--to is earliest, latest or an offset, not {to!r}; records have no time"
         raise click.UsageError(text)
@@ -109,6 +118,8 @@ def reset(
         wanted = from_file
         if group is not None and to is not None:
             wanted = {group: await _from_options(client, group, to, topic, partitions)}
+        elif group is not None and model is not None:
+            wanted = {group: await _from_group(client, model, topic, partitions)}
         plans, refusals = {}, {}
         for name, offsets in wanted.items():
             try:
@@ -165,6 +176,27 @@ async def _from_options(
     topic = topic or found.topic_name
     count = min(found.partition_count, (await client.topic(topic)).partitions)
     return {topic: dict.fromkeys(partitions or range(count), int(to) if to.isdigit() else to)}
+
+
+async def _from_group(
+    client: Client, model: str, topic: str | None, partitions: Sequence[int]
+) -> _Wanted:
+    from cursus.client import NotFound
+
+    found = await client.group(model)
+    if topic is not None and not topic_matches(found.topic_name, topic):
+        raise NotFound(f"group {model} reads {found.topic_name}, not {topic}")
+    if found.members:
+        say(f"warning: group {model} has members, so its offsets can still move")
+    wanted = {}
+    for name in [topic] if topic else await matching(client, found.topic_name):
+        count = min(found.partition_count, (await client.topic(name)).partitions)
+        if others := [n for n in partitions if not 0 <= n < count]:
+            raise NotFound(f"group {model} does not read {name} partition {others[0]}")
+        wanted[name] = {
+            n: await client.committed(model, name, n) for n in partitions or range(count)
+        }
+    return wanted
 
 
 async def _plan(client: Client, group: str, wanted: _Wanted) -> list[_Move]:

@@ -1,18 +1,21 @@
 """The output of the ``cursus`` commands: data on stdout, everything else on stderr.
 
 On a terminal, a listing is an aligned table. In a pipe, it is tab-separated text. With ``--json``,
-it is one JSON value.
+it is one JSON value. A terminal gets data escaped and shortened, and a pipe gets the exact bytes.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import click
 
 _GAP: Final = "  "
+#: A terminal gets at most this many bytes of one value.
+_SHOWN_BYTES: Final = 4096
 
 
 class ReaderGoneError(Exception):
@@ -33,12 +36,57 @@ def say(text: str) -> None:
     click.echo(safe_text(text), err=True)
 
 
+@contextmanager
+def client_warnings() -> Iterator[None]:
+    """Print the warnings of the client library like other messages."""
+    import logging
+
+    class Handler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            say(f"warning: {record.getMessage()}")
+
+    log, handler = logging.getLogger("cursus.client"), Handler(logging.WARNING)
+    log.addHandler(handler)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)
+
+
+def shortened(value: bytes) -> str:
+    """Return as much of a value as a terminal should get. The result is not escaped yet."""
+    text = value[:_SHOWN_BYTES].decode("utf-8", "surrogateescape")
+    if len(value) > _SHOWN_BYTES:
+        text += f"… ({len(value):,} bytes; a pipe or a file gets all of them)"
+    return text
+
+
+def for_terminal(value: bytes) -> bytes:
+    """Shorten a value, and escape everything in it that could control a terminal."""
+    from cursus.formats.display import safe_text
+
+    return safe_text(shortened(value)).encode()
+
+
+def json_for_terminal(line: bytes) -> bytes:
+    """Do the same for one line of JSON, with the escapes of JSON."""
+    import json
+
+    text = shortened(line)
+    if not text.isprintable():
+        text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)
+    return text.encode()
+
+
 def show(value: Any, as_json: bool) -> None:
     """Print one result, or a list of results that have the same fields."""
     import msgspec
 
     if as_json:
-        write(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
+        text = msgspec.json.format(msgspec.json.encode(value), indent=2)
+        if sys.stdout.isatty():
+            text = b"\n".join(map(json_for_terminal, text.split(b"\n")))
+        write(text + b"\n")
         return
     rows = value if isinstance(value, list | tuple) else [value]
     found = [msgspec.to_builtins(row) for row in rows]
@@ -47,7 +95,13 @@ def show(value: Any, as_json: bool) -> None:
     if isinstance(found[0], dict):
         table(list(found[0]), [list(row.values()) for row in found])
     else:
-        write(b"".join(_bytes(str(row)) + b"\n" for row in found))
+        write_lines([_bytes(str(row)) for row in found])
+
+
+def write_lines(values: Sequence[bytes]) -> None:
+    """Print each value and a line feed."""
+    shown = map(for_terminal, values) if sys.stdout.isatty() else values
+    write(b"".join(value + b"\n" for value in shown))
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cursus.cli import typed
 from cursus.cli.output import json_option, show
 from cursus.cli.target import Target, acks_option, run, target_options
 
@@ -32,8 +33,16 @@ def _result(what: str, count: int, size: int, started: float) -> dict[str, objec
 
 @perf.command("produce")
 @click.argument("topic")
-@click.option("--count", default=100_000, show_default=True, help="Number of records.")
-@click.option("--size", default=100, show_default=True, help="Size of each record in bytes.")
+@click.option(
+    "--count", type=click.IntRange(1), default=100_000, show_default=True, help="Number of records."
+)
+@click.option(
+    "--size",
+    type=typed.BYTES,
+    default=100,
+    show_default=True,
+    help="Size of each record, in bytes or such as 1KiB.",
+)
 @acks_option
 @target_options
 @json_option
@@ -41,6 +50,10 @@ def perf_produce(
     topic: str, count: int, size: int, acks: str, target: Target, as_json: bool
 ) -> None:
     """Measure how fast the broker accepts records."""
+    from cursus.formats.record import MAX_RECORD_BYTES
+
+    if not 0 <= size <= MAX_RECORD_BYTES:
+        raise click.UsageError(f"--size is between 0 and {MAX_RECORD_BYTES:,} bytes")
 
     async def work(client: Client) -> None:
         from cursus.client import Producer
@@ -84,7 +97,9 @@ def perf_consume(topic: str, target: Target, as_json: bool) -> None:
     help="Group to commit offsets for. The command increases the group's offset in partition 0 by "
     "--count.",
 )
-@click.option("--count", default=1000, show_default=True, help="Number of commits.")
+@click.option(
+    "--count", type=click.IntRange(1), default=1000, show_default=True, help="Number of commits."
+)
 @target_options
 @json_option
 def perf_commit(topic: str, group: str, count: int, target: Target, as_json: bool) -> None:

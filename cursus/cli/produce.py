@@ -2,49 +2,80 @@
 
 from __future__ import annotations
 
+import asyncio
+import io
+import os
+import signal
 import sys
+import threading
 from bisect import bisect_right
-from collections.abc import Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import takewhile
 from operator import attrgetter
-from typing import IO, TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 import click
 
 from cursus.cli.completion import topic_names
+from cursus.cli.input import Input, StoppedError
 from cursus.cli.output import say
 from cursus.cli.target import REFUSED, UNKNOWN, Target, acks_option, run, target_options
+from cursus.cli.typed import unescaped
 
 if TYPE_CHECKING:
-    from cursus.client import Client, Delivery, Extras
+    from cursus.client import Client, CursusError, Delivery, Extras
 
 
 #: One record to send: value, key, topic, partition and optional fields.
 Item: TypeAlias = "tuple[bytes, bytes, str | None, int | None, Extras | None]"
-#: Each time this many records have been sent, the accepted ones are removed from memory.
-_MANY: Final = 10_000
+#: Turns the input into records. ``None`` stands for an empty line that is no record.
+Parse: TypeAlias = "Callable[[Input], Iterable[Item | None]]"
+_Files: TypeAlias = Sequence[io.BufferedIOBase]
+#: JSON needs at most this many bytes for one byte of a record.
+_JSON_GROWTH: Final = 6
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+#: Pairs of options of which one would have no effect.
+_EXCLUSIVE: Final = (
+    ("--whole", "--jsonl"),
+    ("--whole", "--key-separator"),
+    ("--jsonl", "--key-separator"),
+    ("--by-key", "--partition"),
+)
 
 
-def _lines(files: list[IO[bytes]], key: bytes, separator: bytes) -> Iterator[Item]:
+def _lines(files: _Files, key: bytes | None, separator: bytes, source: Input) -> Iterator[Item]:
+    from cursus.formats.record import MAX_RECORD_BYTES
+
     for file in files:
-        for line in file:
-            value = line[:-1] if line.endswith(b"\n") else line
+        for line in source.lines(file, MAX_RECORD_BYTES):
+            value = line.removesuffix(b"\n")
             if separator:
                 found, mark, rest = value.partition(separator)
                 if mark:
                     yield rest, found, None, None, None
                     continue
-            yield value, key, None, None, None
+                if key is None:
+                    say("warning: a line has no key separator; such lines are sent without a key")
+                    key = b""
+            yield value, key or b"", None, None, None
 
 
-def _json_lines(files: list[IO[bytes]]) -> Iterator[Item | None]:
-    """The record of each line, or ``None`` for an empty line."""
+def _whole_files(files: _Files, key: bytes | None, source: Input) -> Iterator[Item]:
+    from cursus.formats.record import MAX_RECORD_BYTES
+
+    for file in files:
+        yield source.whole(file, MAX_RECORD_BYTES), key or b"", None, None, None
+
+
+def _json_lines(files: _Files, key: bytes | None, source: Input) -> Iterator[Item | None]:
     from cursus.client import Extras
+    from cursus.formats.record import MAX_RECORD_BYTES
     from cursus.formats.record_lines import raw, read
 
     for file in files:
-        for found in read(file):
+        for found in read(source.lines(file, _JSON_GROWTH * MAX_RECORD_BYTES)):
             if found is None:
                 yield None
                 continue
@@ -61,7 +92,8 @@ def _json_lines(files: list[IO[bytes]]) -> Iterator[Item | None]:
                     found.aggregate_version,
                     raw(found.metadata),
                 )
-            yield raw(found.value), raw(found.key), found.topic, found.partition, extras
+            chosen = raw(found.key) if key is None else key
+            yield raw(found.value), chosen, found.topic, found.partition, extras
 
 
 @click.command()
@@ -76,9 +108,13 @@ def _json_lines(files: list[IO[bytes]]) -> Iterator[Item | None]:
 )
 @click.option("--jsonl", is_flag=True, help="Read the output of `cursus consume --jsonl`.")
 @click.option("--whole", is_flag=True, help="Send each file as one record.")
-@click.option("--key", default="", help="Key of all records.")
 @click.option(
-    "--key-separator", default="", help="Text between the key and the value in each line."
+    "--key", help="Key of all records. With --key-separator: of the lines without a separator."
+)
+@click.option(
+    "--key-separator",
+    default="",
+    help=r"Text between the key and the value in each line, such as ':' or '\t'.",
 )
 @click.option("--partition", type=int, help="Send to this partition.")
 @click.option("--by-key", is_flag=True, help="With --jsonl: use the key to select the partition.")
@@ -89,7 +125,7 @@ def produce(
     files: tuple[str, ...],
     jsonl: bool,
     whole: bool,
-    key: str,
+    key: str | None,
     key_separator: str,
     partition: int | None,
     by_key: bool,
@@ -100,36 +136,64 @@ def produce(
 
     \b
         echo hello | cursus produce bills
+        tail -f shop.log | cursus produce lines
         cursus produce --jsonl -f chosen.jsonl
         cursus produce pictures --whole -f cat.png -f dog.png
 
-    The exit code is 1 if the broker refused records, and 3 if the outcome of some records is
-    unknown. In both cases, the command prints how many records were accepted, and the line from
-    which to continue.
+    Lines are sent as they arrive. After Ctrl-C, SIGTERM or SIGHUP, the command sends the lines that
+    it has read. A second signal ends it immediately.
+
+    The exit code is 1 if the broker refused records, 3 if the outcome of some records is unknown,
+    and otherwise 128 plus the number of a signal. In these cases, the command prints how many
+    records were accepted, and the line from which to continue.
     """
     if topic is None and not jsonl:
         raise click.UsageError("name a topic")
+    given = {"--whole": whole, "--jsonl": jsonl, "--key-separator": key_separator}
+    given |= {"--by-key": by_key, "--partition": partition is not None}
+    for first, second in _EXCLUSIVE:
+        if given[first] and given[second]:
+            raise click.UsageError(f"{first} and {second} cannot be used together")
+    if by_key and not jsonl:
+        raise click.UsageError("--by-key needs --jsonl; other records always follow their key")
+    separator = unescaped(key_separator)
+    if b"\n" in separator:
+        raise click.UsageError("--key-separator cannot contain a line feed, which ends the record")
+    fixed = os.fsencode(key) if key else None
     with ExitStack() as stack:
-        inputs: list[IO[bytes]] = [stack.enter_context(open(name, "rb")) for name in files]
-        inputs = inputs or [sys.stdin.buffer]
-        if whole:
-            items: Iterator[Item | None] = (
-                (file.read(), key.encode(), None, None, None) for file in inputs
-            )
-        elif jsonl:
-            items = _json_lines(inputs)
-        else:
-            items = _lines(inputs, key.encode(), key_separator.encode())
+        inputs: _Files = [stack.enter_context(open(name, "rb")) for name in files]
+        inputs = inputs or [cast(io.BufferedIOBase, sys.stdin.buffer)]
+        parse: Parse = partial(_lines, inputs, fixed, separator)
+        if whole or jsonl:
+            parse = partial(_whole_files if whole else _json_lines, inputs, fixed)
 
         async def work(client: Client) -> int:
-            sending = Sending(client, topic, partition, by_key, acks)
-            return await sending.run(items)
+            # The partition in a JSON line belongs to the key that --key replaces.
+            sending = Sending(client, topic, partition, by_key or fixed is not None, acks)
+            return await sending.run(parse)
 
         run(target, work)
 
 
+@contextmanager
+def _signals_to(handler: Callable[[signal.Signals], None]) -> Iterator[None]:
+    """Handle the signals that end a program, except those that ``nohup`` or a shell ignores."""
+    loop = asyncio.get_running_loop()
+    before = {number: signal.getsignal(number) for number in _SIGNALS}
+    with ExitStack() as stack:
+        for number, old in before.items():
+            if old is not signal.SIG_IGN and threading.current_thread() is threading.main_thread():
+                loop.add_signal_handler(number, handler, number)
+                stack.callback(signal.signal, number, old)
+                stack.callback(loop.remove_signal_handler, number)
+        yield
+
+
 class Sending:
-    """Sends records, and finds the first one that was not accepted."""
+    """Sends records, and finds the first one that was not accepted.
+
+    A thread reads the input, so that the event loop can send while a read waits.
+    """
 
     def __init__(
         self, client: Client, topic: str | None, partition: int | None, by_key: bool, acks: str
@@ -138,46 +202,98 @@ class Sending:
 
         checked = {"0": "0", "1": "1"}.get(acks, "all")
         self._producer = Producer(client, acks=checked, linger=0.005)  # type: ignore[arg-type]
+        self._producer.on_answer = self._answered
         self._topic = topic
         self._partition = partition
         self._by_key = by_key
         self._sent = 0
         #: For each empty line, the number of records before it.
         self._empty_lines: list[int] = []
-        #: The sent records that are still in memory. From time to time, accepted records are
-        #: removed from the front of this list.
+        #: The sent records, from the first one that is not known to be accepted.
         self._open: list[Delivery] = []
+        #: The records that the thread has read since it last passed records to the event loop.
+        self._read: list[Item | None] = []
+        self._loop = asyncio.get_running_loop()
+        self._input = Input(self._pass_on)
+        self._signal: signal.Signals | None = None
+        self._failed = False
 
-    async def run(self, items: Iterator[Item | None]) -> int:
+    async def run(self, parse: Parse) -> int:
         """Send everything and return the exit code."""
         from cursus.client import CursusError, OutcomeUnknown, RecordsLost
 
         problem: Exception | None = None
-        try:
-            await self._send(items)
-        except (CursusError, ValueError) as error:
-            problem = error
-        try:
-            await self._producer.close()
-        except RecordsLost as error:
-            problem = error
+        with _signals_to(self._signalled):
+            try:
+                await asyncio.to_thread(self._read_all, parse)
+            except (CursusError, ValueError, StoppedError) as error:
+                problem = error
+            finally:
+                self._input.stop()
+            try:
+                await self._producer.close()
+            except RecordsLost as error:
+                problem = error
+            self._input.close()
         if problem is None:
             return 0
-        accepted = self._producer.acknowledged
+        if isinstance(problem, StoppedError) and self._signal is not None:
+            self._report(f"stopped by {self._signal.name}", 0)
+            if self._input.incomplete:
+                say(f"this line was incomplete; its {self._input.incomplete:,} bytes were not sent")
+            return 128 + self._signal
         unknown = problem.unknown if isinstance(problem, RecordsLost) else 0
         unknown += isinstance(problem, OutcomeUnknown)
-        say(f"error: {problem}")
-        next_line = self._line_after(self._sent - len(self._open) + self._accepted())
-        say(
-            f"{accepted} accepted, {unknown} unknown, the others not; "
-            f"the first that was not accepted is line {next_line}"
-        )
+        self._report(f"error: {problem}", unknown)
         return UNKNOWN if unknown else REFUSED
 
-    async def _send(self, items: Iterator[Item | None]) -> None:
-        """Send records until the input ends or a record fails."""
+    def _report(self, reason: str, unknown: int) -> None:
+        next_line = self._line_after(self._sent - len(self._open) + self._accepted())
+        say(reason)
+        say(
+            f"{self._producer.acknowledged} accepted, {unknown} unknown, the others not; "
+            f"the first that was not accepted is line {next_line}"
+        )
+
+    def _signalled(self, number: signal.Signals) -> None:
+        if self._signal is None:
+            self._signal = number
+            self._input.stop()
+            return
+        unknown = sum(not delivery.done for delivery in self._open)
+        try:
+            self._report(f"stopped by {number.name} without waiting for the broker", unknown)
+        finally:  # an orderly exit would wait for the broker
+            os._exit(UNKNOWN if unknown else 128 + number)
+
+    def _answered(self, _topic: str, _number: int, _count: int, error: CursusError | None) -> None:
+        if error is not None:
+            self._failed = True
+            self._input.stop()
+
+    def _read_all(self, parse: Parse) -> None:
+        """Read until the input ends or a record fails. Runs in the thread."""
+        try:
+            keep = self._read.append
+            for item in parse(self._input):
+                keep(item)
+        finally:  # the records before a wrong line are sent too
+            self._pass_on()
+
+    def _pass_on(self) -> None:
+        """Wait until the producer has taken the records that were read. Runs in the thread."""
+        if self._read:
+            try:
+                asyncio.run_coroutine_threadsafe(self._send(self._read), self._loop).result()
+            finally:
+                self._read.clear()
+
+    async def _send(self, items: Iterable[Item | None]) -> None:
         put, opened = self._producer.put, self._open
+        del opened[: self._accepted()]
         for item in items:
+            if self._failed:
+                return
             if item is None:
                 self._empty_lines.append(self._sent)
                 continue
@@ -190,10 +306,6 @@ class Sending:
                 partition = self._partition
             opened.append(await put(topic, value, key=key, partition=partition, extras=extras))
             self._sent += 1
-            if self._sent % _MANY == 0:
-                del opened[: self._accepted()]
-                if opened and opened[0].done:
-                    return
 
     def _line_after(self, records: int) -> int:
         """The line number of the record that follows this many records."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from cursus.cli import typed
 from cursus.server import logs, process, tls
 from cursus.settings.load import load
 from cursus.settings.table import SETTINGS, ConfigError
@@ -33,19 +34,27 @@ def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
+def _without_unit(key: str, text: str) -> str:
+    """Convert ``5s`` or ``1GB`` to the unit of a setting. The settings check all other values."""
+    amount = {"ms": typed.MILLISECONDS, "bytes": typed.BYTES}.get(key.rpartition("_")[2])
+    found = None if amount is None else amount.with_unit(text)
+    return text if found is None else f"{found.normalize():f}"
+
+
 @click.command()
 @click.option("--config", "file", help="Configuration file, YAML or JSON.", metavar="FILE")
 @_with_settings
 def serve(file: str | None, **options: str | None) -> None:
     """Run the broker until SIGTERM or Ctrl-C.
 
-    The configuration file overrides options, and environment variables override the file. Example:
+    The configuration file overrides options, and environment variables override the file. Options
+    for times and sizes accept a unit, as in 5s, 7d, 1GB and 1GiB. Example:
 
     \b
         cursus serve --host 127.0.0.1 --log-dir /var/lib/cursus
     """
     logs.set_up("info")
-    given = {key: text for key, text in options.items() if text is not None}
+    given = {key: _without_unit(key, text) for key, text in options.items() if text is not None}
     try:
         loaded = load(given, os.environ, file)
         certificate = tls.Certificate(loaded.config)

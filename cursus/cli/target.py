@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from cursus.cli.output import say
+from cursus.cli import typed
+from cursus.cli.output import client_warnings, say
 from cursus.formats.typed_text import decode_typed
 
 if TYPE_CHECKING:
@@ -126,9 +127,9 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
             ),
             click.option(
                 "--timeout",
-                type=float,
+                type=typed.SECONDS,
                 default=10.0,
-                help="Time limit for each request in seconds.",
+                help="Time limit for each request, in seconds or such as 500ms. Default: 10s.",
             ),
         ]
     ):
@@ -157,10 +158,14 @@ def resolve(
                 return source
         return section.get(name)
 
-    token = value("token") or ""
+    if options.get("token") and options.get("token_file"):
+        raise click.UsageError("--token and --token-file cannot be used together")
+    token = "" if options.get("token_file") else value("token") or ""
     if not token and value("token_file"):
         token = _secret(Path(os.path.expanduser(value("token_file"))))
     ca = os.path.expanduser(value("ca") or "")
+    if ca and options.get("tls") is False:
+        raise click.UsageError(f"--no-tls cannot be used with the certificate authority {ca}")
     tls = _tls(value("tls")) or bool(ca)
     broker = str(value("broker") or "localhost:9000")
     return Target(broker, str(value("principal") or ""), str(token), tls, ca, timeout)
@@ -227,7 +232,8 @@ def run(target: Target, work: Callable[[Client], Awaitable[int | None]]) -> None
             return await work(client)
 
     try:
-        status = asyncio.run(main())
+        with client_warnings():
+            status = asyncio.run(main())
     except CursusError as error:
         say(f"error: {error}")
         status = UNKNOWN if isinstance(error, OutcomeUnknown) else REFUSED

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from cursus.cli import typed
 from cursus.cli.completion import topic_names
 from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import Target, run, target_options
+from cursus.cli.unread import warn_of_groups
 
 if TYPE_CHECKING:
-    from cursus.client import Client
+    from cursus.client import Client, TopicDefinition
 
 _name = click.argument("name", shell_complete=topic_names)
 
@@ -34,15 +37,15 @@ def _definition_options(command: Any) -> Any:
             ),
             click.option(
                 "--retention-hours",
-                type=int,
-                help="Age in hours at which closed segments are deleted. "
+                type=typed.HOURS,
+                help="Age at which closed segments are deleted, in hours or such as 7d. "
                 "0 for the broker's default.",
             ),
             click.option(
                 "--retention-bytes",
-                type=int,
-                help="Partition size in bytes above which the oldest segments are deleted. "
-                "0 for the broker's default.",
+                type=typed.BYTES,
+                help="Partition size above which the oldest segments are deleted, "
+                "in bytes or such as 1GB or 1GiB. 0 for the broker's default.",
             ),
             click.option(
                 "--idempotent", type=bool, help="Check the sequence numbers of all producers."
@@ -64,21 +67,41 @@ def _definition_options(command: Any) -> Any:
 
 
 def _given(definition: dict[str, Any]) -> dict[str, Any]:
-    return {
-        name: value.split(",") if name.endswith("_acl") and value is not None else value
-        for name, value in definition.items()
-    }
+    """Return the options that were given, as arguments of ``Client.create_topic``."""
+    found = {name: value for name, value in definition.items() if value is not None}
+    for name in found.keys() & {"read_acl", "write_acl"}:
+        found[name] = typed.names(found[name])
+    if "cleanup_policy" in found:
+        found["cleanup_policy"] = ",".join(typed.names(found["cleanup_policy"]))
+    return found
 
 
-async def _exists(client: Client, name: str) -> bool:
+async def _define(client: Client, name: str, given: dict[str, Any]) -> TopicDefinition:
+    found = await client.create_topic(name, **given)
+    if (given.get("read_acl") or given.get("write_acl")) and found.auth_policy != "acl":
+        say(
+            f"warning: the policy of {name} is {found.auth_policy}, so the broker ignores its "
+            "lists of principals; to apply them, use --auth-policy acl"
+        )
+    return found
+
+
+async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) -> bool:
+    """Say what more partitions will mean. Return True if a group may not read them."""
+    if new is None or new <= old:
+        return False
+    say(f"{name} grows from {old} to {new} partitions, so keys can move to other partitions")
+    return await warn_of_groups(client, name, new)
+
+
+async def _existing(client: Client, name: str) -> TopicDefinition | None:
     """The list of topics does not tell, because it omits those that the client may not read."""
     from cursus.client import NotFound
 
     try:
-        await client.topic(name)
+        return await client.topic(name)
     except NotFound:
-        return False
-    return True
+        return None
 
 
 @topic.command()
@@ -97,22 +120,30 @@ def create(
     """Create a topic, or all topics listed in a file.
 
     \b
-        cursus topic create bills --partitions 3 --retention-hours 168
+        cursus topic create bills --partitions 3 --retention-hours 7d
         cursus topic create --from expected.json
     """
     if (name is None) == (file is None):
         raise click.UsageError("give a name or --from FILE")
+    given = _given(definition)
+    if file is not None and given:
+        option = next(iter(given)).replace("_", "-")
+        raise click.UsageError(f"--{option} cannot be used with --from; edit the file instead")
 
     async def work(client: Client) -> None:
         if name is not None:
-            if await _exists(client, name):
+            if await _existing(client, name):
                 raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
-            show(await client.create_topic(name, **_given(definition)), as_json)
+            show(await _define(client, name, given), as_json)
             return
+        from cursus.client import PermissionDenied
         from cursus.formats.expectations import decode
 
         made = []
         for item in read_file(str(file), decode).topics:
+            with suppress(PermissionDenied):  # creating a topic needs no permission to read
+                if old := await _existing(client, item.topic):
+                    await _warn_of_growth(client, item.topic, old.partitions, item.partitions)
             made.append(await client.create_topic(item.topic, **item.definition()))
         show(made, as_json)
 
@@ -122,18 +153,26 @@ def create(
 @topic.command()
 @_name
 @_definition_options
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @target_options
 @json_option
-def alter(name: str, target: Target, as_json: bool, **definition: Any) -> None:
+def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any) -> None:
     """Change the definition of a topic. Omitted options keep their values.
+
+    Existing groups do not read added partitions. The command names these groups first. On a
+    terminal, it then asks for confirmation.
 
     \b
         cursus topic alter bills --partitions 6
     """
 
     async def work(client: Client) -> None:
-        await client.topic(name)
-        show(await client.create_topic(name, **_given(definition)), as_json)
+        old = await client.topic(name)
+        unread = await _warn_of_growth(client, name, old.partitions, definition["partitions"])
+        asks = unread and not yes and sys.stdin.isatty() and sys.stderr.isatty()
+        if asks and not click.confirm("Add the partitions? This cannot be undone", err=True):
+            raise click.ClickException("nothing was done")
+        show(await _define(client, name, _given(definition)), as_json)
 
     run(target, work)
 
@@ -166,6 +205,8 @@ def describe(name: str, target: Target, as_json: bool) -> None:
         except PermissionDenied:
             say(f"the offsets are not shown, because this client may not read {name}")
             offsets = []
+        if definition.partitions > 1:
+            await warn_of_groups(client, name, definition.partitions)
         if as_json:
             show({"definition": definition, "partitions": offsets}, True)
             return

@@ -1,0 +1,114 @@
+"""Parse the values of options as people type them: ``7d``, ``1GB``, ``5s``, ``a, b`` and ``\\t``.
+
+A number without a unit has the unit of its option.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from decimal import Decimal
+from typing import Final
+
+import click
+
+_AMOUNT: Final = re.compile(r"([-+]?(?:\d{1,30}(?:\.\d{0,30})?|\.\d{1,30})) ?([a-z]+)", re.ASCII)
+_MILLISECONDS: Final = {
+    name: size
+    for size, names in (
+        (1, "ms"),
+        (1000, "s sec second seconds"),
+        (60_000, "m min minute minutes"),
+        (3_600_000, "h hour hours"),
+        (86_400_000, "d day days"),
+        (604_800_000, "w week weeks"),
+    )
+    for name in names.split()
+}
+#: ``1G`` is missing, because it is 10⁹ in some programs and 2³⁰ in others.
+_BYTES: Final = {
+    **dict.fromkeys(("b", "byte", "bytes"), 1),
+    **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
+    **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
+}
+_ESCAPE: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|[nrt0\\{])")
+_ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"0": b"\0"}
+
+
+class Amount(click.ParamType):
+    """A whole number of ``unit``, which may be given in any of ``units``."""
+
+    def __init__(self, name: str, units: Mapping[str, int], unit: str, examples: str) -> None:
+        self.name = name
+        self._units = units
+        self._unit = unit
+        self._examples = examples
+
+    def with_unit(self, text: str) -> Decimal | None:
+        """Return the amount in the unit of the option, or ``None`` if the text has no unit."""
+        found = _AMOUNT.fullmatch(text.strip().lower())
+        if found is None or found[2] not in self._units:
+            return None
+        if found[2] == "m" and "M" in text:  # it may mean months
+            return None
+        return Decimal(found[1]) * self._units[found[2]] / self._units[self._unit]
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Parse a value, or fail with a usage error."""
+        text = str(value)
+        found = self.with_unit(text)
+        if found is None:
+            try:
+                return int(text)
+            except ValueError:
+                self.fail(self._unknown(text), param, ctx)
+        if found != int(found):
+            self.fail(f"{text!r} is not a whole number of {self._unit}", param, ctx)
+        return int(found)
+
+    def _unknown(self, text: str) -> str:
+        return f"{text[:40]!r} is not a {self.name}; write, for example, {self._examples}"
+
+
+class _TimeLimit(Amount):
+    """A positive number of seconds, which may have a fraction."""
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        text = str(value)
+        found = self.with_unit(text)
+        try:
+            seconds = float(text if found is None else found)
+        except ValueError:
+            self.fail(self._unknown(text), param, ctx)
+        if not seconds > 0:
+            self.fail(f"{text!r} is not more than 0 seconds", param, ctx)
+        return seconds
+
+
+HOURS: Final = Amount("duration", _MILLISECONDS, "hours", "12h or 7d")
+MILLISECONDS: Final = Amount("duration", _MILLISECONDS, "ms", "500ms, 5s or 2min")
+SECONDS: Final = _TimeLimit("duration", _MILLISECONDS, "seconds", "500ms, 5s or 2min")
+BYTES: Final = Amount("size", _BYTES, "bytes", "4096, 1GB (1000³ bytes) or 1GiB (1024³ bytes)")
+
+
+def names(text: str) -> list[str]:
+    """Split a list at its commas. Spaces around a name are not part of it."""
+    return [name for part in text.split(",") if (name := part.strip())]
+
+
+def unescaped(text: str) -> bytes:
+    r"""Return the bytes of an argument in which ``\t``, ``\n``, ``\r``, ``\0`` and ``\x1f`` work.
+
+    ``\\`` and ``\{`` stand for their second character. Every other backslash stands for itself.
+    """
+
+    def byte(escape: re.Match[bytes]) -> bytes:
+        code = escape[1]
+        return bytes([int(code[1:], 16)]) if len(code) > 1 else _ESCAPED.get(code, code)
+
+    return _ESCAPE.sub(byte, os.fsencode(text))

@@ -1,0 +1,177 @@
+"""``cursus`` as a process with real pipes, terminals and signals."""
+
+import json
+import os
+import pty
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+
+import pytest
+from server.running import Controls, RunningBroker, wait_for
+
+from cursus.client import sync
+
+#: A shell starts background jobs with SIGINT ignored, and the tests may run in one.
+HEARING = """
+import signal, sys
+signal.signal(signal.SIGINT, signal.default_int_handler)
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+from cursus.cli.main import run
+sys.exit(run())
+"""
+
+
+@contextmanager
+def program(*words, **streams):
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE) | streams
+    with subprocess.Popen([sys.executable, "-c", HEARING, *words], bufsize=0, **streams) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def on_terminal(*words, typed=b""):
+    """Return the exit code, and everything that the terminal has received."""
+    master, slave = pty.openpty()
+    with program(*words, stdin=slave, stdout=slave, stderr=slave) as process:
+        os.close(slave)
+        os.write(master, typed)
+        seen = b""
+        with suppress(OSError):
+            while piece := os.read(master, 1 << 16):
+                seen += piece
+        os.close(master)
+        return process.wait(60), seen.replace(b"\r\n", b"\n").decode()
+
+
+@pytest.fixture
+def controls():
+    return Controls()
+
+
+@pytest.fixture
+def client(tmp_path, monkeypatch, controls):
+    with RunningBroker(tmp_path / "logs", controls.machine) as broker:
+        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{broker.port}")
+        with sync.Client(f"127.0.0.1:{broker.port}") as found:
+            found.create_topic("t", 1)
+            yield found
+
+
+def stored(client):
+    with sync.Consumer(client, "t", until="end") as consumer:
+        return [record.value for record in consumer]
+
+
+@pytest.mark.parametrize(
+    ("words", "line"), [((), b"one\n"), (("--jsonl",), b'{"value":"one"}\n')], ids=["text", "json"]
+)
+def test_lines_are_sent_as_they_arrive(client, words, line):
+    with program("produce", "t", *words) as process:
+        process.stdin.write(line + line[:2])
+        wait_for(lambda: client.offsets("t")[0].latest == 1)
+        process.stdin.write(line[2:])
+        wait_for(lambda: client.offsets("t")[0].latest == 2)
+        assert process.communicate(timeout=60) == (b"", b"")
+    assert (process.returncode, stored(client)) == (0, [b"one", b"one"])
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_sends_what_was_read_and_reports_the_rest(client, controls, number):
+    with program("produce", "t", "--timeout", "1min") as process:
+        with controls.paused():
+            process.stdin.write(b"one\ntwo\nthr")
+            wait_for(lambda: client.offsets("t")[0].leo)
+            process.send_signal(number)
+        assert process.wait(60) == 128 + number
+        assert process.stderr.read().decode().splitlines() == [
+            f"stopped by {number.name}",
+            "2 accepted, 0 unknown, the others not; the first that was not accepted is line 3",
+            "this line was incomplete; its 3 bytes were not sent",
+        ]
+    assert stored(client) == [b"one", b"two"]
+
+
+def test_a_second_signal_does_not_wait_for_the_broker(client, controls):
+    with program("produce", "t", "--timeout", "1min") as process, controls.paused():
+        process.stdin.write(b"one\n")
+        wait_for(lambda: client.offsets("t")[0].leo)
+        process.send_signal(signal.SIGINT)
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(30) == 3
+        assert b"0 accepted, 1 unknown" in process.stderr.read()
+
+
+def test_a_refusal_ends_the_command_while_its_input_is_open(client):
+    with program("produce", "t") as process:
+        process.stdin.write(b"one\n")
+        wait_for(lambda: client.offsets("t")[0].latest == 1)
+        client.create_topic("t", auth_policy="deny_write")
+        process.stdin.write(b"two\n")
+        assert process.wait(60) == 1
+        assert b"1 accepted, 0 unknown, the others not" in process.stderr.read()
+
+
+def test_a_line_without_end_is_refused(client, cursus):
+    found = cursus("produce", "t", stdin=b"one\n" + bytes(65 << 20))
+    assert (found.status, stored(client)) == (1, [b"one"])
+    assert "too much for one record" in found.err
+    assert "is line 2" in found.err
+
+
+def test_records_that_nobody_could_read_are_not_committed(client, cursus):
+    cursus("produce", "t", stdin=b"1\n2\n3\n")
+    reading, writing = os.pipe()
+    os.close(reading)
+    with program("consume", "t", "--group", "g", "--commit", stdout=writing) as process:
+        os.close(writing)
+        assert process.wait(60) == 141
+    assert client.committed("g", "t", 0) == 0
+
+
+NASTY = "\x1b]0;title\x07\x1b[2J\x9b\u202e\n".encode() + b"\xff"
+ESCAPED = r"\x1b]0;title\x07\x1b[2J\u009b\u202e\n\xff"
+
+
+@pytest.mark.slow
+def test_a_huge_value_is_shortened_on_a_terminal_and_exact_in_a_pipe(client):
+    value = NASTY + b"x" * (60 << 20)
+    with sync.Producer(client) as producer:
+        producer.send("t", value)
+    status, seen = on_terminal("consume", "t", "--until", "end")
+    assert (status, seen[: len(ESCAPED)], len(seen) < 5000) == (0, ESCAPED, True)
+    assert seen.endswith(f"x… ({len(value):,} bytes; a pipe or a file gets all of them)\n")
+    with program("consume", "t", "--until", "end") as process:
+        assert process.communicate(timeout=120) == (value + b"\n", b"")
+
+
+def test_every_format_is_escaped_on_a_terminal(client):
+    text = "\x1b[2J\x9b\u202e\x7fé"
+    with sync.Producer(client) as producer:
+        producer.send("t", NASTY, key=text)
+    shown = on_terminal("consume", "t", "--count", "1", "--format", r"{key}\t{value}\n")
+    assert shown == (0, "\\x1b[2J\\u009b\\u202e\\x7fé\t" + ESCAPED + "\n")
+    status, seen = on_terminal("consume", "t", "--count", "1", "--jsonl")
+    assert (status, seen[:-1].isprintable(), json.loads(seen)["key"]) == (0, True, text)
+
+
+def test_aggregates_are_escaped_once_on_a_terminal(client):
+    client.create_topic("a", 1, event_sourcing=True)
+    store = sync.EventStore(client, "a")
+    store.append("k", b"\x1b[2J" + b"x" * 100_000, version=1)
+    store.save_snapshot("k", "\x1b[2Jx", version=1)
+    assert on_terminal("aggregate", "snapshot", "a", "k") == (0, "version 1\n\\x1b[2Jx\n")
+    status, seen = on_terminal("aggregate", "read", "a", "k", "--no-snapshot")
+    assert (status, " \\x1b[2Jxx" in seen, len(seen) < 20_000) == (0, True, True)
+
+
+def test_alter_asks_on_a_terminal_before_groups_miss_partitions(client):
+    client.register_group("g", "t")
+    status, seen = on_terminal("topic", "alter", "t", "--partitions", "2", typed=b"n\n")
+    assert (status, client.topic("t").partitions) == (1, 1)
+    assert seen.index("group g does not read partition 1 of t") < seen.index("Add the partitions?")
+    assert on_terminal("topic", "alter", "t", "--partitions", "2", typed=b"y\n")[0] == 0
+    assert client.topic("t").partitions == 2

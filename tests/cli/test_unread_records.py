@@ -1,0 +1,62 @@
+"""Records that a group does not read are named, and its lag is true."""
+
+import shlex
+
+from server.running import RunningBroker, wait_for
+
+from cursus.client import sync
+
+
+def test_added_partitions_and_the_way_out(broker, cursus):
+    cursus("topic", "create", "t", "--partitions", "1")
+    cursus("produce", "t", stdin=b"read\nunread\n")
+    cursus("consume", "t", "--group", "g", "--commit", "--count", "1")
+    cursus("group", "register", "watch", "t*")
+    altered = cursus("topic", "alter", "t", "--partitions", "3")
+    assert altered.status == 0
+    assert "group watch does not read partitions 1 to 2 of t" in altered.err
+    cursus("produce", "t", "--partition", "2", stdin=b"a\nb\n")
+    for words in ("topic describe t", "group describe g", "consume t --group g --until end"):
+        assert "group g does not read partitions 1 to 2 of t" in cursus(*words.split()).err
+    shown = cursus("offset", "get", "g")
+    assert [(row["offset"], row["lag"]) for row in shown.rows] == [
+        ("1", "1"),
+        ("never read", "0"),
+        ("never read", "2"),
+    ]
+    for command in shown.err.partition("new group: ")[2].split("&&"):
+        assert cursus(*shlex.split(command)[1:]).status == 0
+    read = cursus("consume", "t", "--group", "NEW", "--until", "end")
+    assert (sorted(read.out.split()), read.err) == ([b"a", b"b", b"unread"], "")
+
+
+def test_an_offset_beyond_the_end(broker, cursus):
+    cursus("topic", "create", "t", "--partitions", "1")
+    cursus("produce", "t", stdin=b"1\n2\n3\n")
+    with (
+        sync.Client(f"127.0.0.1:{broker.port}") as client,
+        sync.Consumer(client, "t", group="g", commit=None) as consumer,
+    ):
+        consumer.commit({0: 10})
+    warning = "warning: t partition 0: commit 10 is beyond the end 3, so group g will skip"
+    assert warning in cursus("consume", "t", "--group", "g", "--until", "end").err
+    shown = cursus("offset", "get", "g", "--json")
+    assert (warning in shown.err, shown.json[0]["lag"]) == (True, None)
+    assert "10 is beyond the end 3" in cursus("consume", "t", "--from", "10", "--until", "end").err
+    assert cursus("consume", "t", "--from", "3", "--until", "end") == (0, b"", "")
+
+
+def test_lag_does_not_count_what_retention_has_deleted(tmp_path, cursus, monkeypatch):
+    settings = {"log_segment_bytes": 1024, "log_retention_check_interval_ms": 20}
+    with RunningBroker(tmp_path / "logs", **settings) as broker:
+        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{broker.port}")
+        cursus("topic", "create", "t", "--partitions", "1")
+        for _ in range(4):
+            cursus("produce", "t", stdin=b"x" * 700)
+        cursus("consume", "t", "--group", "g", "--commit", "--count", "1")
+        cursus("topic", "alter", "t", "--retention-bytes", "1")
+        describe = ("topic", "describe", "t", "--json")
+        wait_for(lambda: cursus(*describe).json["partitions"][0]["earliest"] == 3)
+        shown = cursus("offset", "get", "g", "--json")
+        assert shown.json[0]["lag"] == 1
+        assert "retention has deleted offsets 1 to 2 of t partition 0" in shown.err

@@ -19,9 +19,10 @@ Source: docs/spec/wire-v2.md, section 8.6; docs/spec/journal.md, section 3.1.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import deque
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from types import TracebackType
 from typing import Final, Literal, NamedTuple, Protocol, Self
 
@@ -34,6 +35,7 @@ from cursus.client.errors import (
     ClientClosed,
     CursusError,
     Fenced,
+    InvalidRequest,
     OutcomeUnknown,
     TransactionAborted,
     Unavailable,
@@ -50,6 +52,10 @@ _WINDOW: Final = 1024
 #: Time limit in seconds for an abort that the application has not asked for. If the abort fails,
 #: the transaction still never commits, and the broker aborts it later.
 _CLOSE_SECONDS: Final = 2.0
+#: Reasons of refusals that the broker reports as its own failure, although the request is wrong.
+_INVALID: Final = re.compile(
+    r"a transaction can have at most|the [\w ]+ (is not valid UTF-8|has more than \d+ bytes)"
+)
 
 
 class Progress(NamedTuple):
@@ -160,7 +166,7 @@ class Transaction:
                     Command.INIT_PRODUCER_ID, payload, attempts.deadline
                 )
             except CursusError as error:
-                found = error
+                found = recast(error, InvalidRequest) if _INVALID.match(_reason(error)) else error
                 # A new epoch without a transaction has no effect on records or offsets.
                 if isinstance(error, OutcomeUnknown) or "committing" in _reason(error):
                     found = recast(error, Unavailable)
@@ -197,12 +203,12 @@ class Transaction:
     ) -> None:
         """Add a record without waiting for the broker's answer.
 
-        If the broker refuses the record, a later call raises the error, and the transaction cannot
-        commit. The protocol cannot carry a key that contains whitespace, or a value that is empty
-        or has whitespace at either end. This method raises :class:`InvalidRequest` for them. The
-        broker also refuses keys and values that are not valid UTF-8.
+        If the broker refuses the record, a later call raises the error. The protocol cannot carry
+        a key that contains whitespace, or a value that is empty or has whitespace at either end.
+        This method raises :class:`InvalidRequest` for them. The broker also refuses keys and values
+        that are not valid UTF-8. After any error, the transaction cannot commit.
         """
-        async with self._lock:
+        async with self._adding():
             self._add_record(topic, value, key, partition)
             await self._deliver(_WINDOW, Attempts(self._client, None))
 
@@ -216,9 +222,25 @@ class Transaction:
         timeout: float | None = None,
     ) -> None:
         """Do the same as :meth:`put`, but wait until the broker has accepted the record."""
-        async with self._lock:
+        async with self._adding():
             self._add_record(topic, value, key, partition)
             await self._deliver(0, Attempts(self._client, timeout))
+
+    @asynccontextmanager
+    async def _adding(self) -> AsyncIterator[None]:
+        """Hold the lock. After any error, a step is missing, so the transaction must not commit."""
+        try:
+            async with self._lock:
+                yield
+        except BaseException as error:
+            if self.state == "open" and self._failure is None:
+                if isinstance(error, Exception):
+                    text = f"transaction {self.transactional_id} cannot commit after: {error}"
+                    self._failure = InvalidRequest(text, code="transaction_incomplete")
+                    self._failure.__cause__ = error
+                else:
+                    self._failure = self._aborted("a call was cancelled", "call_cancelled")
+            raise
 
     def _add_record(
         self, topic: str, value: bytes | str, key: bytes | str, partition: int | None
@@ -246,7 +268,7 @@ class Transaction:
 
         Raises :class:`TransactionAborted` if the member does not own the partitions.
         """
-        async with self._lock:
+        async with self._adding():
             self._add_offsets(Progress(topic, group, member, generation, offsets))
             await self._deliver(0, Attempts(self._client, timeout))
 
@@ -479,8 +501,10 @@ class Transaction:
         """
         reason = _reason(error)
         if error.code in {"producer_fenced", "stale_producer_epoch"} or "producer fenced" in reason:
-            text = f"another producer has taken over the ID {self.transactional_id}"
+            text = f"another producer or an operator has taken over the ID {self.transactional_id}"
             return recast(error, Fenced, text)
+        if _INVALID.match(reason):
+            return recast(error, InvalidRequest)
         regrouped = isinstance(error, Fenced) or error.fields.get("state") == "open"
         if regrouped and self._consumer is not None:
             self._consumer.rejoin()

@@ -58,10 +58,6 @@ def test_commit_and_abort(served: BrokerProcess) -> None:
             async with client.transaction("t") as transaction:
                 await transaction.put("out", "a", key="k")
                 await transaction.send("out", bytearray(b"a"), key="k")
-                with pytest.raises(TypeError):
-                    await transaction.put("out", 5)
-                with pytest.raises(InvalidRequest):
-                    await transaction.put("out", "never sent ")
                 status = await other.transaction_status("t")
                 assert (status.state, status.messages) == ("open", 2)
                 assert await visible(other) == []
@@ -269,3 +265,42 @@ def test_only_read_uncommitted_sees_a_commit_in_progress(tmp_path: Path) -> None
     controls = Controls()
     with suppress(StoreError), RunningBroker(tmp_path / "logs", controls.machine) as broker:
         run(main(broker.port))
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        (lambda transaction: transaction.put("out", 5), TypeError),
+        (lambda transaction: transaction.put("out", "+5\n"), InvalidRequest),
+        (lambda transaction: transaction.send("out", ""), InvalidRequest),
+        (lambda transaction: transaction.send("out", "+5", key="bob smith"), InvalidRequest),
+        (lambda transaction: transaction.send("out", b"\xff"), InvalidRequest),
+        (lambda transaction: transaction.send_offsets("in", "a b", "m", 1, {0: 1}), InvalidRequest),
+    ],
+)
+def test_a_caught_error_prevents_the_commit(served, call, error):
+    async def main():
+        async with clients(served) as (client, _, other):
+            transaction = client.transaction("t")
+            await transaction.begin()
+            await transaction.send("out", "-5")
+            with pytest.raises(error):
+                await call(transaction)
+            with pytest.raises(InvalidRequest):
+                await transaction.commit()
+            assert (await other.transaction_status("t")).state == "aborted"
+            assert await visible(other) == []
+
+    run(main())
+
+
+def test_the_limits_of_a_transaction_are_invalid_requests(served):
+    async def main():
+        async with clients(served) as (client, _, _):
+            with pytest.raises(InvalidRequest, match="more than 1024 bytes"):
+                await client.transaction("x" * 1025).begin()
+            with pytest.raises(InvalidRequest, match="can have at most"):
+                async with client.transaction("t") as transaction:
+                    await transaction.put("out", "x" * (33 << 20))
+
+    run(main())

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from bench.harness import Benchmark, Figures, Goal, Scale
 from bench.server import CALLERS, served
@@ -85,7 +85,7 @@ class Theirs:
         """Read all records."""
         last = b"0"
         while streams := await self._client.xread({_TOPIC: last}, count=_PIPELINE):
-            entries = streams[0][1]  # type: ignore[index]
+            entries: Any = streams[0][1]  # type: ignore[index]
             count -= len(entries)
             last = entries[-1][0]
         assert count == 0

@@ -45,7 +45,7 @@ def formatter(jsonl: bool, template: str | None) -> Callable[[Record], bytes]:
     fields, rest = _parsed("{value}\n" if template is None else template)
 
     def formatted(record: Record) -> bytes:
-        found = []
+        found: list[bytes] = []
         for before, name in fields:
             value = getattr(record, name)
             if not isinstance(value, bytes):

@@ -7,10 +7,9 @@ import io
 import os
 import signal
 import sys
-import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from itertools import takewhile
 from operator import attrgetter
@@ -21,6 +20,7 @@ import click
 from cursus.cli.completion import topic_names
 from cursus.cli.input import Input, StoppedError
 from cursus.cli.output import say
+from cursus.cli.signals import exit_code, signals_to
 from cursus.cli.target import REFUSED, UNKNOWN, Target, acks_option, run, target_options
 from cursus.cli.typed import unescaped
 
@@ -35,7 +35,6 @@ Parse: TypeAlias = "Callable[[Input], Iterable[Item | None]]"
 _Files: TypeAlias = Sequence[io.BufferedIOBase]
 #: JSON needs at most this many bytes for one byte of a record.
 _JSON_GROWTH: Final = 6
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Pairs of options of which one would have no effect.
 _EXCLUSIVE: Final = (
     ("--whole", "--jsonl"),
@@ -175,20 +174,6 @@ def produce(
         run(target, work)
 
 
-@contextmanager
-def _signals_to(handler: Callable[[signal.Signals], None]) -> Iterator[None]:
-    """Handle the signals that end a program, except those that ``nohup`` or a shell ignores."""
-    loop = asyncio.get_running_loop()
-    before = {number: signal.getsignal(number) for number in _SIGNALS}
-    with ExitStack() as stack:
-        for number, old in before.items():
-            if old is not signal.SIG_IGN and threading.current_thread() is threading.main_thread():
-                loop.add_signal_handler(number, handler, number)
-                stack.callback(signal.signal, number, old)
-                stack.callback(loop.remove_signal_handler, number)
-        yield
-
-
 class Sending:
     """Sends records, and finds the first one that was not accepted.
 
@@ -223,7 +208,7 @@ class Sending:
         from cursus.client import CursusError, OutcomeUnknown, RecordsLost
 
         problem: Exception | None = None
-        with _signals_to(self._signalled):
+        with signals_to(self._signalled):
             try:
                 await asyncio.to_thread(self._read_all, parse)
             except (CursusError, ValueError, StoppedError) as error:
@@ -241,7 +226,7 @@ class Sending:
             self._report(f"stopped by {self._signal.name}", 0)
             if self._input.incomplete:
                 say(f"this line was incomplete; its {self._input.incomplete:,} bytes were not sent")
-            return 128 + self._signal
+            return exit_code(self._signal)
         unknown = problem.unknown if isinstance(problem, RecordsLost) else 0
         unknown += isinstance(problem, OutcomeUnknown)
         self._report(f"error: {problem}", unknown)
@@ -264,7 +249,7 @@ class Sending:
         try:
             self._report(f"stopped by {number.name} without waiting for the broker", unknown)
         finally:  # an orderly exit would wait for the broker
-            os._exit(UNKNOWN if unknown else 128 + number)
+            os._exit(UNKNOWN if unknown else exit_code(number))
 
     def _answered(self, _topic: str, _number: int, _count: int, error: CursusError | None) -> None:
         if error is not None:

@@ -14,6 +14,7 @@ import click
 
 from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show
+from cursus.cli.signals import cancelled_by_signals
 from cursus.cli.target import REFUSED, Target, run, target_options
 from cursus.formats.terminal import counted
 
@@ -111,7 +112,7 @@ def restore(
             return REFUSED
         return _LEFT_OUT if plan.left_out else 0
 
-    run(target, work)
+    run(target, lambda client: cancelled_by_signals(work(client)))
 
 
 def _shown(error: Exception) -> str:

@@ -12,6 +12,7 @@ from cursus.cli import typed
 from cursus.cli.completion import topic_names
 from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show
+from cursus.cli.signals import prompting
 from cursus.cli.target import Target, run, target_options
 from cursus.cli.unread import warn_of_groups
 
@@ -170,8 +171,9 @@ def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any
         old = await client.topic(name)
         unread = await _warn_of_growth(client, name, old.partitions, definition["partitions"])
         asks = unread and not yes and sys.stdin.isatty() and sys.stderr.isatty()
-        if asks and not click.confirm("Add the partitions? This cannot be undone", err=True):
-            raise click.ClickException("nothing was done")
+        with prompting():
+            if asks and not click.confirm("Add the partitions? This cannot be undone", err=True):
+                raise click.ClickException("nothing was done")
         show(await _define(client, name, _given(definition)), as_json)
 
     run(target, work)
@@ -223,8 +225,9 @@ def _confirmed(name: str, what: str, yes: bool) -> None:
     say(what)
     if not sys.stdin.isatty():
         raise click.UsageError("this cannot be undone; say --yes")
-    if click.prompt("Type the name of the topic to continue", err=True) != name:
-        raise click.ClickException("the names differ; nothing was done")
+    with prompting():
+        if click.prompt("Type the name of the topic to continue", err=True) != name:
+            raise click.ClickException("the names differ; nothing was done")
 
 
 async def _loss(client: Client, name: str) -> str:

@@ -36,7 +36,7 @@ _ESCAPE: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|[nrt0\\{])")
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"0": b"\0"}
 
 
-class Amount(click.ParamType):
+class Amount(click.ParamType):  # type: ignore[type-arg]  # generic only in recent versions
     """A whole number of ``unit``, which may be given in any of ``units``."""
 
     def __init__(self, name: str, units: Mapping[str, int], unit: str, examples: str) -> None:

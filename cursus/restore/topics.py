@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import asdict, replace
 from typing import Any, Final
 
-from cursus.client import Client, CursusError, Description, NotFound
+from cursus.client import Client, CursusError, Description, NotAccepted, NotFound
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.restore.source import RestoreError
 
@@ -65,8 +65,12 @@ async def _define(client: Client, definition: TopicDefinition) -> None:
 async def accessible(client: Client, definition: TopicDefinition) -> AsyncIterator[None]:
     """Give a topic this definition, but admit the client until the block ends."""
     meanwhile = admitting(definition, client.address.principal)
-    await _define(client, meanwhile)
     try:
+        try:
+            await _define(client, meanwhile)
+        except NotAccepted:  # after a cancellation, the broker may have changed the topic
+            meanwhile = definition
+            raise
         yield
     finally:
         try:

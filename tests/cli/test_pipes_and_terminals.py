@@ -175,3 +175,16 @@ def test_alter_asks_on_a_terminal_before_groups_miss_partitions(client):
     assert seen.index("group g does not read partition 1 of t") < seen.index("Add the partitions?")
     assert on_terminal("topic", "alter", "t", "--partitions", "2", typed=b"y\n")[0] == 0
     assert client.topic("t").partitions == 2
+
+
+def test_ctrl_c_ends_a_question(client):
+    master, slave = pty.openpty()
+    with program("topic", "delete", "t", stdin=slave) as process:
+        seen = b""
+        while b"to continue" not in seen:
+            seen += process.stderr.read(1) or pytest.fail(seen.decode())
+        process.send_signal(signal.SIGINT)
+        assert process.wait(30) == 130
+    os.close(master)
+    os.close(slave)
+    assert "t" in client.topics()

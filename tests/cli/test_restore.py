@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shutil
+import signal
 
 import pytest
 from server.running import RunningBroker
@@ -130,7 +131,7 @@ def test_positions_follow_the_records_and_are_applied_on_request(cursus, client,
     assert "moved 2 of 3 groups" in found.err
     assert cursus("consume", "orders", "--group", "mail", "--until", "end").out == b"four\nfive\n"
     lags = [(row["topic"], row["lag"]) for row in cursus("offset", "get", "watch").rows]
-    assert lags == [("carts", "3"), ("orders", "0")]
+    assert lags == [("carts", "3"), ("orders", "0"), ("orders", "0")], "one is never read"
 
 
 def test_a_group_on_a_pattern_needs_a_topic(cursus, client, saved):
@@ -306,3 +307,24 @@ def test_events_stay_events_without_a_manifest(cursus, client, original, tmp_pat
     assert found.status == 0, found.err
     assert sync.EventStore(client, "carts").snapshot("x").value == b"state 3"
     assert not client.describe("orders").definition.event_sourcing
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_puts_the_policy_back(cursus, client, saved, monkeypatch, number):
+    during = []
+
+    async def interrupted(*_):
+        during.append(client.topic("audit").auth_policy)
+        assert signal.getsignal(number) is not signal.SIG_DFL
+        signal.raise_signal(number)
+        await asyncio.sleep(60)
+
+    monkeypatch.setattr(records, "send", interrupted)
+    before = signal.signal(number, signal.SIG_DFL)
+    try:
+        found = cursus("restore", str(saved), "--topic", "audit", "--execute")
+    finally:
+        signal.signal(number, before)
+    audit = client.topic("audit")
+    assert (found.status, audit.auth_policy, audit.write_acl) == (128 + number, "acl", ("ann",))
+    assert during == ["open"]

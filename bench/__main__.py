@@ -37,6 +37,7 @@ GROUPS: Final = (
     "verdict",
     "history",
     "cases",
+    "peer",
 )
 
 

@@ -25,6 +25,7 @@ _PARTS: Final = {
     "002_consumers.sql": "Groups and offsets",
     "003_transactions.sql": "Transactions, producers, checkpoints, and aggregates",
     "004_start.sql": "Findings, the start of a broker, and events",
+    "007_later.sql": "Storage of later releases",
 }
 _INTRODUCTION: Final = """\
 `inspect-db build LOG_DIR -o DATABASE` makes this database. You can delete it and build it

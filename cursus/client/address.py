@@ -32,6 +32,7 @@ _SHARE_OF_PROBE: Final = 0.1
 #: OpenSSL error numbers for a rejected certificate.
 _EXPIRED, _WRONG_HOST = {9, 10}, {62, 63, 64}
 _TLS_ALERT, _HTTP = b"\x15\x03", b"HTTP/"
+_CUT: Final = (ConnectionResetError, BrokenPipeError)
 
 
 class Address(msgspec.Struct, frozen=True):
@@ -107,6 +108,10 @@ async def connect(address: Address, deadline: float, how: Dial = dial) -> Link:
         closed = connected and not link.first_bytes and isinstance(error, ConnectionError)
         if closed and address.tls is None and how is dial and await _speaks_tls(address, deadline):
             link.first_bytes = _TLS_ALERT
+        cut = address.tls is not None and not connected and isinstance(error, _CUT)
+        if cut and how is dial and await _speaks_without_tls(address, deadline):
+            text = "the broker does not use TLS on this port, and the client does"
+            raise ConnectionFailed(text, code="tls_not_expected", host=str(address)) from error
         raise _diagnosed(address, link, error, connected, seconds) from error
     except BaseException:
         link.abort()
@@ -130,6 +135,24 @@ async def _speaks_tls(address: Address, deadline: float) -> bool:
     except OSError:
         return False
     transport.abort()
+    return True
+
+
+async def _speaks_without_tls(address: Address, deadline: float) -> bool:
+    """Check whether a broker negotiates without TLS on this port. No credentials are sent.
+
+    Such a broker closes the connection during the TLS handshake, but so does one that is stopping.
+    """
+    loop = asyncio.get_running_loop()
+    link = Link(loop, Offer((Compression.NONE,)), str(address))
+    try:
+        async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
+            await loop.create_connection(lambda: link, address.host, address.port)
+            await link.opened
+    except (OSError, WireError, ConnectionFailed):
+        return False
+    finally:
+        link.abort()
     return True
 
 
@@ -161,7 +184,7 @@ def _cause(
             return "no_answer", f"no answer to the connection attempt within {seconds:.3g} s"
         text = "connected, no answer to the negotiation: the broker may be at its connection limit"
         return "no_answer", text
-    if address.tls is not None and not connected:
+    if isinstance(error, ssl.SSLError) and not connected:
         return (
             "tls_not_expected",
             f"the TLS handshake failed; the port may be without TLS ({error})",
@@ -170,6 +193,8 @@ def _cause(
         return "not_a_broker", f"the answer is not that of a Cursus broker ({error.message})"
     if connected:
         return "connection_lost", "the connection was closed during the negotiation"
+    if address.tls is not None and isinstance(error, _CUT):
+        return "connection_lost", "the connection was closed during the TLS handshake"
     return "connection_lost", str(error.args[-1] if error.args else error)
 
 

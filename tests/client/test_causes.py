@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import socket
 import ssl
+import struct
 import subprocess
 from pathlib import Path
 
@@ -97,6 +99,25 @@ def test_tls_on_a_plain_port_and_a_wrong_token(tmp_path: Path) -> None:
 
     with RunningBroker(tmp_path / "logs") as broker:
         run(main())
+
+
+@pytest.mark.parametrize("reset", [False, True])
+def test_a_broker_that_ends_during_the_tls_handshake_is_tried_again(reset: bool) -> None:
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        if reset:
+            linger = struct.pack("ii", 1, 0)
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+        writer.close()
+
+    async def main() -> None:
+        async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
+            client = Client(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", tls=True)
+            with pytest.raises(ConnectionFailed) as error:
+                await client.connect(asyncio.get_running_loop().time() + 60)
+        assert (error.value.code, error.value.passing) == ("connection_lost", True)
+
+    run(main())
 
 
 def test_errors_survive_pickling() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import nullcontext
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -61,6 +62,8 @@ class Log:
     @property
     def next(self) -> int:
         return sum(item["partition"] == self.partition for item in self.topic.records)
+
+    using_reserve = staticmethod(nullcontext)
 
     def add(self, records: Sequence[Record], *, batch: bool = False) -> int:
         topic = self.topic

@@ -134,10 +134,10 @@ def test_a_commit_that_is_carried_out_late_finds_what_it_wrote_already(tmp_path:
         world.fails = lambda item: item.path.endswith(layout.JOURNAL)
         with pytest.raises(StoreError):
             storage.finish_transaction("pay")
-        world.fails = lambda _: False
         log = storage.partition("orders", 0)
         assert log.leo == 2, "record and marker"
         running.after(3 * HOUR)
+        world.fails = lambda _: False
         assert storage.finish_transaction("pay").state == "committed"
         assert log.leo == 2
         running.after(3 * HOUR)

@@ -362,10 +362,6 @@ class PartitionAggregates:
         """
         self._files.index(events)
 
-    def close(self) -> None:
-        """Close the files. This is the last job in the partition's queue."""
-        self._files.close()
-
 
 def _events(records: Iterable[Record]) -> list[Event]:
     """Return the events in ``records``."""

@@ -8,6 +8,7 @@ Source: docs/spec/journal.md, section 5; docs/spec/README.md, decisions 46 and 7
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -59,21 +60,23 @@ async def fetch(
     committed: bool,
     max_records: int,
     max_bytes: int,
+    strict: bool = False,
 ) -> Fetched:
     """Fetch records from ``offset`` onwards. Return at least one record if any record is visible.
 
     ``committed`` hides uncommitted records and transaction markers. Raises ``ReadError`` with the
-    code ``offset_out_of_range``, or with another code if the log is damaged.
+    code ``offset_out_of_range``, or with another code if the log is damaged. For ``strict``, see
+    ``read_raw``.
     """
     log, visibility = partition.log, partition.visibility
+    job = partial(read_raw, max_records=max_records, max_bytes=max_bytes, strict=strict)
     if not committed:
-        job = partial(read_raw, max_records=max_records, max_bytes=max_bytes)
         runs = await log.look(job, offset)
         return Fetched(runs, _behind(runs, offset))
     high = log.hwm
     stable = max(visibility.stable(decide, log.log_start, high), log.log_start)
     while True:
-        found = await log.look(partial(_read, max_records, max_bytes), offset, stable)
+        found = await log.look(partial(_read, job), offset, stable)
         offset = _behind([run for run, _ in found], offset)
         shown = []
         for run, records in found:
@@ -85,8 +88,7 @@ async def fetch(
 
 
 def _read(
-    max_records: int,
-    max_bytes: int,
+    read: Callable[[FileSystem, PartitionPaths, Extent, int, int], list[RecordFrames]],
     fs: FileSystem,
     paths: PartitionPaths,
     extent: Extent,
@@ -94,7 +96,7 @@ def _read(
     end: int,
 ) -> list[tuple[RecordFrames, dict[int, Record]]]:
     """Read frames, and decode those with transaction fields. This runs as a file job."""
-    runs = read_raw(fs, paths, extent, offset, end, max_records=max_records, max_bytes=max_bytes)
+    runs = read(fs, paths, extent, offset, end)
     try:
         return [(run, _transactional(run)) for run in runs]
     except FormatError as error:

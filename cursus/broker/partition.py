@@ -299,5 +299,12 @@ class Partition:
 
     async def close(self) -> None:
         """Write all added records, notify the waiting callers, then close the files."""
-        await self.log.close(self.aggregates.close if self.aggregates is not None else None)
+        await self.log.close()
         self._tell_watching()
+
+    def close_if_resting(self) -> bool:
+        """Close the partition at once if this needs no file job. Return False otherwise."""
+        closed = self.log.close_if_resting()
+        if closed:
+            self._tell_watching()
+        return closed

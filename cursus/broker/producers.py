@@ -114,7 +114,7 @@ class Producers(Idempotence):
                 f"idempotency error: first message for producer {name} must have seqNum 1, "
                 f"got {sequence}"
             )
-        return WriteRefusedError(code, text, path=self._topic)
+        return WriteRefusedError(code, text, path=self._topic, producer=name)
 
     def run_is_due(self, run: Sent, *, active: bool, forced: bool) -> bool:
         """Can all records of a run be added? If not, each record must be checked separately.

@@ -35,12 +35,17 @@ class UpkeepSettings:
 @old_fields(background="upkeep")
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The settings of the storage. ``topic_defaults`` contains the defaults for new topics."""
+    """The settings of the storage. ``topic_defaults`` contains the defaults for new topics.
+
+    ``open_logs`` is the number of logs that can keep their files open. By default, it depends on
+    the descriptor limit of the process.
+    """
 
     log: LogSettings = field(default_factory=LogSettings)
     startup: StartupConfig = field(default_factory=StartupConfig)
     topic_defaults: Mapping[str, Any] = field(default_factory=dict)
     upkeep: UpkeepSettings = field(default_factory=UpkeepSettings)
+    open_logs: int | None = None
 
     def __post_init__(self) -> None:
         """Use the same index size in the plan as in the logs."""

@@ -34,8 +34,9 @@ from cursus.formats.record import Record
 from cursus.replay.changes.storage_state import StorageState
 from cursus.replay.plan import Plan
 from cursus.storage.compaction import CompactionResult
-from cursus.storage.door import Door, Job, through
+from cursus.storage.door import WORKERS, Door, Job, through
 from cursus.storage.errors import StoreError, WriteRefusedError
+from cursus.storage.free_space import FreeSpaceGuard
 from cursus.storage.journal_log import Journal
 from cursus.storage.journal_store import JournalStore
 from cursus.storage.manifest_store import ManifestStore
@@ -75,9 +76,17 @@ class Storage:
         self._opener = Opener(machine.files, log_dir)
         self._journal: Journal | None = None
         self._topics: Topics | None = None
-        self.open_logs = OpenLogs(loop)
+        self.open_logs = OpenLogs(loop, settings.open_logs)
+        self.space = FreeSpaceGuard(
+            machine.files,
+            log_dir,
+            machine.now_ns,
+            settings.log.min_free_bytes,
+            settings.log.min_free_percent,
+        )
 
-    async def _do(self, job: Job) -> Any:
+    async def beside(self, job: Job) -> Any:
+        """Run a file job that belongs to no log."""
         return await through(self._door, self._loop, job)
 
     # -- opening ---------------------------------------------------------------------------
@@ -95,7 +104,7 @@ class Storage:
         """
         state, machine = plan.after, self.machine
         assert state is not None
-        manifest, store = await self._do(partial(self._put_in_order, plan, state))
+        manifest, store = await self.beside(partial(self._put_in_order, plan, state))
         around = Surroundings(
             self._loop,
             self._door,
@@ -105,6 +114,7 @@ class Storage:
             machine.lock_partition,
             machine.compact,
             self.open_logs,
+            self.space,
         )
         topics = self.topics = self._topics = Topics(
             around,
@@ -244,21 +254,27 @@ class Storage:
         since = self.machine.ticks_ns() - ttl_ns
         return await found.forget_producers(since, self.transactions.journal.producers_under_way())
 
-    async def checkpoint(self) -> dict[Key, str | None]:
+    async def checkpoint(self, at_once: int = 1) -> dict[Key, str | None]:
         """Write the changed checkpoints. Return a warning or ``None`` for each partition.
 
-        If a write fails, the old file remains, and the next call tries again.
+        ``at_once`` partitions are written at the same time. If a write fails, the old file remains,
+        and the next call tries again.
         """
         self.topics.refuse_if_marked(layout.INTERNAL_TOPIC)
         moved, self.topics.moved = self.topics.moved, {}
         found: dict[Key, str | None] = {}
-        for partition in sorted(moved, key=_key):
-            found[partition.key] = None
-            if partition.log.writable:  # after a failed write, write no checkpoint
-                await partition.checkpoint()
-                found[partition.key] = partition.warning
-                if partition.dirty:
-                    self.topics.moved[partition] = None
+        waiting = iter(sorted(moved, key=_key))
+
+        async def write() -> None:
+            for partition in waiting:
+                found[partition.key] = None
+                if partition.log.writable:  # after a failed write, write no checkpoint
+                    await partition.checkpoint()
+                    found[partition.key] = partition.warning
+                    if partition.dirty:
+                        self.topics.moved[partition] = None
+
+        await (write() if at_once == 1 else asyncio.gather(*(write() for _ in range(at_once))))
         return found
 
     # -- closing ---------------------------------------------------------------------------
@@ -286,10 +302,10 @@ class Storage:
             for partition in topics.used:
                 if partition.dirty:
                     topics.moved[partition] = None
-            await self.checkpoint()
+            await self.checkpoint(WORKERS)
         topics.closed = True
         errors: list[BaseException] = []
-        closing = [partition.close() for partition in topics.used]
+        closing = [found.close() for found in topics.used if not found.close_if_resting()]
         if self._journal is not None:
             closing.append(self._journal.close())
         for found in await asyncio.gather(*closing, return_exceptions=True):

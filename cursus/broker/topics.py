@@ -21,7 +21,7 @@ from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings
-from cursus.storage.partition_log import Surroundings
+from cursus.storage.partition_log import PartitionLog, Surroundings
 
 
 class Topics:
@@ -49,6 +49,7 @@ class Topics:
         self._found = dict(found)
         self._visibility = dict(visibility)
         self._partitions: dict[Key, Partition] = {}
+        self._of_topic: dict[str, list[Partition]] = {}
         self._marked: dict[str, StoreError] = {}
         self.closed = False
 
@@ -99,6 +100,7 @@ class Topics:
             self._moved,
         )
         self._partitions[key] = found
+        self._of_topic.setdefault(definition.name, []).append(found)
         return found
 
     def settings_of(self, definition: TopicDefinition) -> LogSettings:
@@ -122,9 +124,10 @@ class Topics:
 
         This method does not open any files.
         """
-        used, found = self._partitions.get(key), self._found.get(key)
+        used = self._partitions.get(key)
         if used is not None:
             return used.log.log_start, used.log.hwm, used.log.next
+        found = self._found.get(key)
         if found is None:
             return 0, 0, 0
         return found.bases[0], found.next_offset, found.next_offset
@@ -134,11 +137,17 @@ class Topics:
 
         This method does not open any files.
         """
-        used, found = self._partitions.get(key), self._found.get(key)
+        bases, active_bytes, _ = self.segments(key)
+        return len(bases) - 1, active_bytes
+
+    def segments(self, key: Key) -> tuple[tuple[int, ...], int, PartitionLog | None]:
+        """Return the base offsets, the size of the active segment, and the log if it is in use."""
+        used = self._partitions.get(key)
         if used is not None:
             extent = used.log.extent
-            return len(extent.bases) - 1, extent.active_bytes
-        return (len(found.bases) - 1, found.size) if found is not None else (0, 0)
+            return extent.bases, extent.active_bytes, used.log
+        found = self._found.get(key)
+        return (found.bases, found.size, None) if found is not None else ((0,), 0, None)
 
     def _moved(self, partition: Partition) -> None:
         if not self.moved:
@@ -181,7 +190,7 @@ class Topics:
 
     def of(self, topic: str) -> list[Partition]:
         """The partitions of a topic that have been used since startup."""
-        return [found for key, found in self._partitions.items() if key[0] == topic]
+        return list(self._of_topic.get(topic, ()))
 
     async def close(self, topic: str) -> None:
         """Answer all waiting requests of a topic, and close its logs permanently.
@@ -190,7 +199,7 @@ class Topics:
         end.
         """
         first: BaseException | None = None
-        for partition in self.of(topic):
+        for partition in self._of_topic.pop(topic, ()):
             del self._partitions[partition.key]
             self.moved.pop(partition, None)
             try:

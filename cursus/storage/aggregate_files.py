@@ -72,16 +72,18 @@ class AggregateFiles:
                 self._index(due)
             return self._load_snapshots()
         except OSError as error:
-            self.close()
             raise self._failed("opened", error) from error
+        finally:
+            self.close()
 
     def index(self, events: Sequence[Event]) -> None:
         """Add durable events to the index. A new key is written before its first entry."""
         try:
             self._index(events)
         except OSError as error:
-            self.close()
             raise self._failed("written", error) from error
+        finally:
+            self.close()
 
     def _index(self, events: Sequence[Event]) -> None:
         new = [key for key in dict.fromkeys(event[0] for event in events) if key not in self._known]
@@ -113,10 +115,9 @@ class AggregateFiles:
             file.append(record)
             file.fsync()
         except OSError as error:
-            held = self._open.pop(kind, None)
-            if held is not None:
-                held.close()
             raise self._failed("written", error) from error
+        finally:
+            self.close()
         self._snapshots_end += len(record)
         return Saved(version, self._snapshots_end - len(payload), len(payload))
 
@@ -169,7 +170,7 @@ class AggregateFiles:
     # -- files -----------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the files. The next job opens them again."""
+        """Close the files after a job, because there can be more partitions than descriptors."""
         while self._open:
             self._open.popitem()[1].close()
 
@@ -177,9 +178,6 @@ class AggregateFiles:
         return os.path.join(self.directory, layout.aggregate_file(self._partition, kind))
 
     def _empty(self, kind: FileKind) -> None:
-        held = self._open.pop(kind, None)
-        if held is not None:
-            held.close()
         file = self._file(kind)
         if file.size:
             file.truncate(0)

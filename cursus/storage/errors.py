@@ -41,6 +41,10 @@ class WriteRefusedError(StoreError):
     """The store refused a write. It wrote nothing, used no offset, and continues to work."""
 
 
+class OpenFailedError(WriteRefusedError):
+    """The files of a log could not be opened or created. The same job can be run again."""
+
+
 class WriteFailedError(StoreError):
     """A write, flush or fsync has failed. The store accepts no writes until it is opened again.
 

@@ -28,6 +28,7 @@ from cursus.formats import control_marker
 from cursus.formats.transaction_journal import Transaction
 from cursus.replay.checks.transactions import UNDER_WAY, refers_to
 from cursus.storage.door import Door
+from cursus.storage.episode import Episode
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_store import (
     JournalStore,
@@ -75,6 +76,7 @@ class Journal:
     def __init__(self, loop: asyncio.AbstractEventLoop, door: Door, store: JournalStore) -> None:
         self._loop = loop
         self._store = store
+        self._episode = Episode()
         self._states = dict(store.transactions)
         #: The durable states that are open or committing. Most IDs are finished.
         self._unfinished = {name: s for name, s in self._states.items() if _is_unfinished(s)}
@@ -93,7 +95,12 @@ class Journal:
 
     def _write(self, items: Sequence[_Item]) -> None:
         """Write states. This runs as a file job."""
-        self._store.append_all([(state, frame or encoded(state)) for state, frame in items])
+        try:
+            self._store.append_all([(state, frame or encoded(state)) for state, frame in items])
+        except StoreError as error:
+            self._episode.begin(f"requests of transactions fail: {error.message}")
+            raise
+        self._episode.end("the transaction journal accepts writes again")
 
     def _look(self) -> None:
         """Update the durable states. The queue calls this method between two jobs."""

@@ -11,6 +11,10 @@ If a write fails, every waiting request gets the error. The waiting jobs do not 
 may depend on the lost data. The log then accepts no more work until it is closed and opened again.
 The journal is different: it continues after a failure (``recovers``).
 
+If a write cannot open its files, nothing is lost, but later requests were checked against its data.
+The write therefore remains in the queue and is tried again after a pause. Until it succeeds, the
+log is *stalled*: the requests of this write wait, and all other work is refused.
+
 On a slow disk, clients would split into two groups, and each fsync would serve only one of the
 groups. To prevent this, a write waits briefly for new requests from the clients that were just
 answered. It waits for at most half the duration of the last write.
@@ -27,7 +31,7 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from cursus.storage.door import Done, Door, Job, settle
-from cursus.storage.errors import WriteRefusedError
+from cursus.storage.errors import OpenFailedError, WriteRefusedError
 
 Item = TypeVar("Item")
 #: Called with ``None`` when the data is on disk, or with the error.
@@ -36,6 +40,8 @@ Told = Callable[[BaseException | None], None]
 #: If a write takes less time than this, in seconds, the next write does not wait for clients.
 _QUICK: Final = 0.0008
 _LONGEST_WAIT: Final = 0.003
+#: Seconds between two attempts of a stalled write.
+_RETRY_SECONDS: Final = 0.25
 
 
 class _Entry:
@@ -84,7 +90,7 @@ class LogQueue(Generic[Item]):
     written. ``between`` is called between two jobs, before callers are notified, so that the event
     loop can read the state of the files. ``confirmed`` is False if the end of the log may not be on
     disk, because the previous process may have been killed. The first write then makes it durable,
-    even if the write is empty.
+    even if the write is empty. If ``retries`` is False, a write fails instead of stalling.
     """
 
     def __init__(
@@ -98,10 +104,14 @@ class LogQueue(Generic[Item]):
         between: Callable[[], None],
         recovers: bool = False,
         confirmed: bool = True,
+        retries: bool = False,
     ) -> None:
         self.next = self.durable = end
         self.failure: BaseException | None = None
+        #: The reason why the log is stalled, or ``None``.
+        self.stalled: OpenFailedError | None = None
         self.closed = False
+        self._retries = retries
         self._loop = loop
         self._door = door
         self._write = write
@@ -131,6 +141,8 @@ class LogQueue(Generic[Item]):
         """Raise an error if the log accepts no more writes."""
         if self.failure is not None or self.closed or self._cutting:
             raise self._unavailable(self.failure, True)
+        if self.stalled is not None:
+            raise _again(self.stalled)
 
     def add(self, item: Item, count: int = 1) -> int:
         """Collect an item, advance the end by ``count``, and return the new end."""
@@ -172,6 +184,9 @@ class LogQueue(Generic[Item]):
             return
         if self.failure is not None:
             self._loop.call_soon(told, self._unavailable(self.failure, False))
+            return
+        if end <= self.durable and self.stalled is not None:
+            self._loop.call_soon(told, _again(self.stalled))
             return
         if end <= self.durable and self._gathering is None:
             self._begin_write()
@@ -271,7 +286,10 @@ class LogQueue(Generic[Item]):
 
     def _written(self, write: _Write[Item], _result: Any, error: BaseException | None) -> None:
         self._idle()
-        if error is not None:
+        self.stalled = None
+        if isinstance(error, OpenFailedError) and self._retries and not self.closed:
+            self._stall(write, error)
+        elif error is not None:
             self._fail(error)
         else:
             now = self._loop.time()
@@ -283,6 +301,21 @@ class LogQueue(Generic[Item]):
             self._held_until = now + min(spent / 2, _LONGEST_WAIT)
         if self._entries:
             self._loop.call_soon(self._begin)
+
+    def _stall(self, write: _Write[Item], error: OpenFailedError) -> None:
+        """Keep the data for another attempt. Refuse the callers that have added none."""
+        jobs = [entry for entry in self._entries if isinstance(entry, _Entry) and not entry.closes]
+        for job in jobs:
+            self._entries.remove(job)
+            settle(job.answer, None, _again(error))
+        self._cutting = False
+        if write.items:  # an empty write only confirms the log, and the next reader repeats it
+            self.stalled = error
+            self._entries.appendleft(write)
+            self._timer = self._loop.call_later(_RETRY_SECONDS, self._go_on)
+        self._between()
+        while self._waiting and self._waiting[0][0] <= self.durable:
+            self._tell(self._waiting.popleft()[1], _again(error))
 
     def _advance(self, end: int) -> None:
         self.durable = end
@@ -299,7 +332,8 @@ class LogQueue(Generic[Item]):
                 self.next = self.durable = entry.cuts
             elif not isinstance(error, WriteRefusedError):
                 entry.lasting = True
-        if error is not None and entry.lasting:
+        repeatable = self._retries and isinstance(error, OpenFailedError)
+        if error is not None and entry.lasting and not repeatable:
             self._fail(error)
             error = self._unavailable(error, False)
         else:
@@ -313,6 +347,8 @@ class LogQueue(Generic[Item]):
 
         Drop all waiting jobs except the one that closes the log.
         """
+        if isinstance(error, OpenFailedError):
+            error = error.__cause__ or error
         if self._recovers:
             self.durable = self.next
         else:
@@ -338,3 +374,8 @@ class LogQueue(Generic[Item]):
         except Exception as raised:
             message = "a caller of the storage raised when it was answered"
             self._loop.call_exception_handler({"message": message, "exception": raised})
+
+
+def _again(error: OpenFailedError) -> OpenFailedError:
+    """Copy an error. Raising the same object again and again would extend its traceback."""
+    return OpenFailedError(error.code, error.message, path=error.path)

@@ -41,8 +41,10 @@ from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import topic_manifest as tm
 from cursus.formats.canonical_json import UINT64
+from cursus.formats.manifest_encoder import ManifestEncoder
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.storage.durable import FileSystem, discard, write_new
+from cursus.storage.episode import Episode
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.topic_directories import TopicDirectories
 
@@ -95,6 +97,8 @@ class ManifestStore:
         self._limits = limits or TopicLimits()
         self._pending = set(pending)
         self._leftover: set[str] = set()
+        self._encoder = ManifestEncoder()
+        self._episode = Episode()
         self._settled = not self._definitions
         #: The reason why the last rename of the manifest may not be durable, or ``None``.
         self.durability_warning: str | None = None
@@ -344,7 +348,7 @@ class ManifestStore:
         return self._save(self._definitions)
 
     def _save(self, definitions: Mapping[str, TopicDefinition]) -> bool:
-        data = tm.encode(definitions.values())
+        data = self._encoder.encode(definitions)
         path = os.path.join(self._log_dir, layout.MANIFEST)
         temporary = os.path.join(self._log_dir, layout.MANIFEST_TEMP)
         try:
@@ -352,11 +356,9 @@ class ManifestStore:
             self._files.rename(temporary, path)
         except OSError as error:
             discard(self._files, temporary)
-            raise StoreError(
-                "manifest_write_failed",
-                f"the manifest could not be saved: {reason(error)}",
-                path=layout.MANIFEST,
-            ) from error
+            text = f"the manifest could not be saved: {reason(error)}"
+            self._episode.begin(text)
+            raise StoreError("manifest_write_failed", text, path=layout.MANIFEST) from error
         self._definitions = dict(definitions)
         try:
             self._files.sync_directory(self._log_dir)
@@ -365,7 +367,9 @@ class ManifestStore:
             self.durability_warning = (
                 f"the manifest was renamed, but its directory was not synced: {reason(error)}"
             )
+            self._episode.begin(self.durability_warning)
             return False
+        self._episode.end("the manifest is on disk again")
         self.durability_warning = None
         return True
 

@@ -8,15 +8,13 @@ been unused for a while also close their files.
 from __future__ import annotations
 
 import asyncio
-import resource
 from collections import OrderedDict
 from typing import Final, Protocol
 
-#: Maximum number of descriptors for one log: the log file, the index, the lock, and a new file that
-#: is opened before an old file is closed.
-_EACH: Final = 4
-#: Number of descriptors that are reserved for other purposes.
-_OTHERS: Final = 256
+from cursus.storage import descriptors
+
+#: Descriptors that are left to a program that embeds the storage.
+_OF_THE_PROGRAM: Final = 128
 
 
 class Resting(Protocol):
@@ -28,20 +26,14 @@ class Resting(Protocol):
     async def rest(self) -> None: ...
 
 
-def default_limit() -> int:
-    """Return how many logs can have open files, based on the descriptor limit of the process."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY:
-        soft = 1 << 20
-    return max((soft - _OTHERS) // _EACH, 16)
-
-
 class OpenLogs:
     """The logs with open files, least recently used first."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limit: int | None = None) -> None:
         self._loop = loop
-        self._limit = default_limit() if limit is None else limit
+        if limit is None:
+            limit = descriptors.shares(descriptors.limit(), _OF_THE_PROGRAM).logs
+        self._limit = limit
         self._used: OrderedDict[Resting, float] = OrderedDict()
         self._tasks: set[asyncio.Task[None]] = set()
         #: The partitions that have open files now. Jobs change this set in their own threads,

@@ -5,23 +5,27 @@ after another, on any thread, so no locks are necessary, and no file is closed o
 write. Between two jobs, the event loop reads an immutable :class:`Extent`.
 
 The first job that needs the files opens them, and :meth:`PartitionFiles.rest` closes them again,
-because a broker can have more partitions than file descriptors.
+because a broker can have more partitions than file descriptors. If a file cannot be opened or
+created, no data is in doubt. The job then raises :class:`OpenFailedError` and can be run again.
 
 Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 """
 
 from __future__ import annotations
 
+import errno
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
+from typing import Final
 
 from cursus import layout
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.storage.compaction import Rewritten, remove_temporaries, replace_segment
-from cursus.storage.durable import FileSystem
-from cursus.storage.errors import RefusedError, WriteRefusedError
+from cursus.storage.durable import FileSystem, discard
+from cursus.storage.errors import OpenFailedError, RefusedError, WriteRefusedError, reason
 from cursus.storage.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.log_reading import Extent, end_before
 from cursus.storage.log_settings import LogSettings
@@ -36,6 +40,11 @@ from cursus.storage.segment_files import (
     open_segment,
 )
 from cursus.storage.truncation import drop_tail, make_writable
+
+#: Errors that come only from opening a file, and never from a write or an fsync.
+_NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
+#: Errors of opening or creating a file whose cause an operator can remove.
+_NOT_NOW: Final = _NO_DESCRIPTOR | {errno.EACCES, errno.ENOMEM, errno.ENOSPC, errno.EDQUOT}
 
 
 def index_sizes(settings: LogSettings) -> IndexSizes:
@@ -86,6 +95,8 @@ class PartitionFiles:
         self._active: ActiveSegment | None = None
         self._held: HeldLock | None = None
         self._broken = False
+        #: True if a new segment may exist in part. It must be completed before the next write.
+        self._rolling = False
         found = found or LogState(paths.topic, paths.partition)
         self._bases, self._gaps = found.bases, found.gaps
         self._next, self._size = found.next_offset, found.size
@@ -120,23 +131,44 @@ class PartitionFiles:
         After a :class:`RefusedError`, every file is unchanged.
         """
         if self._active is None:
-            if self._new and self.fs.status(self.paths.directory) is None:
-                self.fs.make_directory(self.paths.directory)
-            if self._take_lock is not None:
-                self._held = take_lock(
-                    self._take_lock, self.paths.log_dir, self.paths.topic, self.paths.partition
-                )
-            try:
+            self._open()
+        if self._rolling:
+            with self._whole():
+                self._roll(self._next)
+
+    def _open(self) -> None:
+        try:
+            with self._retryable(_NOT_NOW):
+                if self._new and self.fs.status(self.paths.directory) is None:
+                    self.fs.make_directory(self.paths.directory)
+                if self._take_lock is not None:
+                    paths = self.paths
+                    self._held = take_lock(
+                        self._take_lock, paths.log_dir, paths.topic, paths.partition
+                    )
                 self._active = self._opened()
-                if not self._settled:
+            if not self._settled:
+                with self._retryable(_NO_DESCRIPTOR):
                     self._settle(self._active)
-            except BaseException:
-                active, self._active = self._active, None
-                if active is not None:
-                    active.close()
-                self._release()
+        except BaseException:
+            active, self._active = self._active, None
+            if active is not None:
+                active.close()
+            self._release()
+            raise
+        self._open_logs.holding.add(self)
+
+    @contextmanager
+    def _retryable(self, numbers: Collection[int]) -> Iterator[None]:
+        """Turn an ``OSError`` with one of these numbers into :class:`OpenFailedError`."""
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in numbers:
                 raise
-            self._open_logs.holding.add(self)
+            topic, partition = self.paths.topic, self.paths.partition
+            text = f"cannot open the files of topic {topic}, partition {partition}: {reason(error)}"
+            raise OpenFailedError("partition_open_failed", text, path=topic) from error
 
     def _opened(self) -> ActiveSegment:
         base = self._bases[-1]
@@ -204,6 +236,8 @@ class PartitionFiles:
             assert self._active is not None
             limit = self.settings.log_segment_bytes
             for unit in units:
+                if unit.first < self._next:
+                    continue  # an earlier attempt has synced it, and then failed to roll
                 if self._active.is_full_for(unit, limit):
                     self._roll(unit.first)
                 self._active.add(unit)
@@ -231,13 +265,18 @@ class PartitionFiles:
         assert old is not None
         old.sync_log()
         old.index.fsync()
-        new = create_segment(self.fs, self.paths, base, self.sizes, self._clock())
+        if self._rolling:
+            discard(self.fs, self.paths.log(base))
+        self._rolling = True
+        with self._retryable(_NOT_NOW):
+            new = create_segment(self.fs, self.paths, base, self.sizes, self._clock())
         try:
-            self.fs.sync_directory(self.paths.directory)
+            with self._retryable(_NO_DESCRIPTOR):
+                self.fs.sync_directory(self.paths.directory)
         except BaseException:
             new.close()
             raise
-        self._active = new
+        self._active, self._rolling = new, False
         self._bases = (*self._bases, base)
         old.close()
 

@@ -17,6 +17,7 @@ Source: docs/spec/segments.md, sections 6 to 9, 11 to 13, 15 and 16.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -35,8 +36,9 @@ from cursus.storage.compaction import (
     Rewritten,
     Stopped,
 )
-from cursus.storage.door import Door, Job, through
+from cursus.storage.door import Door, Job, inline_door, through
 from cursus.storage.durable import FileSystem
+from cursus.storage.episode import Episode
 from cursus.storage.errors import (
     ReadError,
     RefusedError,
@@ -76,7 +78,7 @@ class Compactor(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """Objects that all logs of a broker share."""
+    """Objects that all logs of a broker share. Without ``space``, each log has its own guard."""
 
     loop: asyncio.AbstractEventLoop
     door: Door
@@ -86,6 +88,7 @@ class Surroundings:
     lock: TakeLock | None
     compact: Compactor
     open_logs: OpenLogs
+    space: FreeSpaceGuard | None = None
 
 
 class PartitionLog:
@@ -122,7 +125,12 @@ class PartitionLog:
         self._ending = False
         #: The input and the result of the last compaction pass that had nothing to do.
         self._surveyed: tuple[Extent, LogSettings, CompactionResult] | None = None
-        self._space = FreeSpaceGuard(
+        #: Number of segments that compaction has replaced.
+        self.compacted = 0
+        self._stall, self._failed = Episode(), Episode()
+        #: The end and the size of each permitted write that is not on disk yet.
+        self._granted: deque[tuple[int, int]] = deque()
+        self._space = around.space or FreeSpaceGuard(
             around.fs,
             around.log_dir,
             around.clock,
@@ -137,6 +145,8 @@ class PartitionLog:
             unavailable=self._unavailable,
             between=self._look,
             confirmed=found is None or not found.size,
+            # A script would wait for ever, because nothing else runs that could free a descriptor.
+            retries=around.door is not inline_door,
         )
 
     # -- offsets -----------------------------------------------------------------------------
@@ -170,6 +180,17 @@ class PartitionLog:
     def failure(self) -> BaseException | None:
         """The error after which the log accepts no more writes, or ``None``."""
         return self._queue.failure
+
+    @property
+    def stalled(self) -> str | None:
+        """The reason why a write is waiting for its files, or ``None``."""
+        error = self._queue.stalled
+        return error.message if error is not None else None
+
+    @property
+    def readers(self) -> int:
+        """The number of reads in progress."""
+        return self._readers
 
     @property
     def idle(self) -> bool:
@@ -228,7 +249,9 @@ class PartitionLog:
 
     def _gather(self, frames: Frames) -> int:
         entries = frames.size // self._files.sizes.step + 1 if frames.batch else 1
-        self._space.grant(frames.size + ENTRY_BYTES * entries)
+        size = frames.size + ENTRY_BYTES * entries
+        self._space.grant(size)
+        self._granted.append((frames.first + frames.count, size))
         return self._queue.add(frames, frames.count)
 
     def _past_the_end(self, count: int) -> WriteRefusedError:
@@ -251,8 +274,23 @@ class PartitionLog:
             self._around.open_logs.use(self)
         else:
             self._around.open_logs.gone(self)
+        queue, granted = self._queue, self._granted
+        while granted and (granted[0][0] <= queue.durable or queue.failure is not None):
+            self._space.written(granted.popleft()[1])
+        if queue.failure or queue.stalled or self._stall.problem:
+            self._report()
         if self._told is not None:
-            self._told(self._queue.durable)
+            self._told(queue.durable)
+
+    def _report(self) -> None:
+        """Log a stall or a failure, and the end of a stall."""
+        queue, name = self._queue, f"topic {self.topic}, partition {self.partition}"
+        if queue.stalled is not None:
+            self._stall.begin(f"{queue.stalled.message}; the broker keeps trying")
+        elif queue.failure is None:
+            self._stall.end(f"{name}, accepts writes again")
+        else:
+            self._failed.begin(f"{name}, accepts no writes until a restart: {queue.failure}")
 
     # -- reading -----------------------------------------------------------------------------
 
@@ -413,6 +451,7 @@ class PartitionLog:
             self._surveyed = (*looked_at, result)
         for copy in copies:
             warning = await self._queue.alone(partial(self._files.replace, copy))
+            self.compacted += 1
             result = replace(result, warning=warning or result.warning)
         return result
 
@@ -444,8 +483,15 @@ class PartitionLog:
         await self._queue.cut(partial(self._files.truncate, offset), offset)
         return True
 
-    async def close(self, also: Callable[[], None] | None = None) -> None:
-        """Write everything that was added, then close the files and call ``also``.
+    def close_if_resting(self) -> bool:
+        """Close the log at once if it has no open files and no work. Return False otherwise."""
+        resting = self.idle and not self._files.is_open
+        if resting:
+            self._ending = self._queue.closed = True
+        return resting
+
+    async def close(self) -> None:
+        """Write everything that was added, then close the files.
 
         This stops a running compaction first, and waits for reads to end. You can call this twice.
         """
@@ -453,7 +499,7 @@ class PartitionLog:
         if self._copying is not None:
             await asyncio.wait([self._copying])
         try:
-            await self._queue.close(partial(_one_after_the_other, self._files.close, also))
+            await self._queue.close(self._files.close)
         except OSError as error:
             raise self._unavailable(error, False) from error
         finally:
@@ -471,11 +517,3 @@ class PartitionLog:
         error = kind("partition_write_unavailable", text, path=path)
         error.__cause__ = cause
         return error
-
-
-def _one_after_the_other(first: Callable[[], None], second: Callable[[], None] | None) -> None:
-    try:
-        first()
-    finally:
-        if second is not None:
-            second()

@@ -35,7 +35,31 @@ _PAGE: Final = 1 << 20
 
 
 class _Careful(Exception):
-    """The segment has something unusual: a large record, a gap, or damage."""
+    """The segment has something unusual: a large record, a gap, or damage.
+
+    ``size`` is the size of the frame that did not fit, or 0.
+    """
+
+    def __init__(self, size: int = 0) -> None:
+        super().__init__()
+        self.size = size
+
+
+class LargeRecordError(Exception):
+    """The first record needs ``size`` bytes, which is more than the caller has reserved."""
+
+    def __init__(self, size: int) -> None:
+        super().__init__(f"a record of {size} bytes")
+        self._size = size
+
+    def handled(self) -> int:
+        """Return ``size``, and drop the traceback.
+
+        The traceback is part of a reference cycle. It would keep the variables of the caller, and
+        with them the large answer, until the next garbage collection.
+        """
+        self.__traceback__ = None
+        return self._size
 
 
 def read_raw(
@@ -47,10 +71,12 @@ def read_raw(
     *,
     max_records: int,
     max_bytes: int,
+    strict: bool = False,
 ) -> list[RecordFrames]:
     """Read frames from ``offset`` onwards, below ``end``; see ``log_reading.read``.
 
-    Returns one item for each segment.
+    Returns one item for each segment. If ``strict`` is true and the first record exceeds
+    ``max_bytes``, this raises :class:`LargeRecordError` instead of reading the record.
     """
     found: list[RecordFrames] = []
     records, room = max_records, max_bytes
@@ -65,10 +91,17 @@ def read_raw(
                 room -= int(run.start[-1])
             if not whole:
                 break
-    except _Careful:
-        frames = read(fs, paths, extent, offset, end, max_records=max_records, max_bytes=max_bytes)
-        return [frames_in(b"".join(frame.data for frame in frames))] if frames else []
-    return found
+    except _Careful as unusual:
+        size = unusual.size
+    else:
+        return found
+    # Outside the handler, so that no traceback keeps the bytes that were read.
+    if strict and size > room:
+        if not found:
+            raise LargeRecordError(size)
+        return found
+    frames = read(fs, paths, extent, offset, end, max_records=max_records, max_bytes=max_bytes)
+    return [frames_in(b"".join(frame.data for frame in frames))] if frames else []
 
 
 def read_at(
@@ -129,14 +162,20 @@ def _run(
         active, gaps = base == extent.bases[-1], base in extent.gaps
         size = extent.active_bytes if active else segment.log.size
         position = locate(segment, SegmentView(base, size, gaps, active), wanted[0])
-        data = segment.log.pread(min(size - position, room + _BEFORE), position)
-    frames = frames_in(data)
+        most = min(size - position, room + _BEFORE)
+        length = records * _USUAL_RECORD * 2 + _BEFORE
+        while True:  # ``room`` can be far more than the wanted number of records need
+            data = segment.log.pread(min(length, most), position)
+            frames = frames_in(data)
+            if length >= most or _count_from(frames, wanted[0]) >= records:
+                break
+            length = max(2 * length, length * (records + 1) // max(len(frames), 1) + _BEFORE)
     to_the_end = position + len(data) == size
     if to_the_end and frames.start[-1] != len(data):
         raise _Careful
     if not len(frames):
         if size > position:
-            raise _Careful
+            raise _Careful(_frame_bytes(data, 0, size - position))
         return frames, True
     offsets = _offsets(frames, base if position == 0 else None, gaps=gaps and not active)
     first = int(np.searchsorted(offsets, np.uint64(wanted[0])))
@@ -146,10 +185,24 @@ def _run(
     if first == len(frames) and to_the_end:
         last = first
     elif last <= first < below or first == len(frames):
-        raise _Careful  # the record is too large, or too far from its index entry
+        # The record is too large, or too far from its index entry.
+        raise _Careful(_frame_bytes(data, int(frames.start[first]), size - position))
     start = frames.start[first : last + 1]
     run = RecordFrames(frames.data[start[0] : start[-1]], start - start[0])
     return run, to_the_end and last == len(frames)
+
+
+def _count_from(frames: RecordFrames, offset: int) -> int:
+    """Return how many of the frames have ``offset`` or a higher one."""
+    if not len(frames):
+        return 0
+    return int(np.count_nonzero(_offsets(frames, None, gaps=True) >= np.uint64(offset)))
+
+
+def _frame_bytes(data: bytes, start: int, end: int) -> int:
+    """Return the size of the frame at ``start``, or 0 if the frame would extend past ``end``."""
+    size = 4 + int.from_bytes(data[start : start + 4], "big")
+    return size if start + size <= end else 0
 
 
 def _offsets(frames: RecordFrames, base: int | None, *, gaps: bool) -> UInt64s:

@@ -261,12 +261,15 @@ def _empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> WritableFile:
 
     If a crash has left an index without its log, this index is cleared and used.
     """
-    if fs.status(path) is None:
-        index = fs.create(path)
-    else:
-        index = fs.open(path)
-        index.truncate(0)
-    index.truncate(sizes.size)
+    new = fs.status(path) is None
+    index = fs.create(path) if new else fs.open(path)
+    try:
+        if not new:
+            index.truncate(0)
+        index.truncate(sizes.size)
+    except BaseException:
+        index.close()
+        raise
     return index
 
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final, Protocol
 
 from cursus.server.admission import Admission
+from cursus.server.logs import Rarely
 from cursus.server.services import Services
+from cursus.server.session import Session
 from cursus.settings.table import Config
 from cursus.wire.errors import WireError
 
@@ -20,8 +22,6 @@ log = logging.getLogger(__name__)
 
 #: Seconds between two checks for connections that exceed a time limit.
 LOOK_SECONDS: Final = 0.25
-#: Minimum time in seconds between two log lines about protocol errors from the same host.
-_NAME_AGAIN_SECONDS: Final = 60.0
 #: Fragments of error messages that show that a client uses another protocol, and an explanation for
 #: each fragment. If an error message contains a fragment, the log line ends with its explanation.
 _OTHERS: Final = {
@@ -59,6 +59,8 @@ class Times:
 class Client(Protocol):
     """The methods that this module needs from a connection."""
 
+    session: Session
+
     @property
     def busy(self) -> bool: ...
 
@@ -82,7 +84,7 @@ class Clients:
         #: Called when a client has disconnected.
         self.on_left: Callable[[], None] = lambda: None
         self._all: dict[Client, None] = {}
-        self._named: dict[str, float] = {}
+        self._rarely = Rarely(self.loop.time)
         self._sweep = config.consumer_heartbeat_check_ms / 1000
         self._sweep_timer = self.loop.call_later(self._sweep, self._expire_members)
         self._timer = self.loop.call_later(LOOK_SECONDS, self._look)
@@ -120,14 +122,24 @@ class Clients:
         Log the error unless another one from the same host was logged recently.
         """
         self.tally.protocol_failures[error.reason] += 1
-        host, now = peer.rpartition(":")[0], self.loop.time()
-        if now - self._named.get(host, -_NAME_AGAIN_SECONDS) < _NAME_AGAIN_SECONDS:
+        if not self._rarely.is_due(("protocol", peer.rpartition(":")[0])):
             return
-        if len(self._named) > 10_000:
-            self._named.clear()
-        self._named[host] = now
         other = next((what for start, what in _OTHERS.items() if start in error.message), "")
         log.warning("closed the connection of %s: %.300s%s", peer, error, other)
+
+    def too_slow(self, peer: str, direction: str) -> None:
+        """Count a client that is disconnected, because others need the memory that it occupies."""
+        self.tally.too_slow[direction] += 1
+        if self._rarely.is_due((direction, peer.rpartition(":")[0])):
+            text = "closed the connection of %s: its %s is too slow, and others need the memory"
+            log.warning(text, peer, direction)
+
+    def disconnect(self, principals: Collection[str]) -> int:
+        """Close the connections of these users. Return how many were closed."""
+        found = [client for client in self._all if client.session.principal in principals]
+        for client in found:
+            client.abort()
+        return len(found)
 
     async def close(self) -> None:
         """Answer the requests in progress, notify all clients of the shutdown, then disconnect."""

@@ -2,7 +2,7 @@
 
 ::
 
-    receive -> header -> room for the payload -> request -> outcome -> answer
+    receive -> header -> payload -> admission -> request -> outcome -> answer
 
 The connection handles one request at a time. Commands that add records are the exception: while one
 is waiting for the disk, the connection can handle the next one. A client can therefore send many of
@@ -22,7 +22,9 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from cursus.server.admission import Pace
 from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Streaming, TwoFrames
+from cursus.server.arrival import Arrival
 from cursus.server.clients import Clients
 from cursus.server.dispatch import DISCOVERY, failure, handle, has_acks_0, is_silent
 from cursus.server.session import Session
@@ -37,7 +39,8 @@ from cursus.wire.connection import (
     Violation,
 )
 from cursus.wire.error_reply import ErrorReply, refusal
-from cursus.wire.frame import Command, Header, Payload
+from cursus.wire.frame import Command, Payload
+from cursus.wire.frame_receiver import AHEAD_BYTES
 
 #: Maximum number of requests on one connection whose records are not on disk yet.
 MOST_WAITING: Final = 64
@@ -87,11 +90,14 @@ class Connection(asyncio.BufferedProtocol):
         self.session = Session("")
         self._transport: asyncio.Transport | None = None
         self._slots: deque[_Slot] = deque()
-        #: ``_header`` is the header of a large request that is waiting for its turn or for memory.
-        #: ``_held`` is a small request that is waiting for its turn.
-        self._header: Header | None = None
+        #: A large request that has not reached its handler, and a small one that has to wait.
+        self._arrival: Arrival | None = None
         self._held: Request | None = None
-        self._size = 0
+        #: True if the buffer for the payload of ``_arrival`` is allocated.
+        self._began = False
+        #: All bytes that were received, and all bytes that were passed to the transport.
+        self._bytes_in = self._bytes_out = 0
+        self._pace_in, self._pace_out = Pace(), Pace()
         self._active = self._seen_idle = self._loop.time()
         self._reading = True
         self._ended_input = self._closing = self._advancing = self._decoding = False
@@ -113,11 +119,15 @@ class Connection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next bytes."""
-        return self._received.get_buffer()
+        buffer, arrival = self._received.get_buffer(), self._arrival
+        if arrival is not None and not arrival.fits:
+            return buffer[:1]  # a transport needs a buffer; the connection then pauses
+        return buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Called when the transport has received bytes."""
         self._received.buffer_updated(nbytes)
+        self._bytes_in += nbytes
         self._advance()
 
     def eof_received(self) -> bool:
@@ -140,11 +150,12 @@ class Connection(asyncio.BufferedProtocol):
         self._transport = None
         self._closing = True
         self.session.left()
+        if exc is not None and self._unsent:
+            self._clients.tally.write_failures["error"] += 1
         self._give_back_unsent()
-        if self._size > 0:  # a request that was admitted but did not arrive completely
-            self._clients.admission.judged()
-            self._clients.admission.release(self._size)
-            self._size = 0
+        if self._arrival is not None and not self._decoding:
+            self._arrival.abandon()
+            self._arrival = None
         for slot in self._slots:
             if slot.task is not None and not slot.on_disk and not has_acks_0(slot.request):
                 slot.task.cancel()
@@ -181,11 +192,13 @@ class Connection(asyncio.BufferedProtocol):
         try:
             while not self._closing and self._blocked_since is None and self._next():
                 pass
+            if self._arrival is not None and not self._closing and self._blocked_since is not None:
+                self._while_blocked(self._arrival)
         finally:
             self._advancing = False
         if self._closing or self._ended_input:
             self._close_if_done()
-        if self._reading != self._received.has_room:
+        if self._reading != self._received.has_room or self._arrival is not None:
             self._read_on()
 
     def _next(self) -> bool:
@@ -195,7 +208,7 @@ class Connection(asyncio.BufferedProtocol):
             return self._take(held)
         if not self._received.in_frame and not self._ended_input:
             return False
-        if self._header is not None and not self._admit(self._header):
+        if self._arrival is not None and not self._receive(self._arrival):
             return False
         if self._wire.takes_long:
             self._decoding = True
@@ -208,6 +221,9 @@ class Connection(asyncio.BufferedProtocol):
         event = await self._clients.services.beside(self._wire.next_event)
         self._decoding = False
         self._take(event)
+        if self._transport is None and self._arrival is not None:
+            self._arrival.abandon()
+            self._arrival = None
         self._advance()
 
     def _take(self, event: ServerEvent | None) -> bool:
@@ -220,7 +236,7 @@ class Connection(asyncio.BufferedProtocol):
                 return False
             self._begin(event)
         elif isinstance(event, Announced):
-            self._header = event.header
+            self._announce(Arrival(self._clients.admission, event.header, self._go_on))
         elif isinstance(event, Negotiated):
             self._write((event.reply, b""))
             self._active = self._loop.time()
@@ -229,41 +245,53 @@ class Connection(asyncio.BufferedProtocol):
             self._closing = True  # the client gets no answer
         return True
 
-    def _admit(self, header: Header) -> bool:
-        """Can the payload that follows this header be read now?"""
-        if self._slots and not self._may_follow(header.command):
-            return False
-        if self._size < 0:
-            return False  # the request is already waiting for memory
-        size = header.encoded_length + header.decoded_length
-        admission = self._clients.admission
-        if size > admission.most_bytes:
-            admission.rejected += 1
+    def _announce(self, arrival: Arrival) -> None:
+        if arrival.size > self._clients.admission.most_bytes:
+            self._clients.admission.rejected += 1
             self._closing = True
-            return False
-        if not admission.enter(size, partial(self._admitted, size)):
-            self._size = -1
-            return False
-        self._size, self._header = size, None
-        return True
+        else:
+            self._arrival, self._began = arrival, False
 
-    def _admitted(self, size: int) -> bool:
-        if self._closing:
+    def _receive(self, arrival: Arrival) -> bool:
+        """Count what has arrived of a large request. Can the next event be taken now?"""
+        if arrival.admitted:
+            return True
+        if self._slots and not self._may_follow(arrival.header.command):
             return False
-        self._size, self._header = size, None
+        length = arrival.header.encoded_length
+        if length > AHEAD_BYTES and not self._began:
+            self._began = arrival.count(0)
+            if not self._began:
+                return False
+            self._received.payload()  # allocates the buffer; its pages use no memory until filled
+        received = self._payload_bytes(length)
+        return arrival.count(received) and received == length and arrival.enter()
+
+    def _payload_bytes(self, length: int) -> int:
+        """Return how many bytes have arrived of a payload with this length."""
+        room = len(self._received.get_buffer())
+        return length - room if length > AHEAD_BYTES else min(AHEAD_BYTES - room, length)
+
+    def _while_blocked(self, arrival: Arrival) -> None:
+        """Keep the limits exact, although the client does not read its answers."""
+        if arrival.admitted:
+            self._next()  # it must not keep its place among the admitted requests
+        elif self._began:
+            arrival.count(self._payload_bytes(arrival.header.encoded_length))
+
+    def _go_on(self) -> None:
         self._loop.call_soon(self._advance)
-        return True
 
     def _may_follow(self, command: Command) -> bool:
         """Can a command be handled while earlier requests wait for the disk?"""
         return command in _PIPELINED and self._slots[-1].on_disk and len(self._slots) < MOST_WAITING
 
     def _begin(self, request: Request) -> None:
-        slot = _Slot(request, self._loop.time(), self._size)
+        arrival, self._arrival = self._arrival, None
+        slot = _Slot(request, self._loop.time(), arrival.size if arrival is not None else 0)
         outcome = handle(self._clients.services, self.session, request)
-        if self._size:
+        if arrival is not None:
             self._clients.admission.judged()
-            self._size = 0
         if isinstance(outcome, AfterDisk):
             self._slots.append(slot)
             self._wait_for_disk(slot, outcome)
@@ -288,12 +316,20 @@ class Connection(asyncio.BufferedProtocol):
         """Wait for the answer of a handler. A thread compresses large answers."""
         answer = await outcome
         if isinstance(answer, bytes | np.ndarray):
+            self._count_until_sent(len(answer))
             return await self._frame(request, answer)
         if isinstance(answer, TwoFrames):
+            self._count_until_sent(len(answer.head) + len(answer.batch))
             head = await self._frame(request, answer.head)
             header, batch = (await self._frame(request, answer.batch)).pieces
             return Frame((b"".join((*head.pieces, header)), batch))
         return answer
+
+    def _count_until_sent(self, size: int) -> None:
+        """Count an answer from the moment at which its handler returns its reservation."""
+        if self._transport is not None:
+            self._clients.services.responses.add(size)
+            self._unsent += size
 
     async def _frame(self, request: Request, answer: Payload) -> Frame:
         encode = partial(self._wire.reply, request, answer)
@@ -368,10 +404,10 @@ class Connection(asyncio.BufferedProtocol):
         else:
             transport.write(pieces[0])
             transport.write(pieces[1])
-        if self._blocked_since is not None:
-            unsent = transport.get_write_buffer_size()
-            self._clients.services.responses.add(unsent - self._unsent)
-            self._unsent = unsent
+        self._bytes_out += len(pieces[0]) + len(pieces[1])
+        if self._unsent or self._blocked_since is not None:
+            counted, self._unsent = self._unsent, transport.get_write_buffer_size()
+            self._clients.services.responses.give_back(counted - self._unsent)
 
     # -- streams ---------------------------------------------------------------------------
 
@@ -393,17 +429,20 @@ class Connection(asyncio.BufferedProtocol):
 
     async def send(self, payload: Payload, seconds: float) -> None:
         """Send a frame of the stream and wait until the client has received it."""
-        await self._sent((await self._frame(self._request, payload)).pieces, seconds)
+        self._count_until_sent(len(payload))
+        self._write((await self._frame(self._request, payload)).pieces)
+        del payload  # the transport has its own copy of the unsent part
+        await self._sent(seconds)
 
     async def end(self, control: bytes, seconds: float) -> None:
         """Send the last frame of the stream and close the connection."""
-        await self._sent(self._wire.end_stream(self._request, control), seconds)
+        self._write(self._wire.end_stream(self._request, control))
+        await self._sent(seconds)
         self.close()
 
-    async def _sent(self, pieces: tuple[bytes, bytes | memoryview], seconds: float) -> None:
+    async def _sent(self, seconds: float) -> None:
         if self._transport is None:
             raise ConnectionResetError("the client is gone")
-        self._write(pieces)
         if self._blocked_since is None:
             return
         self._drained = self._loop.create_future()
@@ -422,7 +461,7 @@ class Connection(asyncio.BufferedProtocol):
         """Close the connection if no answer is outstanding."""
         if self._slots or self._decoding or self._stream is not None or self._transport is None:
             return
-        waits = self._header is not None or self._blocked_since is not None
+        waits = self._blocked_since is not None or (self._arrival and self._arrival.waits)
         if self._closing or (self._ended_input and not waits):
             self.close()
 
@@ -442,7 +481,8 @@ class Connection(asyncio.BufferedProtocol):
         """Pause or resume reading, depending on the room in the buffer."""
         if self._transport is None or self._ended_input:
             return
-        room = not self._decoding and self._received.has_room
+        paused = self._decoding or (self._arrival is not None and self._arrival.paused)
+        room = not paused and self._received.has_room
         if room and not self._reading and not self._closing:
             self._reading = True
             self._transport.resume_reading()
@@ -464,6 +504,9 @@ class Connection(asyncio.BufferedProtocol):
 
     def look(self, now: float) -> None:
         """Close the connection if it exceeds a time limit."""
+        if self._is_too_slow(now):
+            self.abort()
+            return
         times = self._clients.times
         if self._blocked_since is not None:
             if now - self._blocked_since > times.request and self._stream is None:
@@ -484,6 +527,22 @@ class Connection(asyncio.BufferedProtocol):
             deadline = self._active + times.idle
         if now > deadline:
             self.close()
+
+    def _is_too_slow(self, now: float) -> bool:
+        """Does the client delay others, because it occupies memory that they are waiting for?"""
+        clients, arrival, transport = self._clients, self._arrival, self._transport
+        arriving = unsent = 0
+        if clients.admission.paused and arrival is not None and not arrival.waits:
+            arriving = arrival.occupied
+        if clients.services.responses.waiting and transport is not None:
+            unsent = transport.get_write_buffer_size()
+        if self._pace_in.is_slow(now, arriving, self._bytes_in):
+            clients.too_slow(self.session.peer, "request")
+        elif self._pace_out.is_slow(now, unsent, self._bytes_out - unsent):
+            clients.too_slow(self.session.peer, "answer")
+        else:
+            return False
+        return True
 
     def _look_at_requests(self, now: float) -> None:
         times, first = self._clients.times, self._slots[0]

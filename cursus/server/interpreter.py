@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import gc
+import resource
 import sys
 from collections.abc import Coroutine
 from contextlib import suppress
@@ -20,6 +21,10 @@ _SWITCH_SECONDS: Final = 0.00002
 #: request to the system, and the next request causes hundreds of page faults.
 _M_TRIM_THRESHOLD: Final = -1, 128 << 20
 _M_MMAP_THRESHOLD: Final = -3, 32 << 20
+#: Otherwise, each of the threads would keep that much freed memory for itself.
+_M_ARENA_MAX: Final = -8, 1
+#: Number of descriptors that the broker asks for, if the hard limit permits it.
+_DESCRIPTORS: Final = 1 << 16
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
@@ -31,10 +36,20 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 def _prepare() -> None:
     sys.setswitchinterval(_SWITCH_SECONDS)
     collect_rarely()
+    _raise_descriptor_limit()
     with suppress(AttributeError, OSError):  # only glibc has ``mallopt``
         allocator = ctypes.CDLL(None)
-        for option in (_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD):
+        for option in (_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX):
             allocator.mallopt(*option)
+
+
+def _raise_descriptor_limit() -> None:
+    """Raise the soft limit. Many systems set it to 1,024 only for programs that use ``select``."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS)
+    if 0 <= soft < wanted:
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def opened() -> None:

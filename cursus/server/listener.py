@@ -18,6 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from cursus.server.logs import Rarely
 from cursus.wire.tls import TlsLayer
 
 log = logging.getLogger(__name__)
@@ -55,15 +56,16 @@ class Listener:
     """The accept loop. ``places`` is the maximum number of clients.
 
     ``failure`` is the reason why no client can be accepted now, or ``None``. ``security`` returns
-    the TLS context for the next client, or ``None``.
+    the TLS context for the next client, or ``None``. ``who`` names the clients in log lines.
     """
 
     def __init__(
         self,
         listener: socket.socket,
-        protocol: Callable[[], asyncio.BufferedProtocol],
+        protocol: Callable[[], asyncio.BaseProtocol],
         places: int,
         security: Callable[[], ssl.SSLContext | None],
+        who: str = "clients",
     ) -> None:
         self.failure: str | None = None
         self._socket = listener
@@ -74,7 +76,8 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._task = self._loop.create_task(self._accept_all())
         self._handshakes: set[asyncio.Task[None]] = set()
-        self._full = False
+        self._who = who
+        self._rarely = Rarely(self._loop.time)
 
     def left(self) -> None:
         """Allow another client to connect, because one has disconnected."""
@@ -83,7 +86,8 @@ class Listener:
     async def _accept_all(self) -> None:
         pause = _FIRST_PAUSE
         while True:
-            self._say_if_full()
+            if self._places.locked() and self._rarely.is_due("full"):
+                log.warning("all %d connections are in use; further %s wait", self._most, self._who)
             await self._places.acquire()
             try:
                 client, _ = await self._loop.sock_accept(self._socket)
@@ -92,24 +96,19 @@ class Listener:
                 continue
             except OSError as error:
                 self._places.release()
+                failure = f"cannot accept {self._who}: {error.strerror or error}"
                 if self.failure is None:
-                    log.error("cannot accept clients: %s", error.strerror or error)
-                self.failure = f"cannot accept clients: {error.strerror or error}"
+                    log.error("%s", failure)
+                self.failure = failure
                 await asyncio.sleep(pause)
                 pause = min(pause * 2, _LONGEST_PAUSE)
                 continue
             if self.failure is not None:
-                log.info("clients are accepted again")
+                log.info("%s are accepted again", self._who)
             self.failure, pause = None, _FIRST_PAUSE
             task = self._loop.create_task(self._serve(client))
             self._handshakes.add(task)
             task.add_done_callback(self._handshakes.discard)
-
-    def _say_if_full(self) -> None:
-        full = self._places.locked()
-        if full and not self._full:
-            log.warning("all %d connections are in use; further clients wait", self._most)
-        self._full = full
 
     async def _serve(self, client: socket.socket) -> None:
         protocol = self._protocol()
@@ -120,6 +119,7 @@ class Listener:
             if context is None:
                 await self._loop.connect_accepted_socket(lambda: protocol, client)
             else:
+                assert isinstance(protocol, asyncio.BufferedProtocol)
                 layer = TlsLayer(protocol, context)
                 await self._loop.connect_accepted_socket(lambda: layer, client)
                 await layer.handshake(_HANDSHAKE_SECONDS)
@@ -130,7 +130,8 @@ class Listener:
             client.close()
             if isinstance(error, asyncio.CancelledError):
                 raise
-            log.info("a client did not get through the TLS handshake: %s", error)
+            if self._rarely.is_due(type(error).__name__):
+                log.info("a client did not get through the TLS handshake: %s", error)
 
     async def close(self) -> None:
         """Stop accepting clients."""

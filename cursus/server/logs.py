@@ -1,14 +1,18 @@
 """Log lines of the broker: ``2026/09/14 12:34:56Z [LEVEL] text`` on stderr.
 
-Times are UTC. Control characters in text from the network or from files are escaped.
+With ``log_format: json``, each event is one JSON object on one line. Times are UTC.
+Control characters in text from the network or from files are escaped.
 
 Source: docs/spec/broker.md, section 10.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import time
+from collections.abc import Callable, Hashable
+from datetime import UTC, datetime
 from typing import Final
 
 from cursus.formats.display import safe_line
@@ -32,6 +36,24 @@ class _Line(logging.Formatter):
         return "\n".join(f"{moment} [{level}] {_harmless(line)}" for line in lines)
 
 
+class _JsonLine(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        moment = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        event = {
+            "time": moment.replace("+00:00", "Z"),
+            "level": _NAMES.get(record.levelno, record.levelname).lower(),
+            "logger": record.name,
+            "message": record.getMessage(),
+        }
+        if record.exc_info:
+            event["exception"] = self.formatException(record.exc_info)
+        # A name from the network can contain invalid UTF-8, which JSON parsers refuse.
+        valid = {
+            key: text.encode(errors="backslashreplace").decode() for key, text in event.items()
+        }
+        return json.dumps(valid)
+
+
 def _harmless(line: str) -> str:
     """Escape invisible characters.
 
@@ -40,11 +62,33 @@ def _harmless(line: str) -> str:
     return safe_line(line).replace("\\\\", "\\")
 
 
-def set_up(level: str) -> None:
+def set_up(level: str, form: str = "text") -> None:
     """Log to stderr from now on, and omit lines below ``level``."""
     handler = logging.StreamHandler()
-    handler.setFormatter(_Line())
+    handler.setFormatter(_JsonLine() if form == "json" else _Line())
     logging.basicConfig(handlers=[handler], level=_LEVELS[level], force=True)
-    # Hide the messages of the HTTP servers about their own startup and shutdown.
-    logging.getLogger("uvicorn").setLevel(logging.WARNING)
+    logging.captureWarnings(True)
+    # Hide the messages of the HTTP servers about their startup, and about each invalid request.
+    logging.getLogger("uvicorn").setLevel(logging.ERROR)
     logging.getLogger("asyncio").setLevel(max(_LEVELS[level], logging.INFO))
+
+
+class Rarely:
+    """Lets a line that clients can cause appear at most once in ``seconds`` for each subject."""
+
+    _MOST_SUBJECTS: Final = 10_000
+
+    def __init__(self, clock: Callable[[], float], seconds: float = 60.0) -> None:
+        self._clock = clock
+        self._seconds = seconds
+        self._logged: dict[Hashable, float] = {}
+
+    def is_due(self, subject: Hashable) -> bool:
+        """Should the line be logged now?"""
+        now, last = self._clock(), self._logged.get(subject)
+        if last is not None and now - last < self._seconds:
+            return False
+        if len(self._logged) > self._MOST_SUBJECTS:
+            self._logged.clear()
+        self._logged[subject] = now
+        return True

@@ -1,17 +1,18 @@
 """``/metrics``: all counters, and the current state of the storage.
 
-Gauges are read for each request, so the labels of deleted topics and groups disappear. A thread
-writes the page, because it can be large.
+Gauges are read for each request, so the labels of deleted topics and groups disappear. The page
+can be large, so it is sent in pieces (``cursus.server.metric_rows``).
 
 Source: docs/spec/broker.md, section 5; docs/spec/README.md, decision 51.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain
-from typing import Final, NamedTuple
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Final, get_args
 
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -20,21 +21,21 @@ from prometheus_client.core import (
     Metric,
 )
 from prometheus_client.exposition import choose_encoder
+from prometheus_client.process_collector import ProcessCollector
 from starlette.applications import Starlette
-from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from cursus.broker.membership import Members
-from cursus.broker.partition import Key
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
-from cursus.formats import timestamps
+from cursus.broker.upkeep import Upkeep, Work
 from cursus.server.clients import Clients
-from cursus.server.readiness import Phase, Readiness, free_space
-from cursus.server.services import Services
-from cursus.server.tally import BUCKETS, Tally
+from cursus.server.disk_usage import DiskUsage, Usage
+from cursus.server.metric_rows import rows_of
+from cursus.server.readiness import Phase, Readiness
+from cursus.server.tally import BUCKETS, Durations, Tally
+from cursus.wire.frame import Command
 
 #: Every metric of the broker with its meaning.
 METRICS: Final[Mapping[str, str]] = {
@@ -60,6 +61,9 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_consumer_group_members": "Members of a group.",
     "cursus_consumer_group_generation": "Generation of a group. Each rebalance increases it.",
     "cursus_consumer_group_assigned_partitions": "Partitions that are assigned to a member.",
+    "cursus_consumer_group_unread_partitions": "Partitions that were added to the topic after the "
+    "group was registered. The group does not read them.",
+    "cursus_consumer_group_observation_failures": "Scrapes that did not find the topic of a group.",
     "cursus_consumer_group_coordinator_up": "Always 1, because this broker coordinates all groups.",
     "cursus_consumer_group_last_activity_timestamp_seconds": "Unix time of the last registration, "
     "rebalance or heartbeat, or 0 if there was none since startup.",
@@ -67,7 +71,7 @@ METRICS: Final[Mapping[str, str]] = {
     "0 if there was none since startup.",
     "cursus_consumer_group_state": "1 for the current state of a group, which is stable or empty.",
     "cursus_consumer_group_committed_offset": "Committed offset, or 0 if there is none.",
-    "cursus_consumer_group_lag": "Records after the committed offset.",
+    "cursus_consumer_group_lag": "Offsets that are still in the log after the committed offset.",
     "cursus_consumer_group_offset_out_of_range": "1 when the committed offset is not in the log.",
     "cursus_transactions": "Transactional ids by state.",
     "cursus_transactions_expired": "Expired transactional ids whose epoch is still kept.",
@@ -75,31 +79,48 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_transaction_oldest_active_seconds": "Age of the oldest open or committing transaction.",
     "cursus_transaction_retained_bytes": "Size of the last state of all transactional ids.",
     "cursus_streams_active": "Streams that are open.",
+    "cursus_storage_handlers": "Partitions whose files are open.",
+    "cursus_storage_segments": "Segments of all partitions, including the active ones.",
+    "cursus_storage_bytes": "Size of the logs and indexes of partitions with records. An index "
+    "counts with its full size, although it occupies less space.",
+    "cursus_storage_pending_writes": "Records that are waiting for the disk.",
+    "cursus_storage_active_readers": "Reads of logs that are in progress.",
+    "cursus_storage_stat_failures": "Files whose size this scrape could not read.",
+    "cursus_storage_unwritable_partitions": "Partitions that refuse writes, because a write has "
+    "failed or their files cannot be opened.",
+    "cursus_storage_maintenance_failures": "Maintenance tasks whose last run failed, by kind.",
+    "cursus_broker_log_compaction_runs": "Compaction passes over partitions with closed segments.",
+    "cursus_storage_filesystem_refused_writes": "Writes that were refused for lack of free space.",
+    "cursus_storage_filesystem_total_bytes": "Size of the disk with the log directory.",
     "cursus_storage_filesystem_free_bytes": "Free bytes of the disk with the log directory.",
     "cursus_storage_filesystem_headroom_ready": "1 while there is enough free space for writes.",
     "cursus_distribution_enabled": "Always 0, because this broker is not part of a cluster.",
     "cursus_broker_client_connections": "Connections since startup.",
     "cursus_broker_client_connections_active": "Connections that are open.",
+    "cursus_broker_client_connections_limit": "Connections that can be open at the same time.",
+    "cursus_broker_slow_client_disconnects": "Clients that were disconnected, because their slow "
+    "request or answer occupied memory that others needed.",
     "cursus_broker_commands": "Commands that were answered.",
     "cursus_broker_command_errors": "Commands that were refused, by the code of the error.",
     "cursus_broker_command_duration_seconds": "Time from a request to its answer.",
     "cursus_broker_publish_acknowledgements": "Answers to PUBLISH, by acks.",
     "cursus_broker_client_response_write_failures": "Answers that could not be sent.",
-    "cursus_broker_requests_inflight": "Requests that are being received.",
+    "cursus_broker_requests_inflight": "Large requests that have arrived and are being decoded.",
     "cursus_broker_request_bytes_inflight": "Memory for requests, in bytes.",
     "cursus_broker_request_admission_waiters": "Connections whose request is delayed by a limit.",
-    "cursus_broker_request_admission_rejections": "Requests that exceed the limit on their own.",
+    "cursus_broker_request_admission_rejections": "Requests that exceed the limit on their own "
+    "(bytes), or whose client left while they were delayed (context).",
     "broker_messages_processed": "Records that were accepted.",
+    "broker_message_latency_seconds": "Time from a PUBLISH to its answer.",
+    "broker_seqnum_gap": "Requests that were refused, because they skipped a sequence number.",
+    "broker_seqnum_duplicate": "Repeated records that were not added again.",
     "cursus_wire_protocol_failures": "Connections that broke the protocol.",
     "cursus_wire_decompression_rejections": "Payloads that could not be decompressed.",
-}
-_OF_MEMBERS: Final[Mapping[str, Callable[[Members], float]]] = {
-    "members": lambda group: len(group.by_id),
-    "generation": lambda group: group.generation,
-    "assigned_partitions": lambda group: group.partitions if group.by_id else 0,
-    "coordinator_up": lambda _: 1,
-    "last_activity_timestamp_seconds": lambda group: _unix_seconds(group.last_activity),
-    "last_rebalance_timestamp_seconds": lambda group: _unix_seconds(group.rebalanced),
+    "process_cpu_seconds": "Processor time of the broker.",
+    "process_resident_memory_bytes": "Memory of the broker.",
+    "process_open_fds": "Open file descriptors.",
+    "process_max_fds": "Limit of open file descriptors.",
+    "process_start_time_seconds": "Unix time at which the broker was started.",
 }
 _STATES: Final = ("open", "committing", "committed", "aborted")
 
@@ -124,40 +145,19 @@ def _total(name: str, value: float) -> CounterMetricFamily:
     return found
 
 
-#: Log start, high watermark and next offset of each partition.
-Offsets = Mapping[Key, tuple[int, int, int]]
-
-
-async def offsets_of(storage: Storage) -> Offsets:
-    """Return the offsets of every partition.
-
-    There can be many partitions, so this function pauses regularly to let other tasks run.
-    """
-    found = {}
-    for number, key in enumerate(list(storage.topics.declared())):
-        found[key] = storage.topics.offsets(key)
-        if not number % 1000:
-            await asyncio.sleep(0)
-    return found
-
-
-def collect(
-    readiness: Readiness, runtime: Runtime, clients: Clients | None, offsets: Offsets
-) -> Iterator[Metric]:
-    """Yield the current values of all metrics except those of committed offsets."""
+def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> Iterator[Metric]:
+    """Yield the metrics whose number does not depend on the number of partitions and groups."""
     yield _number("cursus_broker_ready", readiness.ready)
     yield from _recovery(readiness, runtime)
     yield _number("cursus_distribution_enabled", 0)
     if runtime.storage is not None:
-        yield from _storage(runtime.storage, offsets)
-    if readiness.services is not None:
-        free, minimum = free_space(readiness.services)
-        yield _number("cursus_storage_filesystem_free_bytes", free)
-        yield _number("cursus_storage_filesystem_headroom_ready", free >= minimum)
-        yield _number("cursus_streams_active", len(readiness.services.streams))
-        yield from _members(readiness.services)
+        yield from _storage(runtime.storage)
+    if runtime.upkeep is not None:
+        yield from _upkeep(runtime.upkeep)
     if clients is not None:
+        yield _number("cursus_streams_active", len(clients.services.streams))
         yield from _traffic(clients.tally, clients)
+        yield from _sequences(clients.tally, clients.services.storage)
 
 
 def _recovery(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
@@ -188,24 +188,41 @@ def _recovery(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
     yield _number("cursus_transaction_recovery_ready", readiness.phase is Phase.SERVING)
 
 
-def _storage(storage: Storage, offsets: Offsets) -> Iterator[Metric]:
+def _storage(storage: Storage) -> Iterator[Metric]:
     definitions, manifest = storage.topics.definitions, storage.lifecycle.manifest
     yield _number("cursus_broker_topics", len(definitions))
     yield _number("cursus_broker_partitions", sum(d.partitions for d in definitions.values()))
     warning = manifest.durability_warning is not None
     yield _number("cursus_topic_metadata_durability_warning", warning)
     yield _total("cursus_topic_metadata_durability_warnings", manifest.durability_warnings)
-    labels = ["topic", "partition"]
-    start = _gauge("cursus_partition_log_start_offset", labels)
-    end = _gauge("cursus_partition_log_end_offset", labels)
-    high = _gauge("cursus_partition_high_watermark", labels)
-    for (topic, partition), (first, durable, following) in offsets.items():
-        values = [topic, str(partition)]
-        start.add_metric(values, first)
-        high.add_metric(values, durable)
-        end.add_metric(values, following)
-    yield from (start, end, high)
+    yield _number("cursus_storage_handlers", len(storage.open_logs.holding))
+    with suppress(OSError):  # the next metric reports that the free space cannot be read
+        files, log_dir = storage.machine.files, storage.log_dir
+        yield _number("cursus_storage_filesystem_free_bytes", files.free_bytes(log_dir))
+        yield _number("cursus_storage_filesystem_total_bytes", files.total_bytes(log_dir))
+    yield _number("cursus_storage_filesystem_headroom_ready", storage.space.shortage() is None)
+    yield _total("cursus_storage_filesystem_refused_writes", storage.space.refusals)
     yield from _transactions(storage)
+
+
+def _usage(usage: Usage) -> Iterator[Metric]:
+    for name, value in asdict(usage).items():
+        yield _number(f"cursus_storage_{name}", value)
+
+
+def _upkeep(upkeep: Upkeep) -> Iterator[Metric]:
+    failing = Counter[str](failure.work for failure in upkeep.failures.values())
+    failures = _gauge("cursus_storage_maintenance_failures", ["work"])
+    for work in get_args(Work):
+        failures.add_metric([work], failing[work])
+    yield failures
+    runs = _counter("cursus_broker_log_compaction_runs", ["result", "reason"])
+    runs.add_metric(["completed", "none"], upkeep.counts["compaction", "rewritten"])
+    runs.add_metric(["error", "none"], upkeep.counts["compaction", "failed"])
+    for (work, outcome), count in sorted(upkeep.counts.items()):
+        if work == "compaction" and outcome not in {"rewritten", "failed"}:
+            runs.add_metric(["skipped", outcome], count)
+    yield runs
 
 
 def _transactions(storage: Storage) -> Iterator[Metric]:
@@ -222,63 +239,12 @@ def _transactions(storage: Storage) -> Iterator[Metric]:
     yield _number("cursus_transaction_retained_bytes", journal.live_bytes)
 
 
-def _members(services: Services) -> Iterator[Metric]:
-    groups = {
-        (group.topic, name): services.members.of(group)
-        for name, group in services.storage.groups.states.items()
-    }
-    for name, value in _OF_MEMBERS.items():
-        gauge = _gauge(f"cursus_consumer_group_{name}", ["topic", "group"])
-        for labels, members in groups.items():
-            gauge.add_metric(labels, value(members))
-        yield gauge
-    state = _gauge("cursus_consumer_group_state", ["topic", "group", "state"])
-    for labels, members in groups.items():
-        state.add_metric([*labels, "stable"], bool(members.by_id))
-        state.add_metric([*labels, "empty"], not members.by_id)
-    yield state
-
-
-def _unix_seconds(moment: int) -> float:
-    return (moment - timestamps.from_unix_ns(0)) / 1e9 if moment else 0
-
-
-class _Commits(NamedTuple):
-    """A copy of the offsets of a group. The first ``partitions`` have a lag without a commit."""
-
-    group: str
-    topic: str
-    partitions: int
-    offsets: dict[int, int]
-
-
-def _commits(storage: Storage) -> Iterator[_Commits]:
-    for name, group in storage.groups.states.items():
-        own = storage.topics.definitions.get(group.topic)
-        for topic, offsets in {group.topic: {}, **group.offsets}.items():
-            yield _Commits(name, topic, own.partitions if own else 0, dict(offsets))
-
-
-def _groups(commits: Iterable[_Commits], logs: Offsets) -> Iterator[Metric]:
-    """Runs in the thread that writes the page, because it can create millions of samples."""
-    labels = ["group", "topic", "partition"]
-    committed = _gauge("cursus_consumer_group_committed_offset", labels)
-    lag = _gauge("cursus_consumer_group_lag", labels)
-    outside = _gauge("cursus_consumer_group_offset_out_of_range", labels)
-    for name, topic, partitions, offsets in commits:
-        for number, offset in (dict.fromkeys(range(partitions), 0) | offsets).items():
-            values = [name, topic, str(number)]
-            committed.add_metric(values, offset)
-            if (topic, number) in logs:
-                first, durable, _ = logs[topic, number]
-                lag.add_metric(values, max(durable - offset, 0))
-                outside.add_metric(values, not first <= offset <= durable)
-    yield from (committed, lag, outside)
-
-
 def _traffic(tally: Tally, clients: Clients) -> Iterator[Metric]:
     yield _total("cursus_broker_client_connections", tally.connections)
     yield _number("cursus_broker_client_connections_active", len(clients))
+    limit = clients.services.config.max_client_connections
+    yield _number("cursus_broker_client_connections_limit", limit)
+    yield _by_label("cursus_broker_slow_client_disconnects", "during", tally.too_slow)
     commands = _counter("cursus_broker_commands", ["command", "result"])
     errors = _counter("cursus_broker_command_errors", ["command", "code"])
     for (command, code), count in sorted(tally.commands.items()):
@@ -289,18 +255,10 @@ def _traffic(tally: Tally, clients: Clients) -> Iterator[Metric]:
         commands.add_metric([command.name, "ok"], good)
         commands.add_metric([command.name, "error"], sum(found.counts) - good)
     yield from (commands, errors)
-    durations = HistogramMetricFamily(
-        "cursus_broker_command_duration_seconds",
-        METRICS["cursus_broker_command_duration_seconds"],
-        labels=["command"],
-    )
-    for command, found in sorted(tally.durations.items()):
-        seen, buckets = 0, []
-        for end, count in zip((*BUCKETS, float("inf")), found.counts, strict=True):
-            seen += count
-            buckets.append(("+Inf" if end == float("inf") else str(end), float(seen)))
-        durations.add_metric([command.name], buckets, found.sum)
-    yield durations
+    by_command = [([command.name], found) for command, found in sorted(tally.durations.items())]
+    yield _histogram("cursus_broker_command_duration_seconds", ["command"], by_command)
+    published = tally.durations.get(Command.PUBLISH, Durations())
+    yield _histogram("broker_message_latency_seconds", [], [([], published)])
     yield _by_label("cursus_broker_client_response_write_failures", "reason", tally.write_failures)
     yield _by_label("cursus_wire_protocol_failures", "reason", tally.protocol_failures)
     rejected = tally.protocol_failures["decompression_rejected"]
@@ -312,10 +270,34 @@ def _traffic(tally: Tally, clients: Clients) -> Iterator[Metric]:
     yield _total("broker_messages_processed", tally.records)
     admission = clients.admission
     yield _number("cursus_broker_requests_inflight", admission.requests)
-    yield _number("cursus_broker_request_bytes_inflight", admission.bytes)
+    yield _number("cursus_broker_request_bytes_inflight", admission.bytes + admission.arriving)
     yield _number("cursus_broker_request_admission_waiters", admission.waiting)
-    rejections = {"bytes": admission.rejected}
+    rejections = {"bytes": admission.rejected, "context": admission.abandoned}
     yield _by_label("cursus_broker_request_admission_rejections", "reason", rejections)
+
+
+def _sequences(tally: Tally, storage: Storage) -> Iterator[Metric]:
+    tally.keep_topics(storage.topics.definitions)
+    gaps = _counter("broker_seqnum_gap", ["topic", "partition", "producer_id"])
+    for (topic, partition, producer), count in tally.gaps.items():
+        gaps.add_metric([topic, str(partition), producer], count)
+    duplicates = _counter("broker_seqnum_duplicate", ["topic", "partition"])
+    for (topic, partition), count in tally.duplicates.items():
+        duplicates.add_metric([topic, str(partition)], count)
+    yield from (gaps, duplicates)
+
+
+def _histogram(
+    name: str, labels: Sequence[str], series: Iterable[tuple[list[str], Durations]]
+) -> HistogramMetricFamily:
+    histogram = HistogramMetricFamily(name, METRICS[name], labels=labels)
+    for values, found in series:
+        seen, buckets = 0, []
+        for end, count in zip((*map(str, BUCKETS), "+Inf"), found.counts, strict=True):
+            seen += count
+            buckets.append((end, float(seen)))
+        histogram.add_metric(values, buckets, found.sum)
+    return histogram
 
 
 def _by_label(name: str, label: str, counts: Mapping[str, int]) -> CounterMetricFamily:
@@ -336,19 +318,48 @@ class _Collected:
         return self._metrics
 
 
+class _Page:
+    """The metrics of a broker, and what one scrape keeps for the next one."""
+
+    def __init__(
+        self, readiness: Readiness, runtime: Runtime, clients: Callable[[], Clients | None]
+    ) -> None:
+        self._readiness = readiness
+        self._runtime = runtime
+        self._clients = clients
+        self._usage = DiskUsage(runtime.storage) if runtime.storage is not None else None
+        self._process = ProcessCollector(registry=None)
+        self._without_topic: dict[tuple[str, str], int] = {}
+
+    async def respond(self, request: Request) -> Response:
+        """Answer a scrape."""
+        encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        storage, rows = self._runtime.storage, None
+        found = [metric for metric in self._process.collect() if metric.name in METRICS]
+        if storage is not None and self._usage is not None:
+            found += _usage(await self._usage.measure())
+            rows = await rows_of(storage, self._readiness.services)
+            found.append(self._observation_failures(rows.without_topic))
+        found += collect(self._readiness, self._runtime, self._clients())
+
+        async def pieces() -> AsyncIterator[bytes]:
+            if rows is not None:
+                async for piece in rows.text(METRICS):
+                    yield piece
+            yield encode(_Collected(found))  # last, because OpenMetrics has a line at the end
+
+        return StreamingResponse(pieces(), headers={"Content-Type": content_type})
+
+    def _observation_failures(self, groups: Iterable[tuple[str, str]]) -> Metric:
+        self._without_topic = {key: self._without_topic.get(key, 0) + 1 for key in groups}
+        found = _counter("cursus_consumer_group_observation_failures", ["topic", "group", "reason"])
+        for key, count in self._without_topic.items():
+            found.add_metric([*key, "topic_lookup"], count)
+        return found
+
+
 def application(
     readiness: Readiness, runtime: Runtime, clients: Callable[[], Clients | None]
 ) -> Starlette:
     """Create the application with the metrics page. Every other path returns 404."""
-
-    async def metrics(request: Request) -> Response:
-        encode, content_type = choose_encoder(request.headers.get("accept", ""))
-        storage = runtime.storage
-        offsets = await offsets_of(storage) if storage is not None else {}
-        found: Iterable[Metric] = list(collect(readiness, runtime, clients(), offsets))
-        if storage is not None:
-            found = chain(found, _groups(list(_commits(storage)), offsets))
-        body = await run_in_threadpool(encode, _Collected(found))
-        return Response(body, headers={"Content-Type": content_type})
-
-    return Starlette(routes=[Route("/metrics", metrics)])
+    return Starlette(routes=[Route("/metrics", _Page(readiness, runtime, clients).respond)])

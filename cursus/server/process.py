@@ -23,6 +23,7 @@ import logging
 import os
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -31,11 +32,12 @@ from cursus.broker.runtime import Progress, Runtime
 from cursus.evidence.walk import LogDirectoryError
 from cursus.formats.terminal import counted
 from cursus.replay.verdict_text import headline, page, signs_of_loss
-from cursus.server import health, interpreter, listener, metrics
+from cursus.server import health, interpreter, listener, logs, metrics
 from cursus.server.clients import Clients
 from cursus.server.http import HttpServer
 from cursus.server.readiness import Phase, Readiness
-from cursus.server.serving import Serving, storage_settings
+from cursus.server.reload import Reloader
+from cursus.server.serving import Serving, storage_settings, within_descriptors
 from cursus.server.tls import Certificate
 from cursus.settings.load import Loaded, shown
 from cursus.storage.errors import StoreError
@@ -53,9 +55,15 @@ class FatalError(Exception):
 
 
 class Process:
-    """The broker of this process."""
+    """The broker of this process. After SIGHUP, ``load_again`` returns the new configuration."""
 
-    def __init__(self, loaded: Loaded, certificate: Certificate) -> None:
+    def __init__(
+        self,
+        loaded: Loaded,
+        certificate: Certificate,
+        load_again: Callable[[], Loaded] | None = None,
+    ) -> None:
+        self._reloader = Reloader(loaded.config, certificate, load_again)
         self.config = loaded.config
         self._loaded = loaded
         self.readiness = Readiness()
@@ -74,8 +82,9 @@ class Process:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._stop.set)
-        loop.add_signal_handler(signal.SIGHUP, self._certificate.reload)
+        loop.add_signal_handler(signal.SIGHUP, lambda: self._reloader.reload(self._clients()))
         self._say_configuration()
+        self.config = within_descriptors(self.config)
         try:
             await self._start(loop)
             self.settled.set()
@@ -191,6 +200,7 @@ class Process:
         except OSError as error:
             raise self._unbound("client listener", self.config.broker_port, error) from error
         await self._serve_metrics(runtime)
+        self._reloader.apply_users(serving.clients)  # SIGHUP can arrive during the startup
         serving.accept(lambda: self._certificate.context)
         self.readiness.accepting = lambda: serving.failure
         self.readiness.services = serving.services
@@ -259,15 +269,14 @@ async def _first(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
 
-def run(loaded: Loaded, certificate: Certificate) -> int:
+def run(
+    loaded: Loaded, certificate: Certificate, load_again: Callable[[], Loaded] | None = None
+) -> int:
     """Run a broker until a signal stops it. Return the exit status."""
+    logs.set_up(loaded.config.log_level, loaded.config.log_format)
     try:
-        interpreter.run(_run(loaded, certificate))
+        interpreter.run(Process(loaded, certificate, load_again).run())
     except FatalError as error:
         log.critical("%s", error)
         return 1
     return 0
-
-
-async def _run(loaded: Loaded, certificate: Certificate) -> None:
-    await Process(loaded, certificate).run()

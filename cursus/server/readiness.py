@@ -5,7 +5,6 @@ Source: docs/spec/broker.md, sections 2.4, 4 and 9.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from enum import Enum
 from typing import Final
@@ -99,20 +98,10 @@ def _storage_problems(services: Services) -> Iterator[str]:
                 f"storage handler {topic}_{number} is not writable: "
                 f"disk handler write unavailable until restart: {cause}"
             )
-    free, minimum = free_space(services)
-    if free < minimum:
-        yield f"insufficient filesystem headroom: free={free} required={minimum}"
-
-
-def free_space(services: Services) -> tuple[int, int]:
-    """Return the free space on the disk and the required minimum, both in bytes."""
-    config, files = services.config, services.storage.machine.files
-    try:
-        free, total = files.free_bytes(config.log_dir), files.total_bytes(config.log_dir)
-    except OSError:
-        return 0, 1
-    share = math.ceil(total * config.storage_min_free_percent / 100)
-    return free, max(config.storage_min_free_bytes, share)
+        elif (stalled := partition.log.stalled) is not None:
+            yield stalled
+    if (shortage := services.storage.space.shortage()) is not None:
+        yield shortage
 
 
 def _manifest_problems(services: Services) -> Iterator[str]:

@@ -44,6 +44,22 @@ class Security:
         self._failures: dict[str, tuple[int, float]] = {}
         self._users = {user.principal: user for user in config.sasl_users}
 
+    @property
+    def users(self) -> Iterable[User]:
+        """The users who can log in."""
+        return self._users.values()
+
+    def replace_users(self, users: Iterable[User]) -> set[str]:
+        """Use other users. Return the principals who have lost their token or a permission."""
+        old, self._users = self._users, {user.principal: user for user in users}
+        return {
+            name
+            for name, was in old.items()
+            if (now := self._users.get(name)) is None
+            or now.token != was.token
+            or not all(allows(now, permission) for permission in was.permissions)
+        }
+
     def log_in(self, session: Session, principal: str, token: str) -> None:
         """Log in a client, or refuse the login with ``authentication_failed``."""
         user = self._users.get(principal) if self.enabled else None

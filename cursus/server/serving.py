@@ -7,6 +7,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from random import SystemRandom
 from typing import Final, Self
@@ -21,6 +22,7 @@ from cursus.server.clients import Clients
 from cursus.server.connection import Connection
 from cursus.server.services import Services
 from cursus.settings.table import SETTINGS, Config, StaticGroup
+from cursus.storage import descriptors
 from cursus.storage.door import ThreadDoor
 from cursus.storage.errors import StoreError
 
@@ -55,6 +57,7 @@ class Serving:
         try:
             services = Services(config, storage, loop, coders, SystemRandom())
             _warn_of_deleting_topics(config, storage)
+            services.warnings.check_all_offsets()
             await register_static_groups(services)
             return cls(services, listener.bind(config.broker_port, config.host), coders)
         except BaseException:
@@ -96,7 +99,27 @@ def storage_settings(config: Config) -> Settings:
     values["min_free_percent"] = config.storage_min_free_percent
     found = Settings.from_settings(values)
     defaults = {"replication_factor": config.default_replication_factor, **found.topic_defaults}
-    return Settings(found.log, found.startup, defaults, found.upkeep)
+    logs = descriptors.shares(descriptors.limit(), config.max_client_connections).logs
+    return Settings(found.log, found.startup, defaults, found.upkeep, logs)
+
+
+def within_descriptors(config: Config) -> Config:
+    """Lower the number of connections, with a warning, if the process has too few descriptors."""
+    limit, wanted = descriptors.limit(), config.max_client_connections
+    clients = descriptors.shares(limit, wanted).clients
+    if clients == wanted:
+        return config
+    log.warning(
+        "the limit of %d open files permits only %d client connections; for "
+        "max_client_connections=%d, raise it to at least %d (LimitNOFILE or ulimit -n)",
+        limit,
+        clients,
+        wanted,
+        descriptors.needed_for(wanted),
+    )
+    # Streams must leave connections for heartbeats and commits.
+    streams = min(config.max_stream_connections, max(clients - 16, 1))
+    return replace(config, max_client_connections=clients, max_stream_connections=streams)
 
 
 def _warn_of_deleting_topics(config: Config, storage: Storage) -> None:

@@ -20,15 +20,14 @@ class Certificate:
     """The TLS context for new connections, or ``None`` without TLS."""
 
     def __init__(self, config: Config) -> None:
-        self._config = config
         self.context = context(config) if config.use_tls else None
 
-    def reload(self) -> None:
+    def reload(self, config: Config) -> None:
         """Read the certificate and the key again."""
         if self.context is None:
             return
         try:
-            self.context = context(self._config)
+            self.context = context(config)
         except ConfigError as error:
             log.error("the old certificate stays in use: %s", error)
         else:

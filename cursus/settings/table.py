@@ -158,6 +158,14 @@ class Config:
         correct=_one_of(LOG_LEVELS),
         json_key="log_level",
     )
+    log_format: str = _of(
+        "text",
+        "Format of the log lines: text, or json for one JSON object on each line.",
+        "--log-format",
+        "LOG_FORMAT",
+        correct=_one_of(("text", "json")),
+        json_key="log_format",
+    )
     shutdown_timeout_ms: int = _count(60_000, "Time limit in milliseconds for a shutdown.")
 
     # -- storage

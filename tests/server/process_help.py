@@ -8,7 +8,9 @@ import os
 import signal
 import socket
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import closing
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -32,15 +34,17 @@ class Answer:
         return json.loads(self.body)
 
 
+def fetch(port: int, path: str, method: str = "GET", **headers: str) -> Answer:
+    """Ask over HTTP, and wait for the answer."""
+    with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request(method, path, headers=headers)
+        found = connection.getresponse()
+        return Answer(found.status, {k.lower(): v for k, v in found.getheaders()}, found.read())
+
+
 async def get(port: int, path: str, method: str = "GET") -> Answer:
-    """Ask over HTTP."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(f"{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
-    head, _, body = (await reader.read()).partition(b"\r\n\r\n")
-    writer.close()
-    first, *lines = head.decode().split("\r\n")
-    headers = dict(line.split(": ", 1) for line in lines)
-    return Answer(int(first.split()[1]), {k.lower(): v for k, v in headers.items()}, body)
+    """Ask a broker that runs on this event loop."""
+    return await asyncio.to_thread(fetch, port, path, method)
 
 
 def is_open(port: int) -> bool:

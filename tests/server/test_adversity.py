@@ -108,8 +108,8 @@ def test_a_frame_has_its_own_time_after_an_idle_period(
     with RunningBroker(tmp_path / "logs", transport=transport) as broker, broker.client() as client:
         look(broker, 100)
         header, _ = client.wire.request(Command.PUBLISH, batch(bytes(10_000)))[1]
-        client.socket.sendall(header)
-        wait_for(lambda: broker.serving.clients.admission.bytes)
+        client.socket.sendall(header + b"x")
+        wait_for(lambda: broker.serving.clients.admission.arriving)
         look(broker, 100 + seconds)
         with broker.client():
             assert len(broker.serving.clients) == connections

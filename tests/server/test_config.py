@@ -18,6 +18,7 @@ _SPECIAL = {
     "log_level": ("debug", "error"),
     "log_cleanup_policy": ("compact", "delete,compact"),
     "sasl_users": ("a:t:group", "b:t:admin"),
+    "log_format": ("json", "text"),
     "log_index_size_bytes": ("2000000", "3000000"),
 }
 #: What other settings depend on: times, numbers of connections, files and users.

@@ -30,11 +30,11 @@ def test_clients_that_announce_much_and_send_nothing_stop_nobody(
         for client in silent:
             client.socket.sendall(header)
         admission = broker.serving.clients.admission
-        wait_for(lambda: admission.waiting == 59)
-        assert admission.bytes == 128 << 20
+        wait_for(lambda: len(broker.serving.clients) == 60)
         with broker.client() as client:
             client.ask("CREATE", topic="orders")
-            client.ask("PUBLISH", topic="orders", producerId="p", message="small requests go on")
+            client.ask("PUBLISH", topic="orders", producerId="p", message="x" * (16 << 20))
+        assert (admission.bytes, admission.arriving, admission.waiting) == (0, 0, 0)
         for client in silent:
             client.close()
         wait_for(lambda: (admission.bytes, admission.requests) == (0, 0))

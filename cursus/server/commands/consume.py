@@ -29,6 +29,7 @@ from cursus.server.security import may_use
 from cursus.server.services import Services, require_access
 from cursus.server.session import CursorKey, Session
 from cursus.storage.errors import StoreError
+from cursus.storage.raw_reading import LargeRecordError
 from cursus.wire.arguments import signed, unsigned
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.errors import WireError
@@ -171,6 +172,8 @@ def start_offset(services: Services, wanted: Wanted, partition: Partition, curso
     group = services.storage.groups.get(wanted.group)
     topic, number = partition.key
     committed = group.offsets.get(topic, {}).get(number) if group is not None else None
+    if committed is not None and committed > partition.log.next:
+        services.warnings.check_offset(wanted.group, topic, number, committed)
     if committed is None and wanted.offset is None and not cursor:
         return partition.log.hwm if wanted.latest else 0
     return max(committed or 0, wanted.offset or 0, cursor)
@@ -193,10 +196,11 @@ async def consume(call: Call) -> Payload:
     ]
     longest_ms = _WAITING_SHARE * services.config.client_request_timeout_ms
     deadline = services.loop.time() + min(wait_ms or 0, longest_ms) / 1000
+    least = 0
     with Watch(services.loop, session, partitions) as watch:
         while True:
             watch.clear()
-            room = await take_room(services, wanted.bytes)
+            room = await take_room(services, wanted.bytes, least)
             try:
                 found = await _read(services, wanted, partitions, offsets, room)
                 records = sum(item.records for item in found)
@@ -205,6 +209,9 @@ async def consume(call: Call) -> Payload:
                         require_readable(services, session, partition)
                     answer = await _encoded(services, wanted, found)
                     break
+            except LargeRecordError as error:
+                least = error.handled()
+                continue
             finally:
                 services.responses.give_back(room)
             offsets = [item.next for item in found]
@@ -275,13 +282,18 @@ class Watch:
             timer.cancel()
 
 
-async def take_room(services: Services, wanted: int) -> int:
-    """Reserve memory for an answer: the requested size, or less if little memory is available."""
+async def take_room(services: Services, wanted: int, least: int = 0) -> int:
+    """Reserve memory for an answer: the requested size, or less if little memory is available.
+
+    ``least`` is the size of the first record, if that is known to be large.
+    """
+    least, responses = max(least, USUAL_BYTES), services.responses
     for size in (wanted, wanted // 4, wanted // 16):
-        if size >= USUAL_BYTES and services.responses.take(size):
+        # A fetch that could be smaller leaves as much for other fetches as it takes.
+        if size > least and responses.has_room_for(2 * size) and responses.take(size):
             return size
-    await services.responses.wait_for(USUAL_BYTES)
-    return USUAL_BYTES
+    await responses.wait_for(least)
+    return least
 
 
 async def _read(
@@ -306,11 +318,18 @@ async def _read(
         at = (turn + step) % count
         if records <= 0 or room <= 0:
             break
-        page = await fetch_page(
-            services, partitions[at], offsets[at], wanted.committed, records, room
-        )
+        try:
+            page = await fetch_page(
+                services, partitions[at], offsets[at], wanted.committed, records, room
+            )
+        except LargeRecordError:
+            if records < wanted.records:
+                break  # only the first record of an answer may exceed the limit
+            if count > 1:  # the second attempt must begin with the same partition
+                _remember(services.pattern_turns, reader, turn + step)
+            raise
         if records < wanted.records and page.size > room:
-            break  # only the first record of an answer may exceed the limit
+            break
         found[at] = page
         records -= page.records
         room -= page.size
@@ -325,7 +344,10 @@ async def fetch_page(
     records: int,
     room: int,
 ) -> Fetched:
-    """Read records of one partition, or none if ``offset`` is above the high watermark."""
+    """Read records of one partition, or none if ``offset`` is above the high watermark.
+
+    Raises :class:`LargeRecordError` if the first record needs more than ``room``.
+    """
     log = partition.log
     if offset > log.hwm:
         return Fetched([], offset)
@@ -339,6 +361,7 @@ async def fetch_page(
             committed=committed,
             max_records=records,
             max_bytes=room,
+            strict=True,
         )
     except StoreError as error:
         if error.code == "offset_out_of_range":

@@ -330,6 +330,8 @@ def _committed(
         accepted = call.services.storage.commit_offsets(group, topic, offsets)
     except (StoreError, FormatError) as error:
         return _failure(error)
+    for partition, offset in offsets.items():
+        call.services.warnings.check_offset(group, topic, partition, offset)
     return AfterDisk(accepted, answer, _failure)
 
 

@@ -35,7 +35,7 @@ from cursus.server.calls import Call
 from cursus.server.services import Services, require_access
 from cursus.server.session import Session
 from cursus.storage.errors import StoreError, UnwritableError, WriteFailedError
-from cursus.wire.arguments import signed, unsigned
+from cursus.wire.arguments import sent_acks, signed, unsigned
 from cursus.wire.batch import BatchHead, decode_head
 from cursus.wire.error_codes import ErrorClass
 from cursus.wire.error_reply import ErrorReply
@@ -59,7 +59,7 @@ _ACKS: Final = {"": "1", "0": "0", "1": "1", "all": "all", "-1": "all"}
 _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transaction_marker")
 #: Error codes of temporary storage problems. The same request may succeed later
 #: (docs/spec/README.md, decision 86).
-_PASSING: Final = frozenset({"insufficient_disk_space", "storage_closed"})
+_PASSING: Final = frozenset({"insufficient_disk_space", "partition_open_failed", "storage_closed"})
 
 
 # -- one record ----------------------------------------------------------------------------
@@ -73,7 +73,7 @@ def publish(call: Call) -> Outcome:
     producer = given("producerId") or call.need("producerId", "missing_producer_id")
     _check_target(topic, producer)
     idempotent = _flag(text) if (text := given("isIdempotent")) else False
-    acks = _acks(text) if (text := given("acks")) else "1"
+    acks = _acks(text) if (text := sent_acks(call.payload)) else "1"
     sequence = _sequence(text) if (text := given("seqNum")) else 0
     epoch = _epoch(text) if (text := given("epoch")) else 0
     partition = partition_number(text) if (text := given("partition")) else -1
@@ -338,8 +338,12 @@ def _added(
         accepted = services.storage.publish(definition.name, partition, batch, idempotent=forced)
     except (StoreError, FormatError) as error:
         services.tally.acknowledged[acks, "failure"] += 1
+        if isinstance(error, StoreError) and error.code == "sequence_gap":
+            services.tally.gap(definition.name, partition, str(error.detail["producer"]))
         return _failure(acks, error)
     services.tally.records += len(batch)
+    if repeated := len(batch) - len(accepted.offsets):
+        services.tally.duplicates[definition.name, partition] += repeated
     # If too many records are waiting for the disk, even a client with acks 0 has to wait.
     if acks == "0" and accepted.log.next - accepted.log.hwm <= _UNWATCHED:
         services.tally.acknowledged[acks, "success"] += 1

@@ -31,6 +31,8 @@ from cursus.server.commands.consume import (
 from cursus.server.services import Services
 from cursus.server.session import Session
 from cursus.storage.errors import StoreError
+from cursus.storage.raw_reading import LargeRecordError
+from cursus.wire.frame import Payload
 
 #: Existing clients wait 5 seconds for a frame.
 KEEP_ALIVE_SECONDS: Final = 4.0
@@ -110,33 +112,44 @@ class Stream:
         await outlet.end(text.encode(), _SHORT_SECONDS)
 
     async def _send_all(self, outlet: Outlet) -> None:
-        loop, wanted = self._services.loop, self._wanted
+        loop = self._services.loop
         tick = loop.time() + KEEP_ALIVE_SECONDS
         while not self._ends and not self._partition.log.closed:
             self._watch.clear()
-            room = await take_room(self._services, wanted.bytes)
-            try:
-                found = await fetch_page(
-                    self._services,
-                    self._partition,
-                    self._position,
-                    wanted.committed,
-                    wanted.records,
-                    room,
-                )
-                require_readable(self._services, self._session, self._partition)
-                topic = wanted.topic
-                if found.records:
-                    batch = await encoded_batch(self._services, topic, wanted.partition, found.runs)
-            finally:
-                self._services.responses.give_back(room)
-            self._position = found.next
-            if found.records:
-                await outlet.send(batch, _DATA_SECONDS)
-                del batch  # an idle stream must not keep this memory
-                self.offset = found.runs[-1].last_offset + 1
+            if await self._send_page(outlet):
                 continue
             if loop.time() >= tick:
                 tick = loop.time() + KEEP_ALIVE_SECONDS
                 await outlet.send(b"", _SHORT_SECONDS)
             await self._watch.wait(tick)
+
+    async def _send_page(self, outlet: Outlet) -> bool:
+        """Send the next records. Return False if there are none."""
+        page = await self._next_page()
+        if page is None:
+            return False
+        sending, offset = outlet.send(page[0], _DATA_SECONDS), page[1]
+        del page  # a slow client must not keep a second copy of the batch in memory
+        await sending
+        self.offset = offset
+        return True
+
+    async def _next_page(self) -> tuple[Payload, int] | None:
+        """Return a batch and the offset after its last record, or ``None``."""
+        services, wanted, partition, least = self._services, self._wanted, self._partition, 0
+        while True:
+            room = await take_room(services, wanted.bytes, least)
+            try:
+                found = await fetch_page(
+                    services, partition, self._position, wanted.committed, wanted.records, room
+                )
+                require_readable(services, self._session, partition)
+                self._position = found.next
+                if not found.records:
+                    return None
+                batch = await encoded_batch(services, wanted.topic, wanted.partition, found.runs)
+                return batch, found.runs[-1].last_offset + 1
+            except LargeRecordError as error:
+                least = error.handled()
+            finally:
+                services.responses.give_back(room)

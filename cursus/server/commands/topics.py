@@ -160,6 +160,8 @@ async def create(call: Call) -> bytes:
         # It is not an error if the default group is already registered for a different topic.
         with suppress(StoreError):
             await lifecycle.register_group(DEFAULT_GROUP, name)
+    elif change.opened:
+        call.services.warnings.grown(name, change.definition.partitions)
     definition = change.definition
     minimum = definition.policy.min_in_sync_replicas
     return ok(

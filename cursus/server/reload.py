@@ -1,0 +1,68 @@
+"""SIGHUP: read the configuration again, and apply what can change in a running broker."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from cursus.formats.terminal import counted
+from cursus.server import logs
+from cursus.server.clients import Clients
+from cursus.server.tls import Certificate
+from cursus.settings.load import Loaded
+from cursus.settings.table import SETTINGS, Config, ConfigError
+
+log = logging.getLogger(__name__)
+
+_LOG: Final = ("log_level", "log_format")
+
+
+class Reloader:
+    """Applies new settings. ``config`` contains the settings that are in effect."""
+
+    def __init__(
+        self, config: Config, certificate: Certificate, load: Callable[[], Loaded] | None
+    ) -> None:
+        self.config = config
+        self._certificate = certificate
+        self._load = load
+
+    def reload(self, clients: Clients | None) -> None:
+        """Read the certificate, the users and the log settings again."""
+        old, new = self.config, self._read()
+        names = [*_LOG]
+        # If these were switched off, their settings may be gone too, and the old ones must remain.
+        names += ["sasl_users"] if new.enable_sasl == old.enable_sasl else []
+        names += ["tls_cert_path", "tls_key_path"] if new.use_tls == old.use_tls else []
+        self.config = replace(old, **{name: getattr(new, name) for name in names})
+        if any(getattr(old, name) != getattr(new, name) for name in _LOG):
+            logs.set_up(new.log_level, new.log_format)
+        if later := [key for key in SETTINGS if getattr(new, key) != getattr(self.config, key)]:
+            log.warning("these changed settings need a restart: %s", ", ".join(later))
+        self._certificate.reload(self.config)
+        if clients is not None:
+            self.apply_users(clients)
+
+    def _read(self) -> Config:
+        if self._load is None:
+            return self.config
+        try:
+            config = self._load().config
+        except ConfigError as error:
+            log.error("the old configuration stays in use: %s", error)
+            return self.config
+        log.info("the configuration was read again")
+        return config
+
+    def apply_users(self, clients: Clients) -> None:
+        """Use the current users, and disconnect the clients that have lost a right."""
+        security = clients.services.security
+        if security.enabled and set(self.config.sasl_users) != set(security.users):
+            closed = clients.disconnect(security.replace_users(self.config.sasl_users))
+            log.info(
+                "the broker now has %s; it closed %s with an outdated login",
+                counted(len(self.config.sasl_users), "user"),
+                counted(closed, "connection"),
+            )

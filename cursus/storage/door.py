@@ -12,8 +12,9 @@ Source: docs/design.md, principle 12.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from threading import Lock, Thread
 from typing import Any, Final, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -48,14 +49,50 @@ def inline_door(job: Job, done: Done) -> None:
 
 
 class ThreadDoor:
-    """Runs jobs in threads, and callbacks on ``loop``."""
+    """Runs jobs in at most ``workers`` threads, and callbacks on ``loop``.
+
+    A job goes to the thread that became idle last, and wakes no other thread. The threads of
+    a ``ThreadPoolExecutor`` take turns and compete for the interpreter lock, which delays a client
+    that waits for each answer.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, workers: int = WORKERS) -> None:
         self._loop = loop
-        self._pool = ThreadPoolExecutor(workers, "storage")
+        self._most = workers
+        self._threads: list[Thread] = []
+        self._guard = Lock()
+        self._jobs: deque[tuple[Job, Done]] = deque()
+        #: The locks on which the idle threads wait.
+        self._idle: list[Lock] = []
+        self._closed = False
 
     def __call__(self, job: Job, done: Done) -> None:
-        self._pool.submit(self._run, job, done)
+        with self._guard:
+            if self._closed:
+                raise RuntimeError("the door is closed")
+            if not self._idle and len(self._threads) < self._most:
+                # A door that was not closed must not keep the program from ending.
+                thread = Thread(target=self._work, name="storage", daemon=True)
+                thread.start()
+                self._threads.append(thread)
+            self._jobs.append((job, done))
+            if self._idle:
+                self._idle.pop().release()
+
+    def _work(self) -> None:
+        wake = Lock()
+        wake.acquire()
+        while True:
+            with self._guard:
+                found = self._jobs.popleft() if self._jobs else None
+                if found is None:
+                    if self._closed:
+                        return
+                    self._idle.append(wake)
+            if found is None:
+                wake.acquire()
+            else:
+                self._run(*found)
 
     def _run(self, job: Job, done: Done) -> None:
         result, failure = None, None
@@ -63,11 +100,19 @@ class ThreadDoor:
             result = job()
         except BaseException as error:
             failure = error
-        self._loop.call_soon_threadsafe(done, result, failure)
+        try:
+            self._loop.call_soon_threadsafe(done, result, failure)
+        except RuntimeError:  # the loop is closed, so nobody waits for the result
+            return
 
     def close(self) -> None:
         """Wait for all submitted jobs, then stop the threads."""
-        self._pool.shutdown()
+        with self._guard:
+            self._closed = True
+            while self._idle:
+                self._idle.pop().release()
+        for thread in self._threads:
+            thread.join()
 
 
 async def through(door: Door, loop: asyncio.AbstractEventLoop, job: Job) -> Any:

@@ -20,13 +20,15 @@ from cursus.formats.record_columns import RecordColumns
 from cursus.formats.text_column import TextColumn
 from cursus.wire.batch import Batch, BatchHead, decode_batch, decode_head, encode_batch, encode_head
 from cursus.wire.frame import Payload
+from cursus.wire.plain_records import plain_batch
 from cursus.wire.record import WireRecord
 from cursus.wire.record_columns import read_records, write_records
 from cursus.wire.rows import repeated
 
-#: Minimum number of records for which processing by column is faster than processing one record at
-#: a time.
+#: Minimum numbers of records for which decoding and encoding by column are faster than processing
+#: one record at a time.
 _FEW: Final = 16
+_FEW_TO_ENCODE: Final = 128
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -96,9 +98,13 @@ def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
     """Encode the payload of a ``PUBLISH``. Raises :class:`cursus.wire.errors.WireError`."""
     count = len(records.values)
     first = numbering.first
-    head = msgspec.structs.replace(head, first_sequence=first, last_sequence=first + count - 1)
-    if count < _FEW or records.extras:
+    last = first + count - 1
+    head = BatchHead(head.topic, head.partition, head.acks, head.idempotent, first, last)
+    if records.extras:
         return encode_batch(Batch(head, _one_by_one(records, numbering)))
+    if count < _FEW_TO_ENCODE:
+        producer = numbering.producer.encode()
+        return plain_batch(head, records.values, records.keys, producer, numbering.epoch)
     return write_records(_columns(records, numbering), head, encode_head(head, count))
 
 

@@ -173,7 +173,11 @@ class Lane:
                 batch.error.__cause__ = error
                 raise
             finally:
+                awaited = bool(batch.waiters)
                 self._finish(batch)
+            if awaited and not self._waiting and not self._hurry:
+                # The callers run first. If they send again, this task is cheaper than a new one.
+                await asyncio.sleep(0)
         self._task, self._hurry = None, False
 
     async def _gather(self, batch: Batch) -> None:

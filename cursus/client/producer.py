@@ -276,6 +276,7 @@ class Producer:
     def _answered(self, batch: Batch) -> None:
         """Release the buffer space of a batch that was acknowledged or has failed."""
         self._room += batch.granted
+        self._since_turn = 0
         while self._wanting_room and self._room > 0:
             waiter = self._wanting_room.popleft()
             if not waiter.done():

@@ -1,8 +1,7 @@
-"""Decode batches whose records have no optional fields except a producer and a key.
+"""Decode and encode batches whose records have no optional fields except a producer and a key.
 
-Most records are like this. This module decodes them four times as fast as the general codec
-(:mod:`cursus.wire.record`), and returns the same values. The general codec must decode all other
-records.
+Most records are like this. This module is several times as fast as the general codec
+(:mod:`cursus.wire.record`), and has the same results. All other records need the general codec.
 
 Source: docs/spec/wire-v2.md, sections 5 and 6.
 """
@@ -10,10 +9,12 @@ Source: docs/spec/wire-v2.md, sections 5 and 6.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Final
 
 from cursus.formats.record import Record
-from cursus.wire.batch import BatchHead
+from cursus.wire.batch import BatchHead, encode_head
 from cursus.wire.reader import text
 from cursus.wire.record import KEY, PRODUCER, RECORD_VERSION
 
@@ -57,3 +58,25 @@ def plain_records(data: bytes, head: BatchHead, count: int, at: int) -> list[Rec
     except struct.error:
         return None
     return found if at == len(data) else None
+
+
+def plain_batch(
+    head: BatchHead, values: Sequence[bytes], keys: Sequence[bytes], producer: bytes, epoch: int
+) -> bytes:
+    """Encode the records of a producer, which are numbered from the first sequence of ``head``.
+
+    ``keys`` can be shorter than ``values``. Raises the errors of
+    :func:`cursus.wire.batch.encode_head`.
+    """
+    parts = [encode_head(head, len(values))]
+    place = text(head.topic) + _PARTITION_OFFSET.pack(head.partition, 0)
+    sender, sequence = text(producer), head.first_sequence
+    fixed = _START.size + len(place) + len(sender) + _SEQUENCE_EPOCH.size
+    for value, key in zip_longest(values, keys, fillvalue=b""):
+        tail = text(key) if key else b""
+        size = len(value)
+        start = _START.pack(fixed + size + len(tail), RECORD_VERSION, _PLAIN if key else PRODUCER)
+        numbers = _SEQUENCE_EPOCH.pack(sequence, epoch)
+        parts += start, place, _U32.pack(size), value, sender, numbers, tail
+        sequence += 1
+    return b"".join(parts)

@@ -61,5 +61,4 @@ def serve(file: str | None, **options: str | None) -> None:
     except ConfigError as error:
         process.log.critical("Failed to load config: %s", error)
         sys.exit(1)
-    logs.set_up(loaded.config.log_level)
-    sys.exit(process.run(loaded, certificate))
+    sys.exit(process.run(loaded, certificate, lambda: load(given, os.environ, file)))

@@ -1,0 +1,39 @@
+"""``inspect-db diff``: compare two copies of a log directory."""
+
+from __future__ import annotations
+
+import click
+
+from inspect_db.cli.options import PATH, as_of_option
+from inspect_db.cli.output import show, write_json
+
+
+@click.command("diff")
+@click.argument("a", type=PATH)
+@click.argument("b", type=PATH)
+@click.option("--json", "as_json", is_flag=True, help="Print all differences as JSON.")
+@click.option("--all", "everything", is_flag=True, help="Print all lines under each heading.")
+@as_of_option
+def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
+    """Show what changes if the copy B replaces the copy A.
+
+    This command compares topics, records, groups, committed offsets, transactions, findings and
+    files. A and B can each be a log directory, an archive, a topic folder, JSON reports, or a
+    database. File times, owners, modes and lock files are ignored.
+
+    The exit code is 0 if the copies are equal, and 3 if they differ. It is 6 if no difference was
+    found, but not everything could be compared.
+
+    \b
+    Example:
+      inspect-db diff /var/lib/cursus /backups/monday.tar.gz
+    """
+    from inspect_db.diff import compare
+    from inspect_db.diff.result import EXIT_CODES
+
+    found = compare(a, b, as_of)
+    if as_json:
+        write_json(found.as_json())
+    else:
+        show(found.page(everything=everything))
+    return EXIT_CODES[found.result]

@@ -1,0 +1,32 @@
+"""Compare two copies of a log directory: what changes if B replaces A?
+
+Both copies are read as databases (``sides``). The digests of the files decide whether the copies
+are equal. If files differ, ``state`` and ``records`` say what the difference means. Everything
+that one of the copies cannot show becomes a note, and a comparison with a note is never *equal*.
+
+docs/fleet.md describes the rules for users.
+"""
+
+from __future__ import annotations
+
+from inspect_db.diff import files, records, state
+from inspect_db.diff.result import SUBJECTS, Change, Comparison
+from inspect_db.diff.sides import both
+
+__all__ = ["Change", "Comparison", "compare"]
+
+
+def compare(first: str, second: str, as_of: int) -> Comparison:
+    """Compare any evidence or databases. Raises :class:`inspect_db.failure.Failure`.
+
+    ``as_of`` is the assumed startup time, in nanoseconds since 0001-01-01.
+    """
+    with both(first, second, as_of) as pair:
+        changes = list(files.changes(pair))
+        # Everything else follows from the files. Only the options and the release of a build could
+        # still cause a difference.
+        if changes or pair.notes:
+            of_records = list(records.changes(pair))
+            changes += [*of_records, *state.changes(pair, of_records)]
+        changes.sort(key=lambda change: SUBJECTS.index(change.subject))
+        return Comparison(pair.a.name, pair.b.name, tuple(changes), tuple(pair.notes))

@@ -1,0 +1,78 @@
+"""Compare the files by their digests. Times, owners, modes and lock files do not count."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from cursus.formats.terminal import counted
+from inspect_db.diff.result import Change
+from inspect_db.diff.sides import Pair, Side
+from inspect_db.load.digests import Blocks, read_blocks
+from inspect_db.values import from_name
+
+
+class _File(NamedTuple):
+    type: str
+    size: int
+    content: bytes | None
+    file_id: int
+
+    def __str__(self) -> str:
+        return counted(self.size, "byte") if self.type == "file" else f"a {self.type}"
+
+
+def changes(pair: Pair) -> Iterator[Change]:
+    """The files and folders that differ."""
+    if any(side.reports is not None for side in pair.sides):
+        return
+    first, second = (_files(pair, side) for side in pair.sides)
+    for path in sorted(filter(pair.covers, {*first, *second})):
+        a, b = first.get(path), second.get(path)
+        if (a is None and path in pair.a.hidden) or (b is None and path in pair.b.hidden):
+            continue  # it exists, but could not be examined
+        if a is None or b is None:
+            what = f"is only in {'A' if a else 'B'} ({a or b})"
+        elif (a.type, a.size) != (b.type, b.size):
+            what = f"changes from {a} to {b}"
+        elif a.size and pair.sees(path) and _content_differs(pair, path, a, b):
+            what = "has the same size, but other content"
+        else:
+            continue
+        values = ({"type": item.type, "size": item.size} if item else None for item in (a, b))
+        yield Change("file", {"path": path}, next(values), next(values), f"{path} {what}")
+
+
+def _files(pair: Pair, side: Side) -> dict[str, _File]:
+    found = {}
+    for path, changed, *values in side.rows(
+        "select path, changed, type, iif(type = 'file', size, 0), content, file_id from files "
+        "where not (class = 'lock' and type = 'file')"
+    ):
+        found[from_name(path)] = _File(*values)
+        if changed and pair.sees(from_name(path)):
+            pair.note(f"later writes: {from_name(path)} changed in {side.label} while it was read")
+    return found
+
+
+def _content_differs(pair: Pair, path: str, a: _File, b: _File) -> bool:
+    first, second = _digest(pair, pair.a, path, a), _digest(pair, pair.b, path, b)
+    return first is not None and second is not None and first != second
+
+
+def _digest(pair: Pair, side: Side, path: str, file: _File) -> bytes | None:
+    """The digest of a file. A build computes it only for the files that a broker needs."""
+    if file.content is not None:
+        return file.content
+    if side.directory is None:
+        sql = "select sha256 from _file_blocks where file_id = ? order by block"
+        digests = [digest for (digest,) in side.rows(sql, file.file_id)]
+        blocks = Blocks(file.size, digests) if digests else None
+        reason = "the database has no digest of it; build it with --hash"
+    else:
+        entry = side.directory.get(path)
+        blocks = read_blocks(side.directory, entry, whole=False) if entry else None
+        reason = "cannot be read"
+    if blocks is None:
+        pair.note(f"the content of {path} in {side.label}: {reason}")
+    return blocks.content if blocks else None

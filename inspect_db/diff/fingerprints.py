@@ -1,0 +1,122 @@
+"""Compare two sets of records by offset and fingerprint, with a bounded amount of memory.
+
+Damage and bad restores put offsets in any order, and can repeat them. So each side is written to a
+temporary file in chunks, and both are read back in windows of offsets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import IO, Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+#: ``partial`` is set if the fingerprint does not cover the whole record.
+_RECORD: Final = np.dtype([("offset", "u8"), ("fingerprint", "i8"), ("partial", "?")])
+#: A window has about this many records.
+WINDOW: Final = 400_000
+#: Compaction can leave millions of ranges. Later ones are only counted.
+MAX_RANGES: Final = 1000
+
+
+class Fingerprints:
+    """The records of one side, in the temporary ``file``."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        #: The lowest offset, highest offset, number of records and file position of each chunk.
+        self.chunks: list[tuple[int, int, int, int]] = []
+
+    def add(
+        self,
+        offsets: Sequence[int] | NDArray[np.uint64],
+        fingerprints: Sequence[int],
+        partial: Sequence[bool] | bool = False,
+    ) -> None:
+        """Add one or more records."""
+        chunk = np.empty(len(offsets), _RECORD)
+        chunk["offset"] = np.asarray(offsets, np.uint64)
+        chunk["fingerprint"], chunk["partial"] = fingerprints, partial
+        low, high = int(chunk["offset"].min()), int(chunk["offset"].max())
+        self.chunks.append((low, high, len(chunk), self._file.tell()))
+        self._file.write(chunk.tobytes())
+
+    def between(self, start: int, end: int) -> NDArray[Any]:
+        """The records with ``start <= offset < end``."""
+        parts = [np.empty(0, _RECORD)]
+        for low, high, count, position in self.chunks:
+            if low < end and high >= start:
+                self._file.seek(position)
+                chunk = np.frombuffer(self._file.read(count * _RECORD.itemsize), _RECORD)
+                offsets = chunk["offset"]
+                parts.append(chunk[(offsets >= np.uint64(start)) & (offsets <= np.uint64(end - 1))])
+        return np.concatenate(parts)
+
+
+@dataclass(slots=True)
+class Offsets:
+    """A set of offsets: its size, its highest member, and its first ranges (both ends included)."""
+
+    count: int = 0
+    last: int = -1
+    ranges: list[list[int]] = field(default_factory=list)
+
+    def add(self, offsets: NDArray[np.uint64]) -> None:
+        """Add offsets that are higher than all earlier ones."""
+        if not len(offsets):
+            return
+        offsets = np.sort(offsets)
+        steps = np.diff(offsets)
+        self.count += 1 + int(np.count_nonzero(steps))
+        self.last = int(offsets[-1])
+        ends = np.flatnonzero(steps > 1)[: MAX_RANGES + 1]
+        firsts, lasts = offsets[np.append(0, ends + 1)], offsets[np.append(ends, -1)]
+        for first, last in zip(firsts.tolist(), lasts.tolist(), strict=True):
+            if self.ranges and self.ranges[-1][1] + 1 == first:
+                self.ranges[-1][1] = last
+            elif len(self.ranges) < MAX_RANGES:
+                self.ranges.append([first, last])
+            else:
+                break
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The offsets that differ. Those in ``unproven`` agree as far as their records are known."""
+
+    only_a: Offsets = field(default_factory=Offsets)
+    only_b: Offsets = field(default_factory=Offsets)
+    different: Offsets = field(default_factory=Offsets)
+    unproven: Offsets = field(default_factory=Offsets)
+
+
+def compare(first: Fingerprints, second: Fingerprints) -> Outcome:
+    """Compare two sides. A fingerprint must depend on the offset too."""
+    found = Outcome()
+    for start, end in pairwise(_boundaries([*first.chunks, *second.chunks])):
+        a, b = first.between(start, end), second.between(start, end)
+        if np.array_equal(a, b):
+            found.unproven.add(a["offset"][a["partial"]])
+            continue
+        in_b = np.isin(a["fingerprint"], b["fingerprint"])
+        of_a, of_b = a["offset"][~in_b], b["offset"][~np.isin(b["fingerprint"], a["fingerprint"])]
+        also_b, also_a = np.isin(of_a, b["offset"]), np.isin(of_b, a["offset"])
+        found.only_a.add(of_a[~also_b])
+        found.only_b.add(of_b[~also_a])
+        found.different.add(np.append(of_a[also_b], of_b[also_a]))
+        found.unproven.add(a["offset"][in_b & a["partial"]])
+    return found
+
+
+def _boundaries(chunks: list[tuple[int, int, int, int]]) -> Iterator[int]:
+    start = records = 0
+    yield start
+    for low, _, count, _ in sorted(chunks):
+        if records >= WINDOW and low > start:
+            start, records = low, 0
+            yield start
+        records += count
+    yield 2**64

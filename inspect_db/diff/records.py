@@ -1,0 +1,180 @@
+"""Find the offsets whose records are lost, brought back or different.
+
+A record counts if it can be decoded and its segment is not marked as deleted. So it counts even if
+damage makes it unreachable, because a salvage still saves it.
+
+Segments with the same digest are not read. The others are read from their files if both sides have
+them, so every byte counts. Otherwise, the rows of both databases are compared.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from cursus.formats.terminal import counted, spanned
+from cursus.layout import INTERNAL_TOPIC
+from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
+from inspect_db.database import schema_objects
+from inspect_db.diff.fingerprints import Fingerprints, Offsets, Outcome, compare
+from inspect_db.diff.result import Change
+from inspect_db.diff.sides import Pair, Side
+from inspect_db.failure import Failure
+from inspect_db.reading import read_fully
+from inspect_db.values import from_name, from_number
+
+#: Columns of ``records`` that say where a record is, and not what it contains.
+_PLACE: Final = {"topic", "partition", "state", "path", "file_id", "position"}
+_NOT_IN_SCHEMA_2: Final = {"metadata", "control_key", "control_value"}
+_SHOWN_RANGES: Final = 5
+
+
+class _Segment(NamedTuple):
+    """``regular`` is set if the segment has no offsets that belong into another one."""
+
+    path: str
+    content: bytes | None
+    file_id: int
+    undecoded: int
+    regular: bool
+    ref: SegmentRef
+
+
+def changes(pair: Pair) -> Iterator[Change]:
+    """For each partition, the offsets that only A has, that only B has, and that differ."""
+    if any(side.reports is not None for side in pair.sides):
+        return
+    first, second = _segments(pair.a), _segments(pair.b)
+    for topic, partition in sorted({*first, *second}):
+        a, b = first[topic, partition], second[topic, partition]
+        if not pair.sees(topic) or not all(pair.sees(item.path) for item in (*a, *b)):
+            continue
+        same = {item[:2] for item in a if item.content} & {item[:2] for item in b}
+        if len(a) == len(b) == len(same):
+            continue
+        for side, segments in zip(pair.sides, (a, b), strict=True):
+            for item in segments:
+                if item.undecoded and item[:2] not in same:
+                    size = counted(item.undecoded, "byte")
+                    pair.note(f"{size} of {item.path} in {side.label}: no record can be decoded")
+        if all(item.regular for item in (*a, *b)):
+            a, b = ([item for item in each if item[:2] not in same] for each in (a, b))
+        yield from _of_partition(pair, topic, partition, a, b)
+
+
+def _segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
+    found = defaultdict(list)
+    for path, topic, partition, base, active, gaps, content, file_id, size, *more in side.rows(
+        "select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, f.content, "
+        "    file_id, s.size, s.size - s.record_bytes, s.records = s.reachable_records "
+        "    and s.seam in ('first', 'contiguous', 'compacted', 'gap', 'empty') "
+        "from segments as s join files as f using (file_id) where s.state = 'live'"
+    ):
+        path, topic, partition = from_name(path), from_name(topic), int(partition)
+        ref = SegmentRef(
+            path, topic, partition, int(base), size, active, False, gaps, topic == INTERNAL_TOPIC
+        )
+        undecoded, regular = more
+        found[topic, partition].append(_Segment(path, content, file_id, undecoded, regular, ref))
+    return found
+
+
+def _of_partition(
+    pair: Pair, topic: str, partition: int, a: list[_Segment], b: list[_Segment]
+) -> Iterator[Change]:
+    name = f"{topic}/{partition}"
+    from_files = all(side.directory is not None for side in pair.sides)
+    stored = {"all", "internal"} if topic == INTERNAL_TOPIC else {"all"}
+    for side in pair.sides:
+        if side.directory is None and side.records not in stored:
+            pair.note(
+                f"the records of {name}: {side.label} was built with --records {side.records}"
+            )
+            return
+    with tempfile.TemporaryFile() as of_a, tempfile.TemporaryFile() as of_b:
+        prints = Fingerprints(of_a), Fingerprints(of_b)
+        for side, segments, into in zip(pair.sides, (a, b), prints, strict=True):
+            for segment in segments:
+                (_read_file if from_files else _read_rows)(pair, side, segment, into)
+        found = compare(*prints)
+    if found.unproven.count:
+        pair.note(
+            f"the payloads of {counted(found.unproven.count, 'record')} of {name} "
+            f"({_ranges(found.unproven)}): a database does not have these records in full; name "
+            "the log directory, or build with a larger --payload-bytes"
+        )
+    yield from _described(topic, partition, found)
+
+
+def _read_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
+    assert side.directory is not None
+    entry = side.directory.get(segment.path)
+    ((changed_at,),) = side.rows("select ctime_ns from files where file_id = ?", segment.file_id)
+    if entry is None or entry.ctime_ns != from_number(changed_at):
+        pair.note(f"later writes: {segment.path} changed in {side.label} while it was read")
+
+    def take(batch: RecordBatch) -> None:
+        if len(batch):
+            columns = batch.columns()
+            first = int(columns.position[0])
+            starts = (columns.position - first).tolist()
+            ends = (columns.position - first + columns.length).tolist()
+            data = read_fully(file, ends[-1], first)
+            # The hash of bytes is SipHash with 64 bits.
+            into.add(columns.offset, [hash(data[a:b]) for a, b in zip(starts, ends, strict=True)])
+
+    try:
+        with side.directory.open(segment.path) as file:
+            read = side.directory.scan(segment.ref, take).end != "unreadable"
+    except UnreadableError:
+        read = False
+    if not read:
+        raise Failure(
+            f"{side.name}/{segment.path} can no longer be read. Stop the broker, or compare a copy"
+        )
+
+
+def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
+    old = any(each.schema == 2 for each in pair.sides)
+    left_out = {"payload", *_PLACE, *(_NOT_IN_SCHEMA_2 if old else ())}
+    fields = ", ".join(name for name in schema_objects()["records"].columns if name not in left_out)
+    # A build drops an incomplete character, of up to three bytes, from a shortened payload.
+    rows = side.rows(
+        "select record_offset, payload_bytes > ?1 or ?2, coalesce(substr(cast(payload as blob), 1, "
+        f"    iif(payload_bytes > ?1, max(?1 - 3, 0), ?1)), x''), {fields} "
+        "from records where file_id = ?3",
+        min(each.payload_bytes for each in pair.sides),
+        old,
+        segment.file_id,
+    )
+    prints = ((from_number(row[0]), hash(repr(row)), bool(row[1])) for row in rows)
+    while chunk := list(islice(prints, 20_000)):
+        into.add(*zip(*chunk, strict=True))
+
+
+def _described(topic: str, partition: int, found: Outcome) -> Iterator[Change]:
+    subject = "internal_records" if topic == INTERNAL_TOPIC else "records"
+    for offsets, in_a, in_b, words in (
+        (found.only_a, True, False, "loses {}"),
+        (found.only_b, False, True, "gains {}"),
+        (found.different, True, True, "gets other content in {}"),
+    ):
+        if offsets.count:
+            key: dict[str, Any] = {"topic": topic, "partition": partition}
+            key |= {"first_offset": offsets.ranges[0][0], "last_offset": offsets.last}
+            values = {"records": offsets.count, "ranges": offsets.ranges}
+            what = words.format(counted(offsets.count, "record"))
+            message = f"{topic}/{partition} {what}: {_ranges(offsets)}"
+            yield Change(subject, key, values if in_a else None, values if in_b else None, message)
+
+
+def _ranges(offsets: Offsets) -> str:
+    shown = offsets.ranges[:_SHOWN_RANGES]
+    if offsets.count == 1:
+        return spanned("offset", *shown[0])
+    text = ", ".join(str(a) if a == b else f"{a} to {b}" for a, b in shown)
+    more = f", and more up to {offsets.last}" if shown[-1][1] < offsets.last else ""
+    return f"offsets {text}{more}"

@@ -1,0 +1,115 @@
+"""The result of a comparison, as values, as JSON and as text."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass
+from itertools import groupby
+from typing import Any, Final, Literal
+
+from cursus.formats.display import safe_text
+from cursus.formats.terminal import counted
+
+#: The heading of each subject, in the order of the output.
+_HEADINGS: Final = {
+    "problem": "Problems",
+    "topic": "Topics",
+    "records": "Records",
+    "damage": "Offsets that consumers do not receive",
+    "partition": "Partitions",
+    "group": "Groups",
+    "offset": "Committed offsets",
+    "transaction": "Transactions",
+    "verdict": "Verdict",
+    "internal_records": "Records of the internal topic",
+    "finding": "Other findings",
+    "file": "Files",
+}
+_COUNTED: Final = {
+    "topic": "topic",
+    "group": "group",
+    "offset": "committed offset",
+    "transaction": "transactional id",
+}
+SUBJECTS: Final = tuple(_HEADINGS)
+EXIT_CODES: Final = {"equal": 0, "different": 3, "undetermined": 6}
+_HEADLINES: Final = {
+    "equal": "EQUAL: A and B have the same files with the same content.",
+    "different": "DIFFERENT: this is what changes if B replaces A.",
+    "undetermined": "UNDETERMINED: no difference was found, but not everything could be compared.",
+}
+#: Lines under each heading, unless all are requested.
+_LINES: Final = 10
+
+Values = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One difference. ``key`` says where it is.
+
+    ``a`` and ``b`` have the values of each side, or are ``None`` if the side lacks the subject.
+    """
+
+    subject: str
+    key: Values
+    a: Values | None
+    b: Values | None
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The differences between ``a`` and ``b``, and what could not be compared."""
+
+    a: str
+    b: str
+    changes: tuple[Change, ...]
+    not_compared: tuple[str, ...]
+
+    @property
+    def result(self) -> Literal["equal", "different", "undetermined"]:
+        """``equal`` only if everything was compared."""
+        return "different" if self.changes else "undetermined" if self.not_compared else "equal"
+
+    def as_json(self) -> dict[str, Any]:
+        """The whole comparison as a JSON object."""
+        return {"result": self.result, **asdict(self)}
+
+    def _totals(self) -> str:
+        counts: Counter[tuple[str, str]] = Counter()
+        for item in self.changes:
+            a, b = item.a, item.b
+            what = (
+                "changed" if a is not None and b is not None else "lost" if b is None else "gained"
+            )
+            if item.subject == "records":
+                counts["record", what] += (a or b or {})["records"]
+            elif item.subject in _COUNTED:
+                counts[_COUNTED[item.subject], what] += 1
+        return ", ".join(f"{counted(count, noun)} {what}" for (noun, what), count in counts.items())
+
+    def page(self, *, everything: bool = False) -> Iterator[str]:
+        """The comparison as lines of safe text."""
+        gaps = " Not everything could be compared." if self.changes and self.not_compared else ""
+        yield _HEADLINES[self.result] + gaps
+        yield ""
+        yield f"  A  {safe_text(self.a)}"
+        yield f"  B  {safe_text(self.b)}"
+        if totals := self._totals():
+            yield ""
+            yield f"In short: {totals}."
+        sections = [
+            (_HEADINGS[subject], [change.message for change in changes])
+            for subject, changes in groupby(self.changes, lambda change: change.subject)
+        ]
+        if self.not_compared:
+            sections.append(("Not compared", list(self.not_compared)))
+        for heading, lines in sections:
+            yield ""
+            yield heading
+            shown = lines if everything else lines[:_LINES]
+            yield from (f"  {safe_text(line, None if everything else 1000)}" for line in shown)
+            if len(shown) < len(lines):
+                yield f"  and {len(lines) - len(shown):,} more (--all shows them)"

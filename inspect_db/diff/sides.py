@@ -1,0 +1,135 @@
+"""Open both sides of a comparison as databases, and find out what they cannot show."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import Any
+
+import apsw
+
+from cursus.evidence.walk import LogDirectory
+from cursus.replay.partial import ONE_TOPIC, REPORTS
+from inspect_db import sources
+from inspect_db.coverage import coverage_of
+from inspect_db.database import reading
+from inspect_db.judging import judge, stored_judgement
+from inspect_db.load import BuildOptions, build
+from inspect_db.reading import open_directory
+from inspect_db.sources.unpacking import private_folder
+from inspect_db.values import from_name
+
+
+class Side:
+    """One copy. ``directory`` is ``None`` if its files are not at hand.
+
+    ``topic`` is set if the evidence is the folder of this topic. ``hidden`` has the reason for
+    each path whose content is unknown.
+    """
+
+    def __init__(
+        self, label: str, name: str, database: apsw.Connection, directory: LogDirectory | None
+    ) -> None:
+        self.label, self.name, self.database, self.directory = label, name, database, directory
+        self.judged = stored_judgement(database)
+        self.coverage = coverage_of(database)
+        details = {item.code: item.detail for item in self.judged.findings[:1]}
+        self.reports = details.get(REPORTS)
+        self.topic = str(details[ONE_TOPIC]["topic"]) if ONE_TOPIC in details else None
+        self.schema, self.records, self.payload_bytes = next(
+            self.rows("select schema_version, records, payload_bytes from build")
+        )
+        self.hidden = {
+            item.path: item.message
+            for item in self.judged.findings
+            if item.code in {"file_unreadable", "file_changed_while_reading"}
+        }
+        for (path,) in self.rows("select path from files where type = 'symlink'"):
+            self.hidden[from_name(path)] = "is a symbolic link, which is not followed"
+
+    def rows(self, sql: str, *values: Any) -> Iterator[Any]:
+        """Run a query."""
+        return iter(self.database.execute(sql, values))
+
+    def knows(self, table: str) -> bool:
+        """Did the evidence fill this table?"""
+        return self.coverage is None or table in self.coverage.tables
+
+
+class Pair:
+    """Both sides, and the notes on what could not be compared."""
+
+    def __init__(self, a: Side, b: Side) -> None:
+        self.a, self.b = self.sides = a, b
+        self.notes: dict[str, None] = {}
+        self._hidden = {*a.hidden, *b.hidden}
+        for side in self.sides:
+            if side.reports is not None:
+                self.note(
+                    "records, topic settings, transactions, findings and files: "
+                    f"{side.label} consists of JSON reports"
+                )
+            if side.topic is not None:
+                self.note(
+                    f"everything outside {side.topic}/: {side.label} is the folder of this topic"
+                )
+            if side.judged.in_use:
+                self.note(
+                    f"later writes: a broker was using {side.label}, so its files can be from "
+                    "different moments"
+                )
+            for path, reason in side.hidden.items():
+                self.note(f"the content of {path} in {side.label}: {reason}")
+
+    def note(self, text: str) -> None:
+        """Record what could not be compared, and why."""
+        self.notes[text] = None
+
+    @property
+    def whole(self) -> bool:
+        """Are both sides whole log directories?"""
+        return self.a.coverage is None and self.b.coverage is None
+
+    def covers(self, path: str) -> bool:
+        """Would both sides list this path if it existed?"""
+        parts = path.split("/")
+        above = ("/".join(parts[:end]) for end in range(len(parts)))
+        within = all(side.topic in {None, parts[0]} for side in self.sides)
+        return within and self._hidden.isdisjoint(above)
+
+    def sees(self, path: str) -> bool:
+        """Do both sides know the content of this file, or the entries of this folder?"""
+        return self.covers(path) and path not in self._hidden
+
+    def sees_all(self, folder: str) -> bool:
+        """Do both sides know everything in this folder?"""
+        return self.sees(folder) and not any(path.startswith(f"{folder}/") for path in self._hidden)
+
+
+@contextmanager
+def both(first: str, second: str, as_of: int) -> Iterator[Pair]:
+    """Open two sources. Temporary databases are removed at the end. Raises ``Failure``."""
+    with ExitStack() as stack:
+        named = {"A": stack.enter_context(sources.opened(first))}
+        named["B"] = stack.enter_context(sources.opened(second))
+        # The records of two directories are compared in their files. A database can only be
+        # compared with the same rows of the other side.
+        options = BuildOptions(as_of, records="none")
+        sides = {}
+        for label, source in named.items():
+            if source.kind == "database":
+                judge(source, topic=True)  # refuses a database of the wrong folder
+                side = Side(label, source.name, stack.enter_context(reading(source.name)), None)
+                options = replace(options, records=side.records, payload_bytes=side.payload_bytes)
+                sides[label] = side
+        for label in sorted(named.keys() - sides.keys()):
+            source = named[label]
+            path = os.path.join(stack.enter_context(private_folder()), "copy.db")
+            build(source, path, options)
+            directory = None
+            if source.kind != "reports":
+                directory = stack.enter_context(open_directory(source.files()))
+            sides[label] = Side(label, source.name, stack.enter_context(reading(path)), directory)
+        yield Pair(sides["A"], sides["B"])

@@ -23,9 +23,10 @@ OF_LATER_PYTHON = {"compression"}
 
 def declared() -> set[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    extras = project["optional-dependencies"]
     names = [
         re.split(r"[<>=~!\[ ]", item)[0].lower().replace("-", "_")
-        for item in [*project["dependencies"], *project["optional-dependencies"]["serve"]]
+        for item in [*project["dependencies"], *extras["serve"], *extras["fleet"]]
     ]
     return {IMPORTED_AS.get(name, name) for name in names}
 

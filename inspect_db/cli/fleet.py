@@ -1,0 +1,207 @@
+"""``inspect-db fleet``: examine many brokers at once."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cursus.formats.display import safe_text
+from cursus.formats.terminal import counted
+from inspect_db.cli.export import folder_option, payload_option
+from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
+from inspect_db.cli.output import Format, format_options, say, write_json, write_rows
+from inspect_db.fleet import require
+
+if TYPE_CHECKING:
+    from inspect_db.fleet.board import Line
+
+
+@click.group("fleet")
+def command() -> None:
+    """Examine many brokers or backups at once.
+
+    \b
+    Example:
+      inspect-db fleet verdict /backups/*
+    """
+
+
+def _run_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    options = (
+        click.argument("named", type=PATH, nargs=-1, required=True, metavar="SOURCE..."),
+        click.option("--json", "as_json", is_flag=True, help="Print a JSON array of objects."),
+        click.option(
+            "--jobs",
+            type=click.IntRange(1, 256),
+            metavar="N",
+            help="Number of local processes. Default: the number of cores, at most 8.",
+        ),
+        click.option(
+            "--scheduler",
+            metavar="ADDRESS",
+            help="Run on the workers of this Dask scheduler. They must see the same paths.",
+        ),
+        click.option(
+            "--timeout",
+            type=click.IntRange(1, 1_000_000),
+            default=3600,
+            show_default=True,
+            metavar="SECONDS",
+            help="Give up on a source after this time.",
+        ),
+        as_of_option,
+        config_option,
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+@command.command("verdict")
+@_run_options
+def verdict(**given: Any) -> int:
+    """Print the verdict of each SOURCE in one line, worst first.
+
+    A SOURCE is a log directory, an archive, a topic folder, a folder of JSON reports, or a
+    database. A database keeps the verdict with which it was built.
+
+    The exit code is that of the first line: 1 for unreadable, 5 for refuses, 6 for undetermined, 4
+    for starts_with_damage, 6 for unconfirmed, 3 for starts_with_repairs, and 0 for starts_clean.
+    Unconfirmed means that a broker would start, but the directory is empty, is in use, has signs of
+    a loss, or was judged more than a day ago.
+
+    \b
+    Example:
+      inspect-db fleet verdict /backups/*
+    """
+    return _run(None, **given)
+
+
+@command.command("export")
+@folder_option
+@records_option
+@payload_option
+@_run_options
+def export(folder: str, **given: Any) -> int:
+    """Export each SOURCE as Parquet files, and print its verdict.
+
+    The column broker contains the absolute path of the source. The lines and the exit code are
+    those of `inspect-db fleet verdict`. Every source that is not unreadable was exported. A
+    database is exported as it was built. This command needs the extra `fleet`.
+
+    \b
+    Example:
+      inspect-db fleet export /backups/* -o exports
+    """
+    require("pyarrow")
+    return _run(os.path.abspath(folder), **given)
+
+
+@command.command("query")
+@click.argument("folder", type=PATH, metavar="DIR")
+@click.option("--sql", required=True, metavar="SQL", help="A query in the SQL of DuckDB.")
+@format_options
+def query(folder: str, sql: str, form: Format) -> None:
+    """Run a query over all exports in DIR.
+
+    The tables are those of a database, with the additional column broker. This command needs the
+    extra `fleet`.
+
+    \b
+    Example:
+      inspect-db fleet query exports --sql "select broker, verdict from build"
+    """
+    require("duckdb")
+    from inspect_db.fleet.query import answered
+
+    with _killable(), answered(folder, sql) as answer:
+        count = write_rows(answer.columns, answer.rows, form)
+    sys.stdout.flush()
+    for note in answer.notes:
+        say(f"note: {note}")
+    if form == "table":
+        say(counted(count, "row"))
+
+
+@contextmanager
+def _killable() -> Iterator[None]:
+    """Let signals end the process, because DuckDB does not always let Python handle them."""
+    before = {it: signal.signal(it, signal.SIG_DFL) for it in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _run(
+    folder: str | None,
+    named: Sequence[str],
+    as_json: bool,
+    jobs: int | None,
+    scheduler: str | None,
+    timeout: int,
+    **building: Any,
+) -> int:
+    from cursus import layout
+    from inspect_db.fleet import board, exports, processes
+    from inspect_db.load import BuildOptions
+
+    if scheduler is not None and (jobs is not None or not scheduler.strip()):
+        raise click.UsageError("--scheduler needs an address, and cannot be used with --jobs")
+    if not all(name.strip() for name in named):
+        raise click.UsageError("a SOURCE is empty")
+    typed = {layout.absolute(name): name for name in named}
+    if folder is not None:
+        for path in typed:
+            exports.require_outside(folder, path)
+        exports.prepare(folder)
+    tasks = [board.Task(path, BuildOptions(**building, jobs=1), folder) for path in typed]
+    if scheduler is None:
+        found = processes.locally(tasks, jobs or min(os.cpu_count() or 1, 8), timeout)
+    else:
+        require("distributed")
+        from inspect_db.fleet.cluster import on_cluster
+
+        found = on_cluster(tasks, scheduler, timeout)
+    with closing(found):
+        lines = board.worst_first(_with_progress(found, len(tasks)))
+    if as_json:
+        write_json([asdict(line) for line in lines])
+    else:
+        width = max(len(line.status) for line in lines)
+        for line in lines:
+            reason = f": {safe_text(line.reason, 400)}" if line.reason else ""
+            status = _coloured(f"{line.status:{width}}")
+            click.echo(f"{status}  {safe_text(typed[line.source])}{reason}")
+        counts = Counter(line.status for line in lines)
+        totals = ", ".join(f"{count:,} {status}" for status, count in counts.items())
+        say(f"{counted(len(lines), 'source')}: {totals}")
+    return board.STATUSES[lines[0].status]
+
+
+def _coloured(status: str) -> str:
+    """click removes the colour if stdout is not a terminal."""
+    if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
+        return status
+    bad = status.startswith(("unreadable", "refuses", "starts_with_damage"))
+    return click.style(status, "red" if bad else "green" if "clean" in status else "yellow")
+
+
+def _with_progress(lines: Iterable[Line], total: int) -> Iterable[Line]:
+    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+        return lines
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
+
+    columns = ("sources", BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+        return list(bar.track(lines, total))

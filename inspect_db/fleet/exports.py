@@ -1,0 +1,169 @@
+"""The folder of exports, which has a folder for each table and in it a file for each broker.
+
+::
+
+    DIR/records/NAME-DIGEST.parquet     published
+    DIR/.writing-DIGEST-RANDOM/records  being written, or left by a killed export
+    DIR/.ready-DIGEST/records           complete, and about to be published
+
+One rename cannot replace files in many folders. So an export is decided by renaming ``.writing`` to
+``.ready``, and its files are then moved under a lock. If it is killed in between, the next export
+or query moves the rest.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import re
+import secrets
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from inspect_db import sources
+from inspect_db.database import reading
+from inspect_db.failure import Failure
+from inspect_db.judging import Judgement, judge
+from inspect_db.load import BuildOptions, build
+from inspect_db.sources.unpacking import private_folder
+
+#: This folder marks a folder of exports.
+_MARK: Final = "exports"
+_READY: Final = ".ready-"
+
+
+@dataclass(frozen=True, slots=True)
+class Exported:
+    """The result of an export. ``lacks`` says what is missing from each incomplete table."""
+
+    broker: str
+    judged: Judgement
+    rows: dict[str, int]
+    lacks: dict[str, str]
+
+
+def export(
+    named: str | sources.Source, folder: str, options: BuildOptions, broker: str | None = None
+) -> Exported:
+    """Export any evidence or database, in place of an earlier export of the same broker.
+
+    ``broker`` defaults to the absolute path of the source. ``options`` do not apply to a database.
+    Raises :class:`Failure` and ``OSError``.
+    """
+    from inspect_db.fleet import tables
+
+    with ExitStack() as stack:
+        source = stack.enter_context(sources.opened(named))
+        if source.kind != "reports":
+            require_outside(folder, source.within or source.name)
+        prepare(folder)
+        database = source.name
+        if source.kind != "database":
+            database = os.path.join(stack.enter_context(private_folder()), "export.db")
+            build(source, database, options)
+        judged = judge(database)
+        exact = os.fsencode(broker or source.name)
+        name = exact.decode(errors="backslashreplace")
+        words = re.sub(r"[^A-Za-z0-9]+", "-", name)[-40:].strip("-")
+        key = f"{words or 'broker'}-{hashlib.sha256(exact).hexdigest()[:16]}"
+        aside = os.path.join(folder, f".writing-{key}-{secrets.token_hex(4)}")
+        os.mkdir(aside)
+        stack.callback(shutil.rmtree, aside, ignore_errors=True)
+        with reading(database) as connection:
+            listed = tables.write(connection, name, lambda table: os.path.join(aside, table))
+        _publish(folder, aside, key)
+    rows = {table: count for table, _, count in listed}
+    return Exported(name, judged, rows, {table: lacks for table, lacks, _ in listed if lacks})
+
+
+def require_outside(folder: str, log_dir: str) -> None:
+    """Raise :class:`Failure` if ``folder`` is ``log_dir`` or inside it."""
+    inside = os.path.realpath(log_dir)
+    if os.path.commonpath([inside, os.path.realpath(folder)]) == inside:
+        raise Failure(
+            f"{folder} is inside {log_dir}; nothing is ever written there: choose another place"
+        )
+
+
+def prepare(folder: str) -> None:
+    """Create a folder of exports, or accept one. Raises :class:`Failure` and ``OSError``."""
+    with suppress(FileExistsError):
+        os.mkdir(folder, 0o700)  # exports contain the data of brokers
+    if os.listdir(folder) and not _is_marked(folder):
+        raise Failure(f"{folder} is not a folder of exports; name a new or empty folder")
+    os.makedirs(os.path.join(folder, _MARK), exist_ok=True)
+
+
+def _is_marked(folder: str) -> bool:
+    """A topic can also be called ``exports``."""
+    mark = os.path.join(folder, _MARK)
+    return os.path.isdir(mark) and all(name.endswith(".parquet") for name in os.listdir(mark))
+
+
+@contextmanager
+def published(folder: str) -> Iterator[list[str]]:
+    """The names of the tables. No export is published before the block ends."""
+    if not (_is_marked(folder) and (os.listdir(os.path.join(folder, _MARK)) or _ready(folder))):
+        raise Failure(f"{folder} has no exports; `inspect-db export SOURCE -o DIR` writes one")
+    while True:
+        with _locked(folder, fcntl.LOCK_SH):
+            if not _ready(folder):
+                names = (name for name in os.listdir(folder) if re.fullmatch("[a-z_]+", name))
+                yield sorted(name for name in names if os.path.isdir(os.path.join(folder, name)))
+                return
+        with _locked(folder, fcntl.LOCK_EX):
+            _move_ready(folder)
+
+
+def _publish(folder: str, aside: str, key: str) -> None:
+    for name in (*os.listdir(aside), "."):
+        _sync(os.path.join(aside, name))
+    with _locked(folder, fcntl.LOCK_EX):
+        _move_ready(folder)
+        os.rename(aside, os.path.join(folder, _READY + key))
+        _sync(folder)
+        _move_ready(folder)
+        for name in os.listdir(folder):
+            if name.startswith(f".writing-{key}-"):
+                shutil.rmtree(os.path.join(folder, name), ignore_errors=True)
+
+
+def _ready(folder: str) -> list[str]:
+    return [name for name in os.listdir(folder) if name.startswith(_READY)]
+
+
+def _move_ready(folder: str) -> None:
+    for name in _ready(folder):
+        ready = os.path.join(folder, name)
+        tables = os.listdir(ready)
+        for table in tables:
+            os.makedirs(os.path.join(folder, table), exist_ok=True)
+            target = os.path.join(folder, table, f"{name.removeprefix(_READY)}.parquet")
+            os.rename(os.path.join(ready, table), target)
+        for table in (*tables, "."):
+            _sync(os.path.join(folder, table))
+        os.rmdir(ready)
+
+
+def _sync(path: str) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _locked(folder: str, kind: int) -> Iterator[None]:
+    """Lock a file, because NFS cannot lock a folder. A reader may not be able to create it."""
+    path = os.path.join(folder, ".lock")
+    if kind == fcntl.LOCK_SH and not os.path.exists(path):
+        yield
+        return
+    with open(path, "rb" if kind == fcntl.LOCK_SH else "ab") as file:
+        fcntl.flock(file, kind)
+        yield

@@ -1,0 +1,100 @@
+"""Run one query with DuckDB over a folder of exports.
+
+DuckDB can read only that folder. It loads no extensions, so it never downloads anything.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any, Final
+
+import duckdb
+
+from cursus.formats.terminal import counted
+from inspect_db.failure import Failure
+from inspect_db.fleet.exports import published
+from inspect_db.sources.unpacking import private_folder
+
+#: Values of other types, such as times and lists, are printed as DuckDB writes them.
+_PLAIN: Final = re.compile(
+    r"U?(TINYINT|SMALLINT|INTEGER|BIGINT|HUGEINT)|DECIMAL\(\d+,0\)|FLOAT|DOUBLE|BOOLEAN|BLOB"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """``notes`` name the tables of the query that lack data for some brokers."""
+
+    columns: list[str]
+    rows: Iterator[list[Any]]
+    notes: list[str]
+
+
+@contextmanager
+def answered(folder: str, sql: str) -> Iterator[Answer]:
+    """Run ``sql``. The rows can be read until the block ends. Raises :class:`Failure`."""
+    folder = os.path.realpath(folder)
+    with published(folder) as tables, private_folder() as spill:
+        config: dict[str, Any] = {
+            "autoinstall_known_extensions": False,
+            "autoload_known_extensions": False,
+            "temp_directory": spill,
+        }
+        # Each view opens the files of all brokers, so only those that the query names are made.
+        words = set(re.findall(r"\w+", sql.lower()))
+        named = [table for table in tables if table in words]
+        try:
+            (folder + sql).encode()
+            with closing(duckdb.connect(config=config)) as connection:
+                connection.execute("set enable_progress_bar = false; set timezone = 'UTC'")
+                connection.execute("set allowed_directories = ?", [[folder]])
+                connection.execute("set enable_external_access = false")
+                connection.execute("set lock_configuration = true")
+                for table in {"exports", *(named or tables)}:
+                    connection.read_parquet(
+                        os.path.join(glob.escape(folder), table, "*.parquet"),
+                        union_by_name=True,  # a later release can add columns
+                        hive_partitioning=False,
+                    ).create_view(table)
+                notes = _notes(connection, named)
+                relation = _relation(connection, sql)
+                yield Answer(relation.columns, _rows(relation), notes)
+        except UnicodeEncodeError:
+            raise Failure("DuckDB needs the folder's path and the query in UTF-8") from None
+        except duckdb.Error as error:
+            raise Failure(" ".join(str(error).partition("\n\nLINE")[0].split())) from None
+
+
+def _relation(connection: duckdb.DuckDBPyConnection, sql: str) -> duckdb.DuckDBPyRelation:
+    if [item.type for item in connection.extract_statements(sql)] != [duckdb.StatementType.SELECT]:
+        raise Failure("--sql must be one query, such as select or describe; exports are read-only")
+    return connection.sql(sql)
+
+
+def _rows(relation: duckdb.DuckDBPyRelation) -> Iterator[list[Any]]:
+    shown = relation.project(
+        ", ".join(
+            f"#{at}" if _PLAIN.fullmatch(str(type_)) else f"cast(#{at} as varchar)"
+            for at, type_ in enumerate(relation.types, 1)
+        )
+    )
+    for row in shown.iter_rows():
+        yield [int(value) if isinstance(value, Decimal) else value for value in row]
+
+
+def _notes(connection: duckdb.DuckDBPyConnection, tables: list[str]) -> list[str]:
+    found = connection.execute(
+        "select table_name, count(*) from exports where lacks is not null group by 1 order by 1"
+    )
+    return [
+        f"the table {table} is incomplete for {counted(brokers, 'broker')}; the column lacks of "
+        "the table exports says why"
+        for table, brokers in found.fetchall()
+        if table in tables
+    ]

@@ -47,7 +47,7 @@ _GIVEN: Final = {
 class Command:
     """Runs ``inspect-db``, and measures its time and the peak memory of all its processes."""
 
-    def __init__(self, *words: str) -> None:
+    def __init__(self, *words: str, code: int = 0) -> None:
         start = time.perf_counter()
         self.child = subprocess.Popen(
             [sys.executable, "-m", "inspect_db", *words],
@@ -61,7 +61,7 @@ class Command:
         _, self.said = self.child.communicate()
         self.seconds = time.perf_counter() - start
         watcher.join()
-        if self.child.returncode != 0:
+        if self.child.returncode != code:
             raise SystemExit(f"{' '.join(words)} failed: {self.said}")
 
     def _watch(self) -> None:

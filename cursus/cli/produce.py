@@ -158,6 +158,8 @@ def produce(
     separator = unescaped(key_separator)
     if b"\n" in separator:
         raise click.UsageError("--key-separator cannot contain a line feed, which ends the record")
+    if not files and sys.stdin is None:
+        raise click.UsageError("standard input is closed; name a file with -f")
     fixed = os.fsencode(key) if key else None
     with ExitStack() as stack:
         inputs: _Files = [stack.enter_context(open(name, "rb")) for name in files]

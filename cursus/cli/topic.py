@@ -170,7 +170,7 @@ def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any
     async def work(client: Client) -> None:
         old = await client.topic(name)
         unread = await _warn_of_growth(client, name, old.partitions, definition["partitions"])
-        asks = unread and not yes and sys.stdin.isatty() and sys.stderr.isatty()
+        asks = unread and not yes and _can_ask() and sys.stderr.isatty()
         with prompting():
             if asks and not click.confirm("Add the partitions? This cannot be undone", err=True):
                 raise click.ClickException("nothing was done")
@@ -218,12 +218,16 @@ def describe(name: str, target: Target, as_json: bool) -> None:
     run(target, work)
 
 
+def _can_ask() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
+
+
 def _confirmed(name: str, what: str, yes: bool) -> None:
     """Ask the user to type the name of the topic. Scripts must use --yes."""
     if yes:
         return
     say(what)
-    if not sys.stdin.isatty():
+    if not _can_ask():
         raise click.UsageError("this cannot be undone; say --yes")
     with prompting():
         if click.prompt("Type the name of the topic to continue", err=True) != name:

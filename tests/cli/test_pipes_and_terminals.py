@@ -188,3 +188,9 @@ def test_ctrl_c_ends_a_question(client):
     os.close(master)
     os.close(slave)
     assert "t" in client.topics()
+
+
+def test_a_closed_input_is_no_traceback(client):
+    closing = ["sh", "-c", 'exec "$@" <&-', "sh", sys.executable, "-m", "cursus.cli.main"]
+    done = subprocess.run([*closing, "produce", "t"], capture_output=True, check=False)
+    assert (done.returncode, b"standard input is closed" in done.stderr) == (2, True)

@@ -59,8 +59,10 @@ class PendingState:
     def written(self, error: BaseException | None) -> None:
         """Store the result of the write."""
         self._written, self._error = True, error
-        if self._told is not None:
-            self._told(error)
+        # The callback refers to this object. The cycle would keep its request in memory.
+        told, self._told = self._told, None
+        if told is not None:
+            told(error)
 
     def when_durable(self, told: Told) -> None:
         """Call ``told`` when the state is on disk, or with the error. Call this only once."""

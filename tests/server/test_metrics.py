@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from pathlib import Path
 
 import pytest
+from prometheus_client.openmetrics.parser import text_string_to_metric_families as open_metrics
 from prometheus_client.parser import text_string_to_metric_families
 
 from cursus.server.metrics import METRICS
 from cursus.server.process import Process
-from server.process_help import get, run_process
+from server.process_help import fetch, get, run_process
 from server.running import Client, RefusedError
 
 COUNTS = ("members", "generation", "assigned_partitions")
@@ -111,3 +113,57 @@ def test_metrics_count_transactions_and_their_records(tmp_path: Path) -> None:
         assert plain["broker_messages_processed_total"] == 1
 
     run_process(tmp_path / "logs", look)
+
+
+def test_every_metric_of_the_specification_exists() -> None:
+    text = (Path(__file__).parents[2] / "docs/spec/broker.md").read_text("utf-8")
+    rows = re.findall(r"^\| (`.*?) \|", text[text.index("## 5.") : text.index("## 6.")], re.M)
+    named = {name.removesuffix("_total") for row in rows for name in re.findall(r"`(\w+)`", row)}
+    whole = {name for name in named if not name.startswith("_") and "cache" not in name}
+    assert len(whole) > 50
+    assert whole <= set(METRICS)
+
+
+def test_metrics_tell_sizes_sequences_and_lag_outside_the_log(tmp_path: Path) -> None:
+    odd = 'a"b\\c'
+
+    def work(port: int) -> None:
+        with Client(port) as client:
+            client.ask("CREATE", topic="orders", partitions=1, retention_bytes=1)
+            sent = {"topic": "orders", "producerId": "p", "isIdempotent": "true", "acks": "all"}
+            for sequence in (1, 2, 3, 4, 4):
+                client.ask("PUBLISH", **sent, seqNum=sequence, message="x" * 700)
+            client.refusal("PUBLISH", **sent, seqNum=9, message="x")
+            for group, offset in (("behind", 1), (odd, 10)):
+                me = {"topic": "orders", "group": group}
+                words = client.values("JOIN_GROUP", **me, member="m")
+                me |= {"member": words["member"], "generation": words["generation"]}
+                client.ask("COMMIT_OFFSET", **me, partition=0, offset=offset)
+            client.ask("CREATE", topic="orders", partitions=3)
+
+    async def look(process: Process) -> None:
+        await asyncio.to_thread(work, process.config.broker_port)
+        await samples(process)  # the next scrape must notice what retention removes
+        await process.readiness.services.storage.retain("orders", 0)
+        _, found = await samples(process)
+        place = {("topic", "orders"), ("partition", "0")}
+        assert found["cursus_partition_log_start_offset", frozenset(place)] == 3
+        for group, lag in (("behind", 1), (odd, 0)):
+            assert of_group(found, "lag", group, partition="0") == lag
+            assert of_group(found, "offset_out_of_range", group, partition="0") == 1
+            assert of_group(found, "unread_partitions", group) == 2
+        assert found["broker_seqnum_duplicate_total", frozenset(place)] == 1
+        assert found["broker_seqnum_gap_total", frozenset(place | {("producer_id", "p")})] == 1
+        plain = {name: value for (name, labels), value in found.items() if not labels}
+        logs = list((tmp_path / "logs").glob("*/*.log"))
+        used = [log for log in logs if log.stat().st_size]
+        files = used + [log.with_suffix(".index") for log in used]
+        assert plain["cursus_storage_segments"] == len(logs)
+        assert plain["cursus_storage_bytes"] == sum(file.stat().st_size for file in files)
+        assert plain["broker_message_latency_seconds_count"] == 6
+
+        port, accept = process.config.exporter_port, "application/openmetrics-text; version=1.0.0"
+        page = await asyncio.to_thread(fetch, port, "/metrics", accept=accept)
+        assert {family.name for family in open_metrics(page.body.decode())} == set(METRICS)
+
+    run_process(tmp_path / "logs", look, log_segment_bytes=1024)

@@ -21,6 +21,9 @@ log_retention_hours: 168
 # Minimum free disk space in bytes. If less space is free, the broker refuses writes.
 storage_min_free_bytes: 1073741824
 
+# Write json to log one JSON object on each line.
+log_format: text
+
 # TLS for clients. Without TLS, tokens are not encrypted on the network.
 # use_tls: true
 # tls_cert_path: /etc/cursus/broker.pem

@@ -90,7 +90,7 @@ class Listener:
                 log.warning("all %d connections are in use; further %s wait", self._most, self._who)
             await self._places.acquire()
             try:
-                client, _ = await self._loop.sock_accept(self._socket)
+                client = await self._accept()
             except ConnectionAbortedError:
                 self._places.release()
                 continue
@@ -109,6 +109,23 @@ class Listener:
             task = self._loop.create_task(self._serve(client))
             self._handshakes.add(task)
             task.add_done_callback(self._handshakes.discard)
+
+    async def _accept(self) -> socket.socket:
+        """Wait for the next client.
+
+        ``loop.sock_accept`` logs a traceback if it is cancelled just as a client arrives.
+        """
+        while True:
+            with suppress(BlockingIOError):
+                client, _ = self._socket.accept()
+                client.setblocking(False)
+                return client
+            arrived = asyncio.Event()
+            self._loop.add_reader(self._socket, arrived.set)
+            try:
+                await arrived.wait()
+            finally:
+                self._loop.remove_reader(self._socket)
 
     async def _serve(self, client: socket.socket) -> None:
         protocol = self._protocol()

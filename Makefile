@@ -36,11 +36,15 @@ quick: setup
 	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal -m 'not slow'
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
-# and Chromium walks through the pages. Without them, `make test` skips these tests and says so.
+# Chromium walks through the pages, and promtool checks the alert rules. Without them, `make test`
+# skips these tests and says so. Only promtool is taken from its package, which would start a server.
 test-deps:
 	@{ command -v strace && command -v chromium; } >/dev/null || { apt-get -qq update && \
 		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
 		strace chromium; }
+	@command -v promtool >/dev/null || { work=$$(mktemp -d) && cd $$work && apt-get -qq update && \
+		apt-get -qq -o APT::Sandbox::User=root download prometheus && dpkg-deb -x *.deb . && \
+		install usr/bin/promtool /usr/local/bin && rm -r $$work; }
 
 lint: setup
 	@$(BIN)/ruff check .

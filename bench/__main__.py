@@ -38,6 +38,8 @@ GROUPS: Final = (
     "history",
     "cases",
     "peer",
+    "bad_day",
+    "fleet",
 )
 
 

@@ -20,7 +20,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 #: A test that needs one of these programs names it in the reason for skipping.
-TOOLS = ("strace", "chromium", "datasette", "playwright")
+TOOLS = ("strace", "chromium", "datasette", "playwright", "promtool")
 
 # The same examples in every run, however busy the machine is.
 settings.register_profile(

@@ -38,6 +38,9 @@ COMMANDS: Final = {
     "serve": "Show a database in a browser.",
     "metadata": "Print a metadata.json file for Datasette.",
     "digest": "Print a digest of the content of a database.",
+    "diff": "Show what changes if one copy replaces another.",
+    "export": "Write the tables of a database as Parquet files.",
+    "fleet": "Examine many brokers or backups at once.",
     "salvage": "Save every record that can still be read.",
     "bootstrap-plan": "Print the steps to delete all data and restart the broker.",
     "bootstrap-check": "Check a new broker before and after a restart.",
@@ -47,8 +50,8 @@ COMMANDS: Final = {
 INTERRUPTED: Final = 130
 CLOSED_PIPE: Final = 141
 TERMINATED: Final = 143
-#: Commands that run until the user stops them. They need the normal garbage collector.
-_STAY: Final = frozenset({"serve", "shell", "watch"})
+#: Commands that can run for hours. They need the normal garbage collector.
+_STAY: Final = frozenset({"fleet", "serve", "shell", "watch"})
 
 
 def _load(name: str) -> click.Command:

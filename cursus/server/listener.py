@@ -103,9 +103,8 @@ class Listener:
                 await asyncio.sleep(pause)
                 pause = min(pause * 2, _LONGEST_PAUSE)
                 continue
-            if self.failure is not None:
-                log.info("%s are accepted again", self._who)
-            self.failure, pause = None, _FIRST_PAUSE
+            self._works()
+            pause = _FIRST_PAUSE
             task = self._loop.create_task(self._serve(client))
             self._handshakes.add(task)
             task.add_done_callback(self._handshakes.discard)
@@ -120,12 +119,20 @@ class Listener:
                 client, _ = self._socket.accept()
                 client.setblocking(False)
                 return client
+            # Without a free descriptor, ``accept`` fails even if no client is waiting. A broker
+            # that is not ready may never get the next client, so it must not wait for one.
+            self._works()
             arrived = asyncio.Event()
             self._loop.add_reader(self._socket, arrived.set)
             try:
                 await arrived.wait()
             finally:
                 self._loop.remove_reader(self._socket)
+
+    def _works(self) -> None:
+        if self.failure is not None:
+            log.info("%s are accepted again", self._who)
+        self.failure = None
 
     async def _serve(self, client: socket.socket) -> None:
         protocol = self._protocol()

@@ -6,7 +6,7 @@ import asyncio
 import errno
 import os
 import socket
-from itertools import pairwise
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ import pytest
 from cursus.server.listener import Listener, bind
 from cursus.server.process import Process
 from server.process_help import get, run_process
+from server.running import wait_for
 
 
 def test_without_descriptors_the_broker_is_not_ready_and_recovers(
@@ -26,32 +27,32 @@ def test_without_descriptors_the_broker_is_not_ready_and_recovers(
         loop = asyncio.get_running_loop()
         accept = socket.socket.accept
 
-        def failing(listener: socket.socket) -> Any:
-            client = accept(listener)
-            if listener.getsockname()[1] == process.config.broker_port and len(attempts) < 6:
-                attempts.append(loop.time())
-                client[0].close()
-                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-            return client
-
-        monkeypatch.setattr(socket.socket, "accept", failing)
         port, health = process.config.broker_port, process.config.health_check_port
-        for number in range(8):
-            _, writer = await asyncio.open_connection("127.0.0.1", port)
-            await asyncio.sleep(0.05)
-            answer = await get(health, "/ready")
-            if len(attempts) in {2, 3, 4}:
-                assert answer.status == 503
-                assert "Too many open files" in answer.json["checks"]["broker_startup"]
-            writer.close()
-            assert number < 8
+
+        def failing(listener: socket.socket) -> Any:
+            """Fail as Linux does: even if no client is waiting."""
+            if listener.getsockname()[1] != port:
+                return accept(listener)
+            if exhausted:
+                attempts.append(loop.time())
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            with suppress(BlockingIOError):
+                accept(listener)[0].close()  # so that the broker must recover without a client
+            raise BlockingIOError
+
+        exhausted = True
+        monkeypatch.setattr(socket.socket, "accept", failing)
+        socket.create_connection(("127.0.0.1", port)).close()
+        await asyncio.to_thread(wait_for, lambda: len(attempts) >= 6)
+        answer = await get(health, "/ready")
+        assert answer.status == 503
+        assert "Too many open files" in answer.json["checks"]["broker_startup"]
+        exhausted = False
         while (await get(health, "/ready")).status != 200:
             await asyncio.sleep(0.01)
 
     run_process(tmp_path / "logs", look)
-    assert len(attempts) == 6
-    pauses = [b - a for a, b in pairwise(attempts)]
-    assert pauses[-1] > pauses[0]
+    assert attempts[5] - attempts[4] > 0.07, "the pause doubles from 5 ms"
     assert sum("cannot accept" in record.message for record in caplog.records) == 1
 
 

@@ -136,14 +136,17 @@ def test_full_disk(evidence: Path, old: tuple[Path, bytes]) -> None:
 
 
 def test_destination_that_cannot_be_written(evidence: Path, old: tuple[Path, bytes]) -> None:
-    target, _ = old
+    # The folders of pytest are private, and their parents are not ours to open to another user.
+    place = help_.temporary_folder("cursus-unwritable-")
+    evidence = shutil.copytree(evidence, place / "log_dir")
+    target = shutil.copytree(old[0].parent, place / "output") / old[0].name
+    old = (target, old[1])
     target.chmod(0o644)
+    for folder in (place, evidence):
+        folder.chmod(0o755)
     child = os.fork()
     if child == 0:
         target.parent.chmod(0o555)
-        for folder in [*evidence.parents[:5], *target.parents[:4]]:
-            if folder != target.parent:
-                folder.chmod(0o755)
         if os.geteuid() == 0:
             os.setuid(65534)
         try:

@@ -87,12 +87,14 @@ simulate: setup
 		$(if $(BANK),--bank) $(if $(MINUTES),--minutes $(MINUTES)) \
 		$(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000) --from $(or $(FROM),1000))
 
-# Kill a storage engine 200 times and a broker 20 times, under load. With MINUTES=60 every command
-# looks at a broker at work for so long instead, and says how often it was certain.
+# Kill a storage engine 200 times and a broker 20 times, under load; then 15 minutes of mixed load
+# over TLS. With MINUTES=60 every command looks at a broker at work for so long instead, and says
+# how often it was certain.
 soak: setup
 	@$(BIN)/python -m pytest -s $(if $(MINUTES),tests/evidence/test_beside_a_broker.py \
 		--minutes $(MINUTES),tests/broker/test_kill.py --kill-rounds 200 \
 		tests/server/test_kill.py tests/simulation/test_bank_processes.py --server-kill-rounds 20)
+	$(if $(MINUTES),,@cd tests && ../$(BIN)/python -m soak.campaign)
 
 # Producers and groups beside a broker that restarts twenty times, with fifty members that come
 # and go, and a handler that takes a minute; minutes.

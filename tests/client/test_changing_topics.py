@@ -59,6 +59,17 @@ async def connected(broker, partitions=1, **options):
         yield client
 
 
+@asynccontextmanager
+async def behind_proxy(broker):
+    """A client behind a proxy, this proxy, and a client that connects directly."""
+    async with (
+        connected(broker) as other,
+        Proxy(broker.port) as proxy,
+        Client(proxy.address) as client,
+    ):
+        yield client, proxy, other
+
+
 @pytest.mark.parametrize("how", ["truncate", "create again"])
 @pytest.mark.parametrize("refill", [1, 2, 40])
 def test_a_new_log_between_two_polls_is_an_error(served, how, refill):
@@ -78,11 +89,7 @@ def test_a_new_log_between_two_polls_is_an_error(served, how, refill):
 @pytest.mark.parametrize(("refill", "push"), [(0, False), (40, False), (5, True), (40, True)])
 def test_a_new_log_during_an_outage_is_an_error(broker, how, refill, push):
     async def main():
-        async with (
-            connected(broker) as other,
-            Proxy(broker.port) as proxy,
-            Client(proxy.address) as client,
-        ):
+        async with behind_proxy(broker) as (client, proxy, other):
             await fill(other, 20, "old")
             async with Consumer(client, "t", push=push) as consumer:
                 assert len(await consumer.get_many(30)) == 20
@@ -98,11 +105,7 @@ def test_a_new_log_during_an_outage_is_an_error(broker, how, refill, push):
 
 def test_a_consumer_that_has_read_nothing_notices_a_new_log_too(broker):
     async def main():
-        async with (
-            connected(broker) as other,
-            Proxy(broker.port) as proxy,
-            Client(proxy.address) as client,
-        ):
+        async with behind_proxy(broker) as (client, proxy, other):
             await fill(other, 3, "old")
             async with Consumer(client, "t", start="latest") as consumer:
                 await until(lambda: consumer._readings[0].last)
@@ -119,11 +122,7 @@ def test_a_consumer_that_has_read_nothing_notices_a_new_log_too(broker):
 @pytest.mark.parametrize("count", [3, 40])
 def test_the_same_log_after_an_outage_is_no_error(broker, count):
     async def main():
-        async with (
-            connected(broker) as other,
-            Proxy(broker.port) as proxy,
-            Client(proxy.address) as client,
-        ):
+        async with behind_proxy(broker) as (client, proxy, other):
             await fill(other, count, "old")
             async with Consumer(client, "t") as consumer:
                 assert len(await consumer.get_many(30)) == count

@@ -135,12 +135,14 @@ def test_full_disk(evidence: Path, old: tuple[Path, bytes]) -> None:
     unharmed(old)
 
 
-def test_destination_that_cannot_be_written(evidence: Path, old: tuple[Path, bytes]) -> None:
+def test_destination_that_cannot_be_written(evidence: Path) -> None:
     # The folders of pytest are private, and their parents are not ours to open to another user.
     place = help_.temporary_folder("cursus-unwritable-")
     evidence = shutil.copytree(evidence, place / "log_dir")
-    target = shutil.copytree(old[0].parent, place / "output") / old[0].name
-    old = (target, old[1])
+    target = place / "out" / "broker.db"
+    target.parent.mkdir()
+    load.build(str(evidence), str(target), options(records="none"))
+    old = (target, target.read_bytes())
     target.chmod(0o644)
     for folder in (place, evidence):
         folder.chmod(0o755)

@@ -12,7 +12,7 @@ from inspect_db.cli.output import show, write_json
 @click.argument("a", type=PATH)
 @click.argument("b", type=PATH)
 @click.option("--json", "as_json", is_flag=True, help="Print all differences as JSON.")
-@click.option("--all", "everything", is_flag=True, help="Print all lines under each heading.")
+@click.option("--all", "everything", is_flag=True, help="Print all lines, and in full length.")
 @as_of_option
 def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
     """Show what changes if the copy B replaces the copy A.

@@ -19,7 +19,7 @@ from cursus.formats.terminal import counted, spanned
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
 from inspect_db.database import schema_objects
-from inspect_db.diff.fingerprints import Fingerprints, Offsets, Outcome, compare
+from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.failure import Failure
@@ -29,7 +29,6 @@ from inspect_db.values import from_name, from_number
 #: Columns of ``records`` that say where a record is, and not what it contains.
 _PLACE: Final = {"topic", "partition", "state", "path", "file_id", "position"}
 _NOT_IN_SCHEMA_2: Final = {"metadata", "control_key", "control_value"}
-_SHOWN_RANGES: Final = 5
 
 
 class _Segment(NamedTuple):
@@ -103,7 +102,7 @@ def _of_partition(
     if found.unproven.count:
         pair.note(
             f"the payloads of {counted(found.unproven.count, 'record')} of {name} "
-            f"({_ranges(found.unproven)}): a database does not have these records in full; name "
+            f"({_ranges(found.unproven, 3)}): a database does not have these records in full; name "
             "the log directory, or build with a larger --payload-bytes"
         )
     yield from _described(topic, partition, found)
@@ -167,12 +166,12 @@ def _described(topic: str, partition: int, found: Outcome) -> Iterator[Change]:
             key |= {"first_offset": offsets.ranges[0][0], "last_offset": offsets.last}
             values = {"records": offsets.count, "ranges": offsets.ranges}
             what = words.format(counted(offsets.count, "record"))
-            message = f"{topic}/{partition} {what}: {_ranges(offsets)}"
+            message = f"{topic}/{partition} {what}: {_ranges(offsets, MAX_RANGES)}"
             yield Change(subject, key, values if in_a else None, values if in_b else None, message)
 
 
-def _ranges(offsets: Offsets) -> str:
-    shown = offsets.ranges[:_SHOWN_RANGES]
+def _ranges(offsets: Offsets, most: int) -> str:
+    shown = offsets.ranges[:most]
     if offsets.count == 1:
         return spanned("offset", *shown[0])
     text = ", ".join(str(a) if a == b else f"{a} to {b}" for a, b in shown)

@@ -39,8 +39,8 @@ _HEADLINES: Final = {
     "different": "DIFFERENT: this is what changes if B replaces A.",
     "undetermined": "UNDETERMINED: no difference was found, but not everything could be compared.",
 }
-#: Lines under each heading, unless all are requested.
-_LINES: Final = 10
+#: The lines under each heading and their length, unless everything is requested.
+_LINES, _CHARACTERS = 10, 400
 
 Values = Mapping[str, Any]
 
@@ -110,6 +110,8 @@ class Comparison:
             yield ""
             yield heading
             shown = lines if everything else lines[:_LINES]
-            yield from (f"  {safe_text(line, None if everything else 1000)}" for line in shown)
+            yield from (
+                f"  {safe_text(line, None if everything else _CHARACTERS)}" for line in shown
+            )
             if len(shown) < len(lines):
                 yield f"  and {len(lines) - len(shown):,} more (--all shows them)"

@@ -53,7 +53,7 @@ def answered(folder: str, sql: str) -> Iterator[Answer]:
             (folder + sql).encode()
             with closing(duckdb.connect(config=config)) as connection:
                 connection.execute("set enable_progress_bar = false; set timezone = 'UTC'")
-                connection.execute("set allowed_directories = ?", [[folder]])
+                connection.execute("set allowed_directories = ?", [[folder, glob.escape(folder)]])
                 connection.execute("set enable_external_access = false")
                 connection.execute("set lock_configuration = true")
                 for table in {"exports", *(named or tables)}:

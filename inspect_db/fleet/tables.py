@@ -72,20 +72,21 @@ def write(connection: apsw.Connection, broker: str, path_of: Callable[[str], str
         lacks = []
         if table == "records" and built[0] != "all":
             lacks.append(f"rows, because of --records {built[0]}")
+        if coverage and (unknown := coverage.unknown.get(table, frozenset()) & {*columns}):
+            lacks.append(f"{', '.join(sorted(unknown))}: built from {coverage.evidence}")
+        elif coverage:
+            lacks.append(f"all that is not in {coverage.evidence}")
+        misfits: Counter[str] = Counter()
+        names = ", ".join(f'"{name}"' for name in columns)
         try:
-            names = ", ".join(f'"{name}"' for name in columns)
-            rows: Iterable[Any] = connection.execute(f"select {names} from {table}")
-            if coverage and (unknown := coverage.unknown.get(table, frozenset()) & {*columns}):
-                lacks.append(f"{', '.join(sorted(unknown))}: built from {coverage.evidence}")
-            elif coverage:
-                lacks.append(f"all that is not in {coverage.evidence}")
-        except apsw.SQLError as error:
+            rows = connection.execute(f"select {names} from {table}")
+            batches = _batches(table, broker, columns, rows, slice_rows, misfits)
+            count = _write_file(path_of(table), schemas()[table], batches)
+        except apsw.SQLError as error:  # a view can fail after its first rows
             if coverage is None or lacking(error) is None:
                 raise
-            rows, lacks = (), [f"all rows: built from {coverage.evidence}"]
-        misfits: Counter[str] = Counter()
-        batches = _batches(table, broker, columns, iter(rows), slice_rows, misfits)
-        count = _write_file(path_of(table), schemas()[table], batches)
+            count = _write_file(path_of(table), schemas()[table], ())
+            lacks = [f"all rows: built from {coverage.evidence}"]
         lacks += [f"{counted(n, 'number')} too large for {name}" for name, n in misfits.items()]
         listed.append((table, "; ".join(lacks) or None, count))
     own = _batches(EXPORTS, broker, schemas()[EXPORTS].names[1:], iter(listed), 100, Counter())
@@ -96,7 +97,7 @@ def write(connection: apsw.Connection, broker: str, path_of: Callable[[str], str
 def _write_file(path: str, schema: Any, batches: Iterable[Any]) -> int:
     count = size = 0
     held = []
-    with open(path, "xb") as file, pq.ParquetWriter(file, schema, compression="zstd") as writer:
+    with open(path, "wb") as file, pq.ParquetWriter(file, schema, compression="zstd") as writer:
         for batch in batches:
             held.append(batch)
             count, size = count + batch.num_rows, size + batch.nbytes

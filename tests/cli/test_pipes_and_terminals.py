@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import pytest
 from server.running import Controls, RunningBroker, wait_for
@@ -183,6 +184,8 @@ def test_ctrl_c_ends_a_question(client):
         seen = b""
         while b"to continue" not in seen:
             seen += process.stderr.read(1) or pytest.fail(seen.decode())
+        # Python misses a signal that arrives between the prompt and the read.
+        wait_for(lambda: ") S " in Path(f"/proc/{process.pid}/stat").read_text())
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 130
     os.close(master)

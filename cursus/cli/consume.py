@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Literal
 import click
 
 from cursus.cli.completion import topic_names
-from cursus.cli.output import for_terminal, json_for_terminal, write
+from cursus.cli.output import for_terminal, json_for_terminal, say, write
 from cursus.cli.target import Target, partitions_option, run, target_options
 from cursus.cli.typed import unescaped
 
@@ -120,6 +120,9 @@ async def _group_start(
         pairs = zip(commits, logs, strict=True)
         if all(max(offset, item.earliest) == getattr(item, start) for offset, item in pairs):
             return "earliest"
+    if start == "earliest":  # released as the default, so scripts pass it on every run
+        say(f"note: group {group} continues at its committed offsets, not at the earliest ones")
+        return "earliest"
     raise click.UsageError(
         f"group {group} starts at its committed offsets, not at {start}; leave out --from, "
         "or move the group forward with `cursus offset reset`"

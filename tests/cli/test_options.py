@@ -103,10 +103,12 @@ def test_where_a_group_starts(broker, cursus):
     read = ("consume", "t", "--until", "end", "--group")
     assert cursus(*read, "g", "--from", "latest") == (0, b"", "")
     cursus("produce", "t", stdin=b"new\n")
-    for start in ("latest", "earliest", "0", "-1"):
+    for start in ("latest", "0", "-1"):
         refused = cursus(*read, "g", "--from", start)
         assert (refused.status, "cursus offset reset" in refused.err) == (2, True)
     assert cursus(*read, "g").out == b"new\n"
+    resumed = cursus(*read, "g", "--from", "earliest")
+    assert (resumed.status, resumed.out, "committed offsets" in resumed.err) == (0, b"new\n", True)
     for _ in range(2):
         assert cursus(*read, "h", "--from", "earliest").out == b"old\nnew\n"
 

@@ -245,12 +245,14 @@ class Config:
     storage_min_free_bytes: int = _of(
         67_108_864,
         "Minimum free disk space in bytes. With less, the broker refuses writes. 0 for no minimum.",
+        variable="STORAGE_MIN_FREE_BYTES",
         correct=_not_negative,
     )
     storage_min_free_percent: float = _of(
         1.0,
         "Minimum free disk space in percent. With less, the broker refuses writes. 0 for no "
         "minimum.",
+        variable="STORAGE_MIN_FREE_PERCENT",
         correct=_not_negative,
     )
 

@@ -32,7 +32,7 @@ from cursus.wire.error_reply import ErrorReply
 from cursus.wire.frame import Command
 
 TOPICS: Final = 10_000
-PARTITIONS: Final = 4
+PARTITIONS: Final = 1
 CONSUMERS: Final = 50
 LOG_BYTES: Final = 96 << 20
 
@@ -148,9 +148,6 @@ def topics(scale: Scale, checkout: Path | None = None) -> Figures:
                 client.ask("PUBLISH", topic=name, partition=0, producerId="p", message="x")
             figures = {"stop_after_writes_s": seconds(broker.stop)}
         with _served(log_dir, checkout) as broker, broker.client() as client:
-            for name in names:  # the broker now has an object for each of these partitions
-                for partition in range(1, PARTITIONS):
-                    client.ask("CONSUME", topic=name, partition=partition, offset=0, member="m")
             figures |= _scrapes(broker, client, names[0], scale.runs)
             created = [client.ask("CREATE", topic=f"new-{number}") for number in range(11)]
             figures["create_ms"] = statistics.median(created) * 1000

@@ -197,7 +197,7 @@ def _library_seconds(lines: int) -> float:
             yield gauge
 
     registry, begin = CollectorRegistry(), time.process_time()
-    registry.register(Collector())  # type: ignore[arg-type]
+    registry.register(Collector())
     generate_latest(registry)
     return time.process_time() - begin
 

@@ -19,7 +19,8 @@ from inspect_db.verdict import lost_json
 
 _TOPIC: Final = (
     "state lifecycle_epoch declared_partitions revision replication_factor idempotent "
-    "event_sourcing cleanup_policy partitioner auth_policy retention_hours retention_bytes"
+    "event_sourcing cleanup_policy partitioner auth_policy retention_hours retention_bytes "
+    "instance_id"
 )
 #: Settings that only the manifest has, and not the table ``topics``.
 _ONLY_IN_MANIFEST: Final = ("read_acl", "write_acl", "min_in_sync_replicas")
@@ -56,6 +57,10 @@ def changes(pair: Pair, of_records: Sequence[Change]) -> Iterator[Change]:
     if all(side.knows("consumer_groups") for side in pair.sides) and pair.sees_all(
         layout.INTERNAL_TOPIC
     ):
+        for side in pair.sides:
+            later = "later_consumer_records"
+            if side.knows(later) and any(side.rows(f"select 1 from {later} limit 1")):
+                pair.note(f"the groups and offsets that a later release wrote in {side.label}")
         values = "state epoch topic partition_count"
         yield from _table(pair, "group", "consumer_groups", "group_name", values, _group)
         key = "group_name topic partition"

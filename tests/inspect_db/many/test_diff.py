@@ -204,6 +204,14 @@ def test_a_repeated_record_is_not_lost(copy):
     ]
 
 
+def test_groups_of_a_later_release_are_not_passed_over(copy):
+    value = {"version": 4, "type": "group_lifecycle_snapshot", "group": "g", "epoch": 1}
+    item = record.Record(layout.INTERNAL_TOPIC.encode(), payload=json.dumps(value).encode())
+    (copy / layout.INTERNAL_TOPIC / layout.segment_log(0, 0)).write_bytes(record.encode_frame(item))
+    note = "the groups and offsets that a later release wrote in B"
+    assert note in diff(help_.log_dir(HEALTHY), copy).not_compared
+
+
 def test_parts_of_a_directory_are_never_equal_to_it(tmp_path, capsys):
     healthy, older = help_.log_dir(HEALTHY), help_.log_dir("damaged-older-offsets")
     inventory, records, orphans = write_reports(healthy, tmp_path / "reports")

@@ -167,6 +167,8 @@ def _declare(log_dir: Path, names: list[str]) -> None:
 def _scrapes(broker: _Broker, client: _Client, topic: str, runs: int) -> Figures:
     publish = partial(client.ask, "PUBLISH", topic=topic, partition=0, producerId="p", message="x")
     publish()
+    begin = broker.cpu_seconds()
+    broker.scrape()  # only the first one reads the sizes of all files
     before = broker.cpu_seconds()
     lines = [broker.scrape().count(b"\n") for _ in range(runs)][-1]
     cpu = max(broker.cpu_seconds() - before, 0.01) / runs
@@ -180,6 +182,7 @@ def _scrapes(broker: _Broker, client: _Client, topic: str, runs: int) -> Figures
             slowest.append(max(spent))
     return {
         "lines": lines,
+        "first_scrape_cpu_s": before - begin,
         "scrape_cpu_s": cpu,
         "library_over_scrape": _library_seconds(lines) / cpu,
         "slowest_publish_ms": statistics.median(slowest) * 1000,

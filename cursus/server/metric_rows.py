@@ -89,8 +89,8 @@ class Rows:
             # Values are floats, as the library writes them. Only the times are no integers.
             end = "\n" if name.endswith("_seconds") else ".0\n"
             for at in range(0, len(rows), _STEP_LINES):
-                lines = [f"{name}{row[0]}{row[column]}{end}" for row in rows[at : at + _STEP_LINES]]
-                yield "".join(lines).encode(errors="replace")
+                lines = [f"{row[0]}{row[column]}" for row in rows[at : at + _STEP_LINES]]
+                yield f"{name}{(end + name).join(lines)}{end}".encode(errors="replace")
                 if steps.due:
                     await steps.pause()
 
@@ -159,9 +159,11 @@ def _add_members(rows: Rows, services: Services, group: GroupState) -> None:
     rows.states.append((f'{{group="{name}",state="empty",topic="{topic}"}} ', int(not count)))
 
 
-def _unix_seconds(moment: int) -> float:
-    return (moment - _UNIX_EPOCH) / 1e9 if moment else 0.0
+def _unix_seconds(moment: int) -> str:
+    return repr((moment - _UNIX_EPOCH) / 1e9) if moment else "0.0"
 
 
 def _escaped(label: str) -> str:
+    if "\\" not in label and "\n" not in label and '"' not in label:
+        return label
     return label.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")

@@ -16,6 +16,8 @@ from cursus.replay.verdicts import StepOutcome
 
 ONE_TOPIC: Final = "only_one_topic"
 REPORTS: Final = "only_reports"
+#: These findings are about a topic folder, but only say that the manifest lacks something.
+_NEED_MANIFEST: Final = {"topic_storage_without_definition", "group_topic_missing"}
 
 
 def not_reached(findings: Sequence[Finding]) -> tuple[StepOutcome, ...]:
@@ -36,7 +38,11 @@ def of_one_topic(found: Plan, topic: str) -> Plan:
         item
         for item in found.findings
         if item.code == "storage_in_use"
-        or (item.path.partition("/")[0] == topic and item.step != 4)
+        or (
+            item.path.partition("/")[0] == topic
+            and item.step != 4
+            and item.code not in _NEED_MANIFEST
+        )
     ]
     steps = not_reached([finding(ONE_TOPIC, topic, message=text, topic=topic), *kept])
     findings = [item for step in steps for item in step.findings]

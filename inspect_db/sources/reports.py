@@ -8,6 +8,7 @@ Source: docs/spec/manifest.md, sections 8.2, 8.6 and 8.7.
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 from collections import Counter
@@ -257,6 +258,13 @@ def _decoded(data: bytes) -> _Document:
         raise ValueError(f"not {_WHAT}: {error}") from None
 
 
+def _ends_inside_character(data: bytes) -> bool:
+    decoder = codecs.getincrementaldecoder(encoding_of(data))("ignore")
+    # The last few characters are enough. Those of UTF-16 and UTF-32 are aligned.
+    decoder.decode(data[max(len(data) // 4 - 2, 0) * 4 :])
+    return bool(decoder.getstate()[0])
+
+
 def _read(file: Location) -> _Document:
     try:
         with open_file(os.path.realpath(file.path)) as source:
@@ -267,6 +275,10 @@ def _read(file: Location) -> _Document:
             raise ValueError(
                 "the file is empty. `cursus-storage` prints no report if it fails; ask for its "
                 "error message, or for the log directory"
+            )
+        if _ends_inside_character(data):
+            raise ValueError(
+                "the file ends too early, in the middle of a character. Ask for the report again"
             )
         found = _decoded(data)
     except (OSError, ValueError) as error:

@@ -219,6 +219,27 @@ def test_the_offsets_topic_alone_gives_the_groups():
     assert table(part, "distinct place, unread from committed_offsets") == [(None, None)]
 
 
+@pytest.mark.parametrize("name", [SMALL, "damaged-older-offsets", "group-topic-gone"])
+def test_the_offsets_topic_alone_is_not_compared_with_a_missing_manifest(name, capsys):
+    def codes(path):
+        return {item["code"] for item in json.loads(said(capsys, "findings", path, "--json")[1])}
+
+    logs = help_.log_dir(name)
+    alone = codes(logs / "__consumer_offsets")
+    assert alone - (codes(logs) - {"group_topic_missing"}) == {"only_one_topic"}
+    stored = table(built(logs / "__consumer_offsets"), "code from findings")
+    assert {code for (code,) in stored} == alone
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "utf-32"])
+def test_a_report_that_is_cut_inside_a_character_ends_too_early(encoding, tmp_path, capsys):
+    (sent := tmp_path / "cut.json").write_bytes('{"topics": [{"name": "é'.encode(encoding)[:-1])
+    code, _, err = said(capsys, "findings", sent)
+    assert code == 1
+    assert "ends too early" in err
+    assert "save" not in err
+
+
 def test_a_topic_is_salvaged_under_any_name_but_never_as_complete(tmp_path, capsys):
     logs = help_.log_dir(SMALL)
     said(capsys, "salvage", logs, "--topic", "visits", "-o", tmp_path / "whole")

@@ -45,6 +45,7 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     LOG_DIR can also be a tar or zip archive, or a topic folder.
 
     The exit code is 0 if all records were saved, and 3 if records are missing or may be missing.
+    A plain tar archive has no checksum, so 0 then covers only the records in the archive.
 
     \b
     Example:
@@ -54,6 +55,7 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     import msgspec
 
     from inspect_db.salvage import salvage_with_report
+    from inspect_db.sources import PLAIN_TAR
 
     report = salvage_with_report(log_dir, output, topic)
     found = report.partitions
@@ -68,11 +70,18 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
         write_rows(_COLUMNS, map(_row, found), "table", whole="--json")
     # A problem of a topic or of the directory belongs to several partitions.
     problems = dict.fromkeys(text for item in found for text in item.problems)
-    for text in (*report.notes, *_about(found, _recovered), *problems, *_about(found, _left_out)):
+    notes = [text for text in report.notes if text != PLAIN_TAR]  # printed when it was unpacked
+    for text in (*notes, *_about(found, _recovered), *problems, *_about(found, _left_out)):
         say(text)
     partitions = counted(len(found), "partition")
     if report.complete:
-        say(f"complete: all records of {partitions} are in {output}")
+        if PLAIN_TAR in report.notes:
+            say(
+                f"all records that the archive has of {partitions} are in {output}. This is "
+                "complete only if the archive is whole, which a plain tar archive cannot prove"
+            )
+        else:
+            say(f"complete: all records of {partitions} are in {output}")
         return 0
     incomplete = [item for item in found if not item.complete]
     verb = "are" if all(item.lost for item in incomplete) else "may be"

@@ -58,6 +58,8 @@ def salvage_with_report(log_dir: str, output: str, topic: str | None = None) -> 
             )
         target = new_directory(output, source.within or source.name)
         report = directory.report([directory.save(key, target) for key in directory.wanted])
+    if source.plain_tar:
+        report = structs.replace(report, notes=(*report.notes, sources.PLAIN_TAR))
     write(target, salvage_report.FILE_NAME, [("", salvage_report.encode(report))])
     return report
 

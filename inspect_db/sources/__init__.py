@@ -26,12 +26,13 @@ from typing import Final
 
 from cursus import layout
 from cursus.evidence.location import Location
+from cursus.formats.display import safe_text
 from inspect_db.failure import Failure
 from inspect_db.sources import folders
 from inspect_db.sources.file_types import ARCHIVES, file_type
-from inspect_db.sources.source import Place, Source
+from inspect_db.sources.source import PLAIN_TAR, Place, Source
 
-__all__ = ["Named", "Source", "archive_on", "kept", "opened", "opened_file"]
+__all__ = ["PLAIN_TAR", "Named", "Source", "archive_on", "kept", "opened", "opened_file"]
 
 #: One path, or the paths of several reports.
 Named = str | Sequence[str]
@@ -103,7 +104,9 @@ def _source(place: Place, stack: ExitStack) -> Source:
     location = place.location
     if not os.path.isfile(location.path):
         found = folders.source_in(place)
-        return found if isinstance(found, Source) else _source(found, stack)
+        if isinstance(found, Source):
+            return replace(found, plain_tar=place.plain_tar)
+        return _source(found, stack)
     kind = _type_of(location)
     if kind in ARCHIVES:
         return _source(_unpacked(place, stack), stack)
@@ -153,6 +156,8 @@ def _existing(path: str) -> str:
 
 
 def _unpacked(place: Place, stack: ExitStack) -> Place:
+    import logging
+
     from inspect_db.sources import archives, unpacking
 
     location = place.location
@@ -162,12 +167,17 @@ def _unpacked(place: Place, stack: ExitStack) -> Place:
         root = os.path.join(stack.enter_context(unpacking.private_folder()), "unpacked")
     except OSError as error:
         raise Failure(f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR") from None
-    members = archives.unpack(location.path, location.name, str(_type_of(location)), root)
+    form = str(_type_of(location))
+    members = archives.unpack(location.path, location.name, form, root)
+    if form == "tar":
+        # Unless a program has set up logging, this goes to stderr. So no command can forget it.
+        logging.getLogger(__name__).warning("note: %s: %s", safe_text(location.name), PLAIN_TAR)
     return Place(
         Location(root, location.name),
         place.archive or location.name,
         frozenset(os.path.normpath(os.path.join(root, path)) for path in members),
         place.depth + 1,
+        plain_tar=form == "tar",
     )
 
 

@@ -11,6 +11,7 @@ import errno
 import gzip
 import io
 import lzma
+import math
 import os
 import stat
 import struct
@@ -52,7 +53,11 @@ _CUT_OFF: Final = f"ends too early, so files may be missing. {_AGAIN}"
 _HEADER_PART_BYTES: Final = 64 << 10
 _HEADER_BYTES: Final = 4 << 20
 _ZIP_LIST_BYTES: Final = 64 << 20
-_PADDING_BYTES: Final = 64 << 20
+#: tar pads an archive to a multiple of its record size, which is 10 KiB unless ``-b`` is given.
+#: Larger records are accepted if they divide one of these: powers of two, the default times a power
+#: of two, and the 126 blocks of tapes. If every size counted, it could explain almost any cut.
+_RECORD_SIZES: Final = (tarfile.RECORDSIZE << 13, 126 * tarfile.BLOCKSIZE)
+_END_BYTES: Final = 2 * tarfile.BLOCKSIZE
 _UNIX: Final = 3
 _NTFS_1970: Final = 116_444_736_000_000_000
 
@@ -129,14 +134,20 @@ class _TarStream:
         """Check the end. ``tarfile`` also stops silently at a damaged or missing header."""
         if len(self.last) < tarfile.BLOCKSIZE:
             raise EOFError
-        rest = self.last
+        rest, start, zeros = self.last, self._position - tarfile.BLOCKSIZE, 0
         # The decompressor compares its checksum after the last byte.
-        for _ in range(_PADDING_BYTES // CHUNK_BYTES):
+        while rest and zeros <= _END_BYTES + max(_RECORD_SIZES):
             if rest.count(0) < len(rest):
-                break
-            if not (rest := self._stream.read(CHUNK_BYTES)):
-                return
-        raise tarfile.ReadError(f"no valid header at byte {self._position - tarfile.BLOCKSIZE:,}")
+                raise tarfile.ReadError(f"no valid header at byte {start:,}")
+            zeros += len(rest)
+            rest = self._stream.read(CHUNK_BYTES)
+        record = max(math.gcd(start + zeros, size) for size in _RECORD_SIZES)
+        if zeros >= _END_BYTES + max(tarfile.RECORDSIZE, record):
+            raise Refused(
+                f"ends with more zeros than tar writes, from byte {start:,} on. An interrupted "
+                f"download can look like this, so files may be missing. {_AGAIN}. If it was "
+                "made with an unusual blocking factor (tar -b), unpack it first"
+            )
 
 
 def _tar_members(stream: _TarStream) -> Iterator[Member]:

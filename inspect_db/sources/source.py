@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from cursus.evidence.location import Location
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
     from inspect_db.sources.reports import Reports
+
+#: Zeros are the end mark of tar, so zeros in place of its last few files look like padding.
+PLAIN_TAR: Final = (
+    "a plain tar archive has no checksum, so it cannot prove that it is whole. Files may be "
+    "missing or changed. Compare its sha256sum with the sender's before you delete anything"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +25,7 @@ class Source:
 
     ``archive`` is the user's archive, if the evidence comes from one. ``reports`` is the content of
     reports. For a topic folder, ``instead`` says what to name to get a verdict, and ``within`` is
-    the log directory around it, if there is one.
+    the log directory around it, if there is one. With ``plain_tar``, :data:`PLAIN_TAR` applies.
     """
 
     kind: Literal["directory", "topic", "reports", "database"]
@@ -28,6 +34,7 @@ class Source:
     reports: Reports | None = None
     instead: str = ""
     within: str | None = None
+    plain_tar: bool = False
 
     @property
     def name(self) -> str:
@@ -64,6 +71,7 @@ class Place:
     archive: str | None = None
     members: frozenset[str] = frozenset()
     depth: int = 0
+    plain_tar: bool = False
 
     def below(self, path: str) -> Place:
         """The place at a relative path."""

@@ -282,3 +282,34 @@ def test_the_copy_of_a_killed_command_is_removed_but_not_one_in_use(private):
         with unpacking.private_folder():
             assert os.path.isdir(in_use)
             assert not abandoned.exists()
+
+
+def test_a_tar_that_was_cut_and_filled_with_zeros_is_refused(logs, tmp_path):
+    sent = tarred(tmp_path / "logs.tar", {"logs": logs})
+    with tarfile.open(sent) as archive:
+        last = archive.getmembers()[-1]
+    for cut, records in ((last.offset, 300), (last.offset - 700, 3)):
+        os.truncate(sent, cut)
+        os.truncate(sent, (cut // 10240 + records | 1) * 10240)
+        assert "ends with more zeros than tar writes" in refusal(sent)
+
+
+@pytest.mark.parametrize("blocks", [1, 20, 80, 126, 512, 8192])
+def test_the_padding_of_a_large_blocking_factor_is_accepted(blocks, logs, tmp_path):
+    sent = tmp_path / "logs.tar"
+    subprocess.run(["tar", "-b", str(blocks), "-cf", sent, "-C", logs, MANIFEST], check=True)
+    with sources.opened(str(sent)) as source:
+        assert source.kind == "directory"
+
+
+@pytest.mark.parametrize("name", ["small-healthy"])
+@pytest.mark.parametrize("mode", ["w", "w:gz"])
+def test_only_a_plain_tar_comes_with_a_reservation(name, mode, tmp_path, capsys, caplog):
+    sent, plain = tarred(tmp_path / "sent", {"logs": help_.log_dir(name)}, mode), mode == "w"
+    said(capsys, "verdict", sent)
+    assert (f"{sent}: a plain tar archive has no checksum" in caplog.text) == plain
+    code, _, err = said(capsys, "salvage", sent, "-o", tmp_path / "saved")
+    assert code == 0
+    assert ("complete only if the archive is whole" in err) == plain
+    assert ("complete: all records" in err) != plain
+    assert ("no checksum" in (tmp_path / "saved/salvage.json").read_text()) == plain

@@ -82,6 +82,7 @@ def command(
     if (name is None) == (sql is None):
         raise click.UsageError("give either the name of a query or --sql")
     values = parameters(given)
+    from inspect_db import missing_commits
     from inspect_db.coverage import coverage_of
     from inspect_db.queries_catalogue import get, run
     from inspect_db.questions import questioned, require_known
@@ -95,9 +96,10 @@ def command(
             require_known(connection, sql or "")
             columns, rows = execute_typed(connection, sql or "", values)
         count = write_rows(columns, rows, form)
+        sys.stdout.flush()  # print the notes and the count after the table, even in a pipe
+        if name is not None and (note := missing_commits.note(connection, query, values)):
+            say(f"note: {note}")
         if coverage := coverage_of(connection):
-            sys.stdout.flush()
             say(f"note: {coverage.note}")
     if form == "table":
-        sys.stdout.flush()  # print the count after the table, even in a pipe
         say(counted(count, "row"))

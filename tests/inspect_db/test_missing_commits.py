@@ -1,0 +1,59 @@
+"""A query about earlier commits says if some of them are no longer on disk."""
+
+import apsw
+import pytest
+from support import database_help as help_
+from support.sent_evidence import said
+
+from inspect_db.missing_commits import note
+from inspect_db.queries_catalogue import get
+
+
+def day(number):
+    return f"2026-01-{number:02}T00:00:00.000000000Z"
+
+
+@pytest.fixture
+def compacted():
+    """Revision N is from day 10 + N. Group `late` has lost its first two epochs."""
+    rows = apsw.Connection(":memory:")
+    rows.execute(
+        "create table snapshots (group_name, topic, epoch, revision, committed_at);"
+        "create view snapshot_runs as select *, revision as first_revision, "
+        "revision as last_revision, committed_at as first_committed_at from snapshots;"
+        "create table lifecycle_records (group_name, epoch, written_at, file_id, position);"
+        "create table initial_offsets (file_id, position, topic, revision)"
+    )
+    kept = {("g", 1): (3, 4, 7), ("whole", 1): (1, 2), ("late", 3): (1,)}
+    for (group, epoch), revisions in kept.items():
+        rows.execute("insert into lifecycle_records values (?, ?, ?, 0, 0)", (group, epoch, day(5)))
+        rows.executemany(
+            "insert into snapshots values (?, 't', ?, ?, ?)",
+            [(group, epoch, number, day(10 + number)) for number in revisions],
+        )
+    return rows
+
+
+@pytest.mark.parametrize(
+    ("group", "missing"),
+    [("g", [5, 12, 14, 16]), ("whole", []), ("late", [4]), (None, [4, 5, 12, 14, 16])],
+)
+def test_only_a_moment_in_a_gap_gets_the_note(group, missing, compacted):
+    given = {"group": group} if group else {}
+    days = (4, 5, 12, 13, 14, 16, 17)
+    noted = [n for n in days if note(compacted, get("offsets_at"), given | {"moment": day(n)})]
+    assert noted == missing
+
+
+def test_a_history_with_gaps_gets_the_note(compacted):
+    history = get("offset_history")
+    assert 'of group "g" are no longer on disk' in note(compacted, history, {"group": "g"})
+    assert note(compacted, history, {"group": "whole"}) is None
+
+
+@pytest.mark.parametrize(("hour", "noted"), [("07", False), ("09", True), ("11", False)])
+def test_the_command_prints_the_note_on_stderr(hour, noted, capsys):
+    """The group was registered at 08:00, and its first commit on disk is revision 8, at 10:28."""
+    given = ("-p", "group=mailer", "-p", f"moment=2026-09-07T{hour}:00:00Z")
+    code, out, err = said(capsys, "query", help_.built("small-healthy"), "offsets_at", *given)
+    assert (code, "no longer on disk" in err, "no longer" in out) == (0, noted, False)

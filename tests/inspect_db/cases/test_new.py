@@ -334,8 +334,31 @@ def test_a_key_that_is_part_of_a_name_gets_a_warning(logs, capsys):
         runtime.storage.register_group(f"for-{CANARY.decode()}-1", "orders", 2)
     assert new(logs, "--redact")[0] == 0
     message = capsys.readouterr().err
-    assert "the names that remain contain 1 replaced value" in message
-    assert not traces(message.encode())
+    name = f'"for-{CANARY.decode()}-1"'
+    assert f"the names that remain contain 1 replaced value: see {name} (groups)" in message
+    assert not traces(message.replace(name, "").encode())
+
+
+@pytest.mark.parametrize("kept", [None, 16])
+def test_a_known_name_in_damaged_bytes_gets_no_warning(kept, logs, capsys):
+    name = "the-billing-service-1"
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.register_group(name, "orders", 2)
+    appended(ORDERS, b"\xff" * 9 + name.encode()[:kept])(logs)
+    assert new(logs, "--redact")[0] == 0
+    assert "the names that remain contain" not in capsys.readouterr().err
+
+
+def test_a_fault_that_redaction_moves_is_still_a_case(logs, capsys):
+    manifest = logs / layout.MANIFEST
+    overwrite(manifest, manifest.read_bytes().index(b"delete") + 3, b"\0\0\1\2" * 20)
+    ((code, path, before),) = fault(logs)[1]
+    status, folder = new(logs, "--redact")
+    assert status == 0
+    cause = fixtures.load(folder).case["broker"]
+    assert (cause["code"], cause["path"]) == (code, path)
+    assert f"from byte {before:,} to byte {cause['position']:,}" in capsys.readouterr().err
+    assert check(reviewed(folder)).passed
 
 
 @pytest.mark.parametrize("later", ["manifest", "file name"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -105,7 +106,7 @@ def new(
 @click.argument("directory", metavar="DIR", type=PATH)
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
 def check(directory: str, as_json: bool) -> int:
-    """Run the fixture in DIR, or every fixture directly below DIR.
+    """Run every fixture in DIR, at any depth.
 
     Each fixture is examined in a fresh copy and compared with its case.json. The exit code is 0 if
     all fixtures pass, and 1 otherwise. A draft fails until it has been reviewed.
@@ -117,8 +118,11 @@ def check(directory: str, as_json: bool) -> int:
     from inspect_db.fixtures import case, checking
 
     outcomes = []
-    for folder in case.folders(Path(directory)):
+    root = Path(directory)
+    for folder in case.folders(root):
         outcome = checking.check(folder)
+        if folder != root.resolve():
+            outcome = replace(outcome, name=folder.relative_to(root).as_posix())
         outcomes.append(outcome)
         if not as_json:
             click.echo(f"{'passed' if outcome.passed else 'FAILED'}  {safe_text(outcome.name)}")

@@ -45,6 +45,19 @@ def change(folder, path, value):
         (["queries", 0], {"query": "unread"}, "'rows' is missing"),
         (["queries"], 7, '"queries" in case.json cannot be compared'),
         (["broker"], None, '"broker" in case.json cannot be compared'),
+        (["broker"], None, "broker must be an object, not null"),
+        (["broker", "postion"], 77, 'unknown member "postion"; did you mean "position"?'),
+        (["broker", "step"], None, "expected a refusal at step null"),
+        (["broker", "step"], 9, "expected a refusal at step 9"),
+        (["broker", "repairs"], [3], "broker.repairs[0] must be an object, not 3"),
+        (["queries", 0, "rows"], 5, "queries[0].rows must be a list, not 5"),
+        (["queries", 0, "query"], "unread", 'either "sql" or "query"'),
+        (["files", "lsit"], [], 'unknown member "lsit"'),
+        (["files", "list", 0, "sha265"], "0", 'did you mean "sha256"?'),
+        (["config"], {"max_topic": 1}, 'did you mean "max_topics"?'),
+        (["material", "prepair"], [], 'did you mean "prepare"?'),
+        (["inspector", "must_not"], [[]], "must be a list of sentences"),
+        (["inspector", "findings"], None, "findings must be a list, not null"),
         (["inspector"], [], 'needs the object "inspector"'),
         (["format"], 2, "only 1 is known"),
         (["config"], {"max_topics": "many"}, "max_topics"),
@@ -84,6 +97,18 @@ def test_the_command_goes_on_after_a_broken_case(case, capsys):
     ]
     assert run(["fixture", "check", str(case)]) == 0
     assert capsys.readouterr().out == f"passed  {NAME}\n1 case: 1 passed, 0 failed\n"
+
+
+def test_cases_are_found_at_any_depth_but_not_in_a_log_directory(case, tmp_path, capsys):
+    change(shutil.copytree(case, case.parent / "team" / "b"), ["broker", "effect"], "starts")
+    (case.parent / "team" / "loop").symlink_to(case.parent)
+    (case.parent / "team" / "b" / "log_dir" / "topic" / "log_dir").mkdir(parents=True)
+    assert run(["fixture", "check", str(case.parent), "--json"]) == 1
+    found = json.loads(capsys.readouterr().out)["cases"]
+    assert [(item["name"], item["passed"]) for item in found] == [(NAME, True), ("team/b", False)]
+    done = pytest_in(tmp_path, "--cursus-cases", "cases")
+    assert "1 failed, 1 passed" in done.stdout
+    assert "FAILED cases/team::b" in done.stdout
 
 
 def test_a_directory_without_cases_does_not_pass(tmp_path, capsys):

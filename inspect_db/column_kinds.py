@@ -28,16 +28,8 @@ SIGNED: Final = frozenset(
         *("append_time_ms", "checkpoint_epoch", "coordinator_epoch", "effective_epoch"),
         *("generation", "leader_epoch", "log_epoch", "named_partition", "partition"),
         *("producer_epoch", "retention_bytes", "retention_hours"),
-        *(
-            "bytes",
-            "files",
-            "record_count",
-            "refuses",
-            "size",
-            "snapshots",
-            "unreachable",
-            "unread",
-        ),
+        *("bytes", "files", "record_count", "refuses", "size", "snapshots"),
+        *("unreachable", "unread"),
     }
 )
 #: Numbers that can leave both 64-bit ranges.

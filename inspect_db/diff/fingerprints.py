@@ -98,17 +98,24 @@ def compare(first: Fingerprints, second: Fingerprints) -> Outcome:
     found = Outcome()
     for start, end in pairwise(_boundaries([*first.chunks, *second.chunks])):
         a, b = first.between(start, end), second.between(start, end)
-        if np.array_equal(a, b):
-            found.unproven.add(a["offset"][a["partial"]])
-            continue
-        in_b = np.isin(a["fingerprint"], b["fingerprint"])
-        of_a, of_b = a["offset"][~in_b], b["offset"][~np.isin(b["fingerprint"], a["fingerprint"])]
-        also_b, also_a = np.isin(of_a, b["offset"]), np.isin(of_b, a["offset"])
-        found.only_a.add(of_a[~also_b])
-        found.only_b.add(of_b[~also_a])
-        found.different.add(np.append(of_a[also_b], of_b[also_a]))
-        found.unproven.add(a["offset"][in_b & a["partial"]])
+        (offset_in_b, in_b), (offset_in_a, in_a) = _found(a, b), _found(b, a)
+        of_a, of_b = a["offset"], b["offset"]
+        found.only_a.add(of_a[~offset_in_b])
+        found.only_b.add(of_b[~offset_in_a])
+        found.different.add(np.append(of_a[offset_in_b & ~in_b], of_b[offset_in_a & ~in_a]))
+        found.unproven.add(of_a[in_b & a["partial"]])
     return found
+
+
+def _found(records: NDArray[Any], other: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Two masks of ``records``: does ``other`` have the offset, and does it have the record?"""
+    offsets = np.ascontiguousarray(other["offset"])
+    if not len(other) or not (offsets[1:] > offsets[:-1]).all():
+        same = np.isin(records["fingerprint"], other["fingerprint"])
+        return np.isin(records["offset"], offsets), same
+    # An intact log is sorted already, and sorting takes most of the time of ``isin``.
+    at = np.minimum(np.searchsorted(offsets, records["offset"]), len(other) - 1)
+    return offsets[at] == records["offset"], other["fingerprint"][at] == records["fingerprint"]
 
 
 def _boundaries(chunks: list[tuple[int, int, int, int]]) -> Iterator[int]:

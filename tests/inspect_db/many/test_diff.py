@@ -267,7 +267,8 @@ def test_windows_give_what_sets_give(seed, tmp_path, monkeypatch):
         prints = [fingerprints.Fingerprints(first), fingerprints.Fingerprints(second)]
         for into in prints:
             sides.append(set())
-            for start in chance.choices(range(91), k=12):
+            in_order = sorted(chance.sample(range(0, 91, 10), 7))
+            for start in chance.choices(range(91), k=12) if seed % 3 else in_order:
                 chunk = [
                     (base + at, 2 * at + (chance.random() < 0.1)) for at in range(start, start + 10)
                 ]

@@ -6,6 +6,7 @@ python -m bench "fleet verdict" --runs 3    two workers against one; needs two i
 
 from __future__ import annotations
 
+import os
 import shutil
 import statistics
 
@@ -61,8 +62,10 @@ def verdict(scale: Scale) -> Figures:
         make_consumers(place / "model", groups=10, snapshots=20)
         paths = [place / f"node{at}" / "log" for at in range(count)]
         for at, path in enumerate(paths[1:]):
-            shutil.copytree(place / "model", path)
-            if at % 10 == 0:
+            damaged = at % 10 == 0
+            copy = shutil.copy if damaged else os.link  # links save gigabytes
+            shutil.copytree(place / "model", path, copy_function=copy)
+            if damaged:
                 with next(path.glob("events/*.log")).open("r+b") as file:
                     file.seek(-4096, 2)
                     file.write(bytes(512))

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Self
+from typing import IO, Any, Self
 
 import pytest
 from server.running import Client, free_port
@@ -44,6 +44,10 @@ class BrokerProcess:
             **{name.upper(): str(value) for name, value in (transport.settings | settings).items()},
         }
         self.process: subprocess.Popen[bytes] | None = None
+        #: Arguments of Python that take the place of ``cursus``.
+        self.program = ["-m", "cursus.cli.main"]
+        #: A file for the log of the broker.
+        self.log: IO[bytes] | None = None
 
     @property
     def address(self) -> str:
@@ -57,10 +61,10 @@ class BrokerProcess:
     def start(self, wait: bool = True) -> None:
         """Start it; return when it takes connections."""
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "cursus.cli.main", "serve"],
+            [sys.executable, *self.program, "serve"],
             env={**os.environ, **self._environment},
             stdout=subprocess.DEVNULL,
-            stderr=None if wait else subprocess.DEVNULL,
+            stderr=self.log or (None if wait else subprocess.DEVNULL),
         )
         until = time.monotonic() + 120
         while wait:

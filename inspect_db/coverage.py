@@ -48,14 +48,14 @@ _ALWAYS: Final = _Part(
 _TOPIC_FILES: Final = _Part(
     "topics partitions segments damage largest_records _record_headers _record_rows producers "
     "producer_gaps checkpoints aggregates aggregate_gaps aggregate_snapshots unreachable_runs "
-    "producer_runs _later_records",
+    "producer_runs _topic_totals _later_records",
     "aggregate_gaps aggregate_snapshots_ahead changed_files checkpoints copies damage "
     "keys_with_most_versions largest_records other_files payload_search producer_gaps "
     "producers_only_in_checkpoint records_of_key segment_seams",
 )
 _GROUPS: Final = _Part(
     "consumer_recovery _histories _consumer_records _base_offsets lifecycle_records "
-    "initial_offsets consumer_groups group_lives committed_offsets offset_losses",
+    "initial_offsets consumer_groups group_lives committed_offsets offset_losses _group_totals",
     "backup_offsets disputed_offsets group_lives ignored_commits offset_history offset_losses",
     (
         ("consumer_recovery", "ready phase failure failure_code corrupt_records"),
@@ -89,7 +89,7 @@ _REPORTED: Final = _Part(
     )
 )
 _REPORTED_LOGS: Final = _Part(
-    "topics partitions segments",
+    "topics partitions segments _topic_totals",
     unknown=(
         (
             "topics",

@@ -60,6 +60,7 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
             if name not in present:
                 copy.execute(statement)
     copy.execute(script("compat", "columns.sql"))
+    copy.execute(script("load", "totals.sql"))
     copy.execute("commit")
     copy.pragma("analysis_limit", 1000)
     copy.execute("analyze")

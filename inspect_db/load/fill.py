@@ -173,6 +173,7 @@ class _Fill:
         load_changes(writer, changed, appeared, judged)
         load_build(writer, options, judged, document, refusal, len(changed) + len(appeared))
         connection.execute(script("compat", "columns.sql"))
+        connection.execute(script("load", "totals.sql"))
         connection.execute("commit")
         _gather_statistics(connection)
         return BuildResult(

@@ -62,6 +62,7 @@ def fill_from_reports(
         stored = replace(options, records="none", payload_bytes=0, hashes=False)
         load_build(writer, stored, judged, reports.inventory, refusal, 0)
         connection.execute(script("compat", "columns.sql"))
+        connection.execute(script("load", "totals.sql"))
         connection.execute("commit")
     return BuildResult(target, judged.verdict, sum(map(len, replayed.batches)), 0, ())
 

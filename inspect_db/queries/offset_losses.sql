@@ -4,7 +4,9 @@
 -- how to read: In each row, the later commit is lower than the earlier commit, or the group was
 --   registered again and has not committed since (`offset_after` is null). The group receives the
 --   records between the two offsets again. Groups with two offset histories are not included. The
---   `disputed_offsets` query shows these groups.
+--   `disputed_offsets` query shows these groups. If the `cause` is `moved_back` or `unexplained`, no
+--   deletion of the group explains the loss. With any other cause, somebody deleted the group on
+--   purpose, or truncated or deleted its topic.
 -- parameter group: Name of the group; all groups if omitted.
 select
     group_name,
@@ -15,7 +17,8 @@ select
     committed_before,
     committed_after,
     epoch_before,
-    epoch_after
+    epoch_after,
+    cause
 from offset_losses
 where :group is null
    or group_name = :group

@@ -308,6 +308,7 @@ create table offset_losses ( -- Committed offsets that a group lost. Either a la
     epoch_after any not null, -- Lifecycle epoch of the later commit, or of the new registration.
     offset_after any, -- Offset of the later commit; null if the group has not committed since it was registered again.
     committed_after text, -- Timestamp of the later commit, in UTC, or null.
+    cause text, -- Why: `moved_back` (a lower commit in the same epoch), `unexplained` (a new epoch, but the group was not deleted), or `group_deleted`. If the topic suggests why the group was deleted, the cause is `topic_truncated` or `topic_recreated`.
     primary key (group_name, topic, partition, epoch_before, offset_before, epoch_after)
 ) strict, without rowid;
 

@@ -1,0 +1,25 @@
+-- The pages sort all topics and all groups by these sums. With 50,000 groups, adding them up for
+-- each request would take seconds. `load/totals.sql` fills the tables.
+
+create table _topic_totals ( -- Sums for each row of `topics`.
+    topic any not null primary key, -- Name of the topic.
+    bytes integer not null, -- Size of all segments.
+    records integer not null, -- Number of reachable records in live segments.
+    groups integer not null, -- Number of groups that read the topic.
+    lag integer, -- The highest lag of these groups in this topic.
+    last_activity text -- The latest change of a segment, or the latest commit of one of these groups.
+) strict, without rowid;
+
+create table _group_totals ( -- Sums for each row of `consumer_groups`.
+    group_name any not null primary key, -- Name of the group.
+    lag integer, -- Number of unread records. If that is unknown, the number of offsets up to the log end.
+    bytes integer, -- Estimated size of these records, from the average size in each partition.
+    last_activity text, -- The latest commit, registration or tombstone.
+    outside integer not null, -- Number of committed offsets that are outside their log.
+    unexplained integer not null -- Number of lost offsets that no deletion of the group explains.
+) strict, without rowid;
+
+create index transaction_partitions_unfinished on transaction_partitions (topic, partition)
+where outcome in ('undecided', 'committing');
+
+create index _consumer_records_rejected on _consumer_records (history_id) where code is not null;

@@ -1,8 +1,10 @@
 """Measure the response times of the browser pages for a large database.
 
-The database is built from a small captured log directory. Then 10 million records and many
-segments, groups and findings are added as generated rows, because this is faster than a build. The
-response time is measured until the last byte has arrived. The client and the server run in the same
+The database is built from a small captured log directory. Then 10 million records, 10,000
+partitions, 50,000 groups, and many transactions, aggregates and findings are added as generated
+rows, because this is faster than a build. A tenth of the groups read the topic with the records.
+Its segments have no files, so only the pages of the captured topics show payloads. The response
+time is measured until the last byte has arrived. The client and the server run in the same
 process.
 """
 
@@ -19,6 +21,7 @@ from typing import Final
 from bench.harness import Benchmark, Figures, Goal, Scale
 from inspect_db import fixtures, load
 from inspect_db.serving import instance
+from inspect_db.sql_scripts import script
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 FIXTURE: Final = "shop-killed"
@@ -27,11 +30,14 @@ RECORDS: Final = 10_000_000
 QUICK_RECORDS: Final = 200_000
 SEGMENT_RECORDS: Final = 10_000
 PARTITIONS: Final = 16
-GROUPS: Final = 5_000
-REVISIONS: Final = 40
-FINDINGS: Final = 5_000
+#: Number of other topics. Each has 8 partitions.
+TOPICS: Final = 1_250
+GROUPS: Final = 50_000
+REVISIONS: Final = 4
+FRAMES: Final = 200_000
+FINDINGS: Final = 10_000
 #: Number of revisions of the largest group in a database with ``RECORDS`` records.
-LONG_LIFE: Final = 20_000
+LONG_LIFE: Final = 500_000
 
 _GENERATED: Final = """
 insert into topics (topic, declared, state, declared_partitions, partitions_on_disk, segments)
@@ -44,6 +50,18 @@ select 1000000 + n,
        printf('big/partition_%d_segment_%020d.log', n % :partitions, n / :partitions * :each),
        'segment_log', 'authoritative', 'file', 'big', n % :partitions,
        n / :partitions * :each, :each * 200, 0, 0, 420, 1, 1000000 + n, 0
+from n;
+
+insert into topics (topic, declared, state, declared_partitions, partitions_on_disk, segments)
+with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :topics)
+select printf('small-%04d', n), 1, 'live', 8, 8, 8 from n;
+
+insert into files (file_id, path, kind, class, type, topic, partition, base_offset, size,
+                   mtime_ns, ctime_ns, mode, device, inode, changed)
+with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < 8 * :topics)
+select 2000000 + n, printf('small-%04d/partition_%d_segment_%020d.log', n / 8, n % 8, 0),
+       'segment_log', 'authoritative', 'file', printf('small-%04d', n / 8), n % 8, 0, 200 + n,
+       0, 0, 420, 1, 2000000 + n, 0
 from n;
 
 insert into segments (file_id, topic, partition, base_offset, state, active, compacted, size,
@@ -62,28 +80,31 @@ insert into partitions (topic, partition, base_offset, log_start, log_end, next_
                         readable)
 select topic, partition, 0, 0, sum(records), sum(records), sum(records), sum(records), count(*), 0,
        sum(records), 0, 0, 0, 1
-from segments where topic = 'big' group by partition;
+from segments where file_id >= 1000000 group by topic, partition;
 
 insert into _record_rows (file_id, position, length, header_id, record_offset, key, payload_bytes)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :each)
 select f.file_id, n * 200, 200, 1, f.base_offset + n, printf('key-%07d', n), 100
-from files as f cross join n where f.file_id >= 1000000;
+from files as f cross join n where f.topic = 'big';
 
 insert into consumer_groups (group_name, state, disputed, topic, partition_count, epoch, next_epoch)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :groups)
-select printf('group-%06d', n), 'live', 0, 'big', :partitions, 1, 2 from n;
+select printf('group-%06d', n), 'live', 0,
+       iif(n % 10, printf('small-%04d', n % :topics), 'big'), iif(n % 10, 8, :partitions), 1, 2
+from n;
 
 insert into committed_offsets (group_name, topic, partition, committed_offset, epoch, revision,
                                disputed, place, unread, unreachable, log_start, log_end)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :partitions)
-select group_name, 'big', n, 100, 1, 1, 0, 'in_log', 900, 0, 0, 1000
-from consumer_groups cross join n where topic = 'big';
+select group_name, topic, n, 100, 1, 1, 0, 'in_log', 900, 0, 0, 1000
+from consumer_groups cross join n where group_name glob 'group-*' and n < partition_count;
 
 insert into lifecycle_records (group_name, epoch, type, topic, partition_count, written_at, state,
                                disposition, content, file_id, position)
-select group_name, 1, 'group_registration', 'big', :partitions, '2026-01-01T00:00:00.000000000Z',
-       'live', 'lifecycle_current', 0, 999999, 8000000 + row_number() over ()
-from consumer_groups where topic = 'big';
+select group_name, 1, 'group_registration', topic, partition_count,
+       '2026-01-01T00:00:00.000000000Z', 'live', 'lifecycle_current', 0, 999999,
+       8000000 + row_number() over ()
+from consumer_groups where group_name glob 'group-*';
 
 insert into snapshots (group_name, topic, epoch, revision, committed_at, state, disposition,
                        disputed, content, file_id, position)
@@ -92,17 +113,35 @@ select group_name, 'big', 1, n, '2026-01-01T00:00:00.000000000Z', 'live', 'snaps
        0, 0, 999998, (row_number() over ()) * 100
 from consumer_groups cross join n where topic = 'big';
 
-insert into snapshots (group_name, topic, epoch, revision, committed_at, state, disposition,
-                       disputed, content, file_id, position)
-with recursive n (n) as (select 1000 union all select n + 1 from n where n < 1000 + :long)
-select 'group-000000', 'big', 1, n, '2026-01-01T00:00:00.000000000Z', 'live',
-       'snapshot_superseded', 0, 0, 999997, n * 100
-from n;
+insert into _consumer_records (file_id, position, history_id, revision, committed_at, base,
+                               last_revision)
+with recursive n (n) as (select 1000 union all select n + 1 from n where n + 1 < 1000 + :long)
+select 999997, n * 100, history_id, n,
+       strftime('%Y-%m-%dT%H:%M:%S.000000000Z', 1767225600 + n, 'unixepoch'),
+       iif(n % 1000, n / 1000 * 100000, null), iif(n % 1000, null, n + 999)
+from _histories cross join n where group_name = 'group-000000';
 
 insert into snapshot_offsets (file_id, position, partition, committed_offset)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < 4)
 select file_id, position, n, 100
-from snapshots cross join n where file_id in (999997, 999998);
+from _consumer_records cross join n where file_id in (999997, 999998) and base is null;
+
+insert into journal_frames (file_id, position, length, version, kind, transactional_id,
+                            producer_epoch, revision, state, updated_at, after_damage)
+with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :frames)
+select 999996, 1000000 + n * 300, 300, 1, 'snapshot', printf('txn-%05d', n / 10), 0, n % 10,
+       'committed', '2026-01-01T00:00:00.000000000Z', 0
+from n;
+
+insert into transactions (transactional_id, producer, producer_epoch, revision, state, ready,
+                          expired, changed_at, after_damage, staged_records, staged_offsets,
+                          position)
+select transactional_id, 'p', 0, 9, state, 0, 0, updated_at, 0, 1, 0, position
+from journal_frames where file_id = 999996 and revision = 9;
+
+insert into aggregates (topic, partition, key, version)
+with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :frames)
+select 'big', 3, printf('key-%07d', n), 1 from n;
 
 insert into findings (code, severity, effect, step, path, file_id, position, length, message,
                       action, detail)
@@ -129,6 +168,8 @@ def make(folder: Path, records: int) -> tuple[Path, Path]:
         "each": SEGMENT_RECORDS,
         "partitions": PARTITIONS,
         "groups": records * GROUPS // RECORDS,
+        "topics": records * TOPICS // RECORDS,
+        "frames": records * FRAMES // RECORDS,
         "revisions": REVISIONS,
         "long": records * LONG_LIFE // RECORDS,
         "findings": records * FINDINGS // RECORDS,
@@ -137,24 +178,56 @@ def make(folder: Path, records: int) -> tuple[Path, Path]:
         if statement.strip():
             used = {name: value for name, value in names.items() if f":{name}" in statement}
             connection.execute(statement, used)
-    connection.execute("pragma journal_mode = delete")
-    connection.commit()
+    connection.executescript(script("load", "totals.sql"))
+    connection.executescript("pragma analysis_limit = 1000; analyze; pragma journal_mode = delete")
     connection.close()
     return index, log_dir
 
 
-#: The measured pages, in order. The pages in ``ABSENT`` return the HTTP status 404.
-NAMES: Final = (
-    *("verdict", "overview_json", "verdict_json", "inventory_json", "group", "group_long_life"),
-    *("group_of_nobody", "topic", "partition", "record_of_evidence", "record_in_the_middle"),
-    *("place", "datasette_records", "datasette_segment", "datasette_files"),
-)
+_HOME: Final = "/-/cursus/index"
+#: The measured pages, in order. ``small`` and ``middle`` are the IDs of two segments.
+PAGES: Final = {
+    "verdict": "",
+    "overview_json": "overview.json",
+    "verdict_json": "verdict.json",
+    "findings": "findings",
+    "findings_of_code": "findings/hwm_checkpoint_behind_log",
+    "finding": "finding/3",
+    "inventory": "inventory",
+    "directory": "directory/big",
+    "inventory_json": "inventory.json",
+    "consumer_records_json": "consumer-records.json",
+    "orphans_json": "orphans.json",
+    "topics": "topics?sort=-lag",
+    "topic": "topic/big",
+    "partition": "topic/big/3",
+    "groups": "groups",
+    "groups_last_page": "groups?sort=-activity&page=1000",
+    "groups_filtered": "groups?q=small-001",
+    "group": "group/group-000040",
+    "group_long_life": "group/group-000000",
+    "group_of_nobody": "group/gruop-000040",
+    "records_with_payloads": "topic/orders/1/records?order=newest",
+    "records_from_offset": "topic/big/3/records?offset=123456",
+    "records_of_absent_key": "topic/big/3/records?key=nothing",
+    "record_of_evidence": "record/{small}/0",
+    "record_in_the_middle": "record/{middle}/1000000",
+    "transactions": "transactions",
+    "transaction": "transaction/checkout-01",
+    "aggregates": "topic/big/aggregates",
+    "aggregate": "topic/big/3/aggregate/key-0000007",
+    "queries": "queries",
+    "place": "at/nowhere",
+    "datasette_records": "/index/records",
+    "datasette_segment": "/index/records?file_id={middle}",
+    "datasette_files": "/index/files",
+}
+#: These pages return the HTTP status 404.
 ABSENT: Final = {"group_of_nobody", "place"}
 
 
 def pages(index: Path) -> Iterator[tuple[str, str]]:
     """The name and address of each measured page."""
-    home = "/-/cursus/index"
     connection = sqlite3.connect(index)
     (small,) = connection.execute(
         "select file_id from segments where file_id < 1000000 and records > 10"
@@ -164,14 +237,9 @@ def pages(index: Path) -> Iterator[tuple[str, str]]:
         "order by base_offset desc limit 1"
     ).fetchone()
     connection.close()
-    addresses = (
-        *(f"{home}/", f"{home}/overview.json", f"{home}/verdict.json", f"{home}/inventory.json"),
-        *(f"{home}/group/group-000040", f"{home}/group/group-000000", f"{home}/group/nobody"),
-        *(f"{home}/topic/big", f"{home}/topic/big/3", f"{home}/record/{small}/0"),
-        *(f"{home}/record/{middle}/1000000", f"{home}/at/nowhere"),
-        *("/index/records", f"/index/records?file_id={middle}", "/index/files"),
-    )
-    yield from zip(NAMES, addresses, strict=True)
+    for name, path in PAGES.items():
+        address = path.format(small=small, middle=middle)
+        yield name, address if address.startswith("/") else f"{_HOME}/{address}"
 
 
 def measure(scale: Scale) -> Figures:
@@ -200,6 +268,6 @@ async def _measure(index: Path, log_dir: Path, runs: int) -> Figures:
 
 def benchmarks() -> list[Benchmark]:
     """The benchmark of this module. It has no goals for Datasette's own pages."""
-    own = (name for name in NAMES if not name.startswith("datasette"))
+    own = (name for name in PAGES if not name.startswith("datasette"))
     goals = [Goal(f"{name}_ms", at_most=GOAL_MS) for name in own]
     return [Benchmark("pages", measure, goals)]

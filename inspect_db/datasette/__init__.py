@@ -13,8 +13,13 @@ that were built with ``inspect-db build``.
 :mod:`metadata`     describe tables, columns and named queries
 :mod:`cells`        render the values in tables, with links and units
 :mod:`addresses`    create the URLs of our pages, for names that can contain arbitrary bytes
+:mod:`csv_files`    make the CSV files of our databases safe for spreadsheets
+:mod:`pages`        choose the document (:mod:`inspect_db.documents`) and template for each URL
+:mod:`answers`      read a request for a page, and create the response
+:mod:`show`         format numbers, times, sizes and payloads
+:mod:`markup`       create the tables and bars of our pages
 :mod:`drawing`      draw the offsets of a partition as SVG
-:mod:`pages`        handle requests for our pages, which show :mod:`inspect_db.documents`
+:mod:`chart`        draw the committed offsets of a group over time as SVG
 ==================  =========================================================================
 
 The pages can show the content of records only if the metadata of Datasette contains the path of the

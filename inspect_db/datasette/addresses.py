@@ -49,6 +49,12 @@ _SOURCES: Final = {
         ("committed_offsets", "topic"),
     ),
     "path": (("files", "path"),),
+    "transaction": (
+        ("transactions", "transactional_id"),
+        ("transaction_partitions", "transactional_id"),
+    ),
+    "key": (("aggregates", "key"), ("aggregate_snapshots", "key")),
+    "code": (),
 }
 
 
@@ -150,6 +156,38 @@ class Addresses:
         """The URL of a partition's page."""
         return self.page("topic", encode(topic), partition)
 
+    def records(self, topic: SqlName, partition: int | str, **given: SqlName | int) -> str:
+        """The URL of a list of records. Names that are too long for a link are left out."""
+        typed = {key: _typed(value) for key, value in given.items()}
+        query = urlencode({key: text for key, text in typed.items() if len(text) <= MAX_TYPED})
+        return self.page("topic", encode(topic), partition, "records") + (query and f"?{query}")
+
+    def offset(self, topic: SqlName, partition: int | str, offset: int) -> str:
+        """A URL that redirects to the first record from this offset on."""
+        return self.page("topic", encode(topic), partition, "offset", offset)
+
+    def aggregates(self, topic: SqlName) -> str:
+        """The URL of the list of a topic's aggregates."""
+        return self.page("topic", encode(topic), "aggregates")
+
+    def aggregate(self, topic: SqlName, partition: int | str, key: SqlName) -> str:
+        """The URL of an aggregate's page."""
+        return self.page("topic", encode(topic), partition, "aggregate", encode(key))
+
+    def directory(self, topic: SqlName) -> str:
+        """The URL of the page with the files of a topic."""
+        return self.page("directory", encode(topic))
+
+    def transaction(self, value: SqlName) -> str:
+        """The URL of the page of a transactional ID."""
+        return self.page("transaction", encode(value))
+
+    def sections(self) -> list[tuple[str, str]]:
+        """The title and URL of each entry of the navigation bar."""
+        own = ("Findings", "Inventory", "Topics", "Groups", "Transactions", "Queries")
+        pages = [(title, self.page(title.lower())) for title in own]
+        return [("Overview", self.home), *pages, ("SQL", self.tables())]
+
     def record(self, file_id: int, position: int) -> str:
         """The URL of the page for the record at a position in a file."""
         return self.page("record", file_id, position)
@@ -163,12 +201,12 @@ class Addresses:
         return f"{self.table('files')}/{file_id}"
 
     def finding(self, finding_id: int) -> str:
-        """The URL of the row of a finding."""
-        return f"{self.table('findings')}/{finding_id}"
+        """The URL of a finding's page."""
+        return self.page("finding", finding_id)
 
     def code(self, code: str) -> str:
-        """The URL of the row that explains a finding code."""
-        return f"{self.table('finding_codes')}/{encode(code)}"
+        """The URL of the page that explains a finding code, and lists its findings."""
+        return self.page("findings", encode(code))
 
     def table(self, table: str, **filters: str | int) -> str:
         """The URL of a table or view, with filters."""

@@ -150,6 +150,10 @@ def _finding(row: _Row, value: Any, addresses: Addresses) -> str | None:
     return addresses.finding(value) if isinstance(value, int) else None
 
 
+def _transaction(row: _Row, value: Any, addresses: Addresses) -> str | None:
+    return addresses.transaction(value) if isinstance(value, str | bytes) else None
+
+
 def _is_pattern(topic: str | bytes) -> bool:
     text = topic if isinstance(topic, bytes) else topic.encode()
     return b"*" in text or b"?" in text
@@ -164,4 +168,5 @@ _LINKS: Final[dict[str, Callable[[_Row, Any, Addresses], str | None]]] = {
     "partition": _partition,
     "code": _code,
     "finding_id": _finding,
+    "transactional_id": _transaction,
 }

@@ -32,7 +32,6 @@ from datasette.database import Database, QueryInterrupted, Results
 from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
-from cursus.formats.display import safe_bytes
 from inspect_db.coverage import coverage_of, lacking, statement_refusal
 from inspect_db.database import (
     DatabaseFileError,
@@ -41,6 +40,7 @@ from inspect_db.database import (
     readable_path,
     reading,
 )
+from inspect_db.datasette import csv_files
 from inspect_db.datasette.metadata import LABELS
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
@@ -86,6 +86,7 @@ class Cost:
     csv: bool = False
     table: str = ""
     export: bool = False
+    database: str | None = None
     held: int = 0
     ended: bool = False
 
@@ -169,7 +170,7 @@ def _as_text(row: Any) -> Any:
     """Convert binary values to text, because Datasette cannot write them to a CSV file."""
     if not any(isinstance(value, bytes) for value in row):
         return row
-    texts = (safe_bytes(value) if isinstance(value, bytes) else value for value in row)
+    texts = (csv_files.carried(value) if isinstance(value, bytes) else value for value in row)
     return CustomRow(row.keys(), dict(zip(row.keys(), texts, strict=True)))
 
 

@@ -10,13 +10,16 @@ from typing import Any
 from datasette import hookimpl
 
 from inspect_db.datasette import cells, databases, metadata, pages, releases, requests
-from inspect_db.datasette.addresses import Addresses, addresses_in
+from inspect_db.datasette.addresses import QUERY, Addresses, addresses_in
+from inspect_db.datasette.connections import current_cost
 
 __all__ = [
     "asgi_wrapper",
     "canned_queries",
     "database_actions",
     "extra_css_urls",
+    "extra_js_urls",
+    "extra_template_vars",
     "get_metadata",
     "handle_exception",
     "menu_links",
@@ -92,10 +95,39 @@ def render_cell(
 
 @hookimpl
 def extra_css_urls(database: str | None, datasette: Any) -> list[str]:
-    """The style sheet for Datasette's own pages about our databases."""
-    if database is None or not databases.is_ours(datasette, database):
+    """The style sheets for Datasette's own pages about our databases."""
+    return _static(datasette, database, "theme.css", "datasette.css", "tables.css")
+
+
+@hookimpl
+def extra_js_urls(database: str | None, datasette: Any) -> list[str]:
+    """The script that adds the labels which Datasette's forms lack."""
+    return _static(datasette, database, "labels.js")
+
+
+@hookimpl
+def extra_template_vars(database: str | None, datasette: Any) -> dict[str, Any]:
+    """What ``templates/base.html`` needs to add our navigation bar to a page of Datasette."""
+    name = _ours(datasette, database)
+    if name is None:
+        return {}
+    request = current_cost()
+    section = "Queries" if request and request.table.startswith(QUERY) else "SQL"
+    at = addresses_in(datasette, datasette.databases[name])
+    return {"cursus": {"at": at, "section": section, "list": datasette.urls.path("/-/cursus")}}
+
+
+def _ours(datasette: Any, database: str | None) -> str | None:
+    """The name of our database that a page is about. Error pages do not pass the name."""
+    if database is None and (request := current_cost()) is not None:
+        database = request.database
+    return database if database and databases.is_ours(datasette, database) else None
+
+
+def _static(datasette: Any, database: str | None, *names: str) -> list[str]:
+    if _ours(datasette, database) is None:
         return []
-    return [str(datasette.urls.static_plugins(databases.PLUGIN, "tables.css"))]
+    return [str(datasette.urls.static_plugins(databases.PLUGIN, name)) for name in names]
 
 
 @hookimpl
@@ -111,10 +143,16 @@ def asgi_wrapper(datasette: Any) -> Callable[[Any], Any]:
 
 
 @hookimpl(hookwrapper=True)
-def handle_exception(exception: BaseException) -> Generator[None, Any, None]:
-    """Return the HTTP status 400 instead of 500 if the client caused the error."""
+def handle_exception(datasette: Any, exception: BaseException) -> Generator[None, Any, None]:
+    """Return the HTTP status 400 instead of 500 if the client caused the error.
+
+    Datasette calls no other hook for its error pages, so they would lack our navigation bar.
+    """
     requests.blame(exception)
     outcome = yield
+    if own := requests.error_page(datasette, exception):
+        outcome.force_result([own])
+        return
     outcome.force_result(
         [requests.while_handling(exception, each) for each in outcome.get_result()]
     )

@@ -85,7 +85,7 @@ def of_database(addresses: Addresses, key: str | None, table: str | None) -> dic
 def description(first: str, query: Address, table: Address) -> str:
     """The text at the top of Datasette's page about a database. It links to queries and tables.
 
-    ``first`` is HTML with the verdict, or a link to it.
+    ``first`` is HTML with the verdict.
     """
     lines = [first]
     for occasion, found in groupby(named_queries().values(), key=lambda item: item.occasion):
@@ -95,18 +95,22 @@ def description(first: str, query: Address, table: Address) -> str:
             if not item.databases
         )
         lines.append(f"{occasion[0].upper()}{occasion[1:]}: {', '.join(links)}")
-    tables = (f'<a href="{escape(table(name))}">{name}</a>' for name in _FIRST)
-    lines.append(f"Tables to begin with: {', '.join(tables)}")
+    lines.append(_first_tables(table))
     return "".join(f"<p>{line}</p>" for line in lines)
 
 
 def description_in(addresses: Addresses) -> str:
-    """The text of :func:`description`, with a link to our pages."""
-    first = (
-        f'<a href="{escape(addresses.home)}"><b>Would a broker start?</b></a> '
-        "The verdict, its cause, and what to do."
+    """The text at the top of Datasette's page about a database, if our pages exist too."""
+    return (
+        f'<p>The <a href="{escape(addresses.home)}">overview</a> says whether a broker would '
+        f'start, and the <a href="{escape(addresses.page("queries"))}">named queries</a> answer '
+        f"common questions.</p><p>{_first_tables(addresses.table)}</p>"
     )
-    return description(first, addresses.table, addresses.table)
+
+
+def _first_tables(table: Address) -> str:
+    links = (f'<a href="{escape(table(name))}">{name}</a>' for name in _FIRST)
+    return f"Tables to begin with: {', '.join(links)}"
 
 
 def document(path: str) -> dict[str, Any]:
@@ -210,7 +214,8 @@ def _plain(item: Parameter) -> str:
 
 
 def _help(query: NamedQuery) -> str:
-    lines = [f"<p>{escape(query.question)}</p>", f"<p>{escape(query.how_to_read)}</p>"]
+    advice = re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(query.how_to_read))
+    lines = [f"<p>{escape(query.question)}</p>", f"<p>{advice}</p>"]
     if query.parameters:
         items = "".join(
             f"<li><code>{escape(item.name)}</code>: {escape(item.help)}{_wanted(item)}</li>"

@@ -1,221 +1,47 @@
-"""Handle requests for our pages.
-
-A template turns the JSON document for a page into HTML. Clients can also request the document
-itself. One connection reads the whole document, so all of it comes from the same file, even if the
-database is being replaced.
-
-Our pages need no scripts, and their content security policy forbids scripts. They have a separate
-template environment, so that the templates of other plugins cannot change them. This environment
-escapes every text automatically.
-"""
+"""Our pages: for each URL, the document that it shows and the template that shows it."""
 
 from __future__ import annotations
 
-import json
-import logging
-import sqlite3
 from collections.abc import Callable
-from functools import cache
+from difflib import get_close_matches
 from typing import Any, Final
 
-import msgspec
-from datasette.utils import tilde_decode
 from datasette.utils.asgi import Response
-from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from cursus import __version__
 from cursus.formats.display import safe_text
 from inspect_db import verdict
-from inspect_db.compat.page_keys import add_old_keys
-from inspect_db.coverage import lacking
-from inspect_db.datasette import databases, drawing, releases
-from inspect_db.datasette.addresses import addresses_in, decode
-from inspect_db.datasette.show import FILTERS, finalize
-from inspect_db.documents import Object, groups, overview, records, topics
+from inspect_db.datasette import chart, databases, drawing, releases
+from inspect_db.datasette.addresses import addresses_in
+from inspect_db.datasette.answers import (
+    Absent,
+    Page,
+    View,
+    html_answer,
+    json_answer,
+    json_text,
+    on_database,
+    refusal,
+)
+from inspect_db.documents import (
+    aggregates,
+    findings,
+    groups,
+    if_known,
+    inventory,
+    later,
+    objects,
+    overview,
+    record_list,
+    records,
+    recovered,
+    topics,
+    transactions,
+)
+from inspect_db.documents.listing import one_of
 from inspect_db.failure import Failure
 from inspect_db.inventory import reference_inventory
 from inspect_db.judging import stored_judgement
-from inspect_db.reading import Rows
-from inspect_db.values import DIGITS, number
-
-HEADERS: Final = {
-    "content-security-policy": (
-        "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; "
-        "base-uri 'none'; frame-ancestors 'none'"
-    ),
-    "x-content-type-options": "nosniff",
-    "referrer-policy": "no-referrer",
-    "cache-control": "no-cache",
-}
-_LOG: Final = logging.getLogger(__name__)
-
-
-class _Absent(Exception):
-    """The page does not exist. The message says why."""
-
-    def __init__(self, message: str, status: int = 404) -> None:
-        super().__init__(message)
-        self.status = status
-
-
-@cache
-def environment() -> Environment:
-    """The environment of our templates. :func:`show.finalize` escapes every text."""
-    found = Environment(
-        loader=PackageLoader("inspect_db.datasette", "templates/cursus"),
-        autoescape=True,
-        finalize=finalize,
-        undefined=StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-    )
-    found.filters.update(FILTERS)
-    return found
-
-
-class Page:
-    """A request for a page of one database, with a connection to it."""
-
-    def __init__(self, datasette: Any, database: Any, request: Any, rows: Rows) -> None:
-        self.addresses = addresses_in(datasette, database)
-        self.datasette = datasette
-        self.database = database
-        self.rows = rows
-        self.given: dict[str, str] = request.url_vars
-        self.request_path = "/-/cursus" + str(request.path).partition("/-/cursus")[2]
-        self.json = bool(self.given.get("json"))
-
-    def name(self, kind: str, part: str) -> Any:
-        """Decode a name in the URL to its stored form."""
-        found = decode(self.rows, kind, self.given[part])
-        if found is None:
-            raise _Absent(f"no {kind} of this name is in the database")
-        return found
-
-    def number(self, part: str) -> int:
-        """Parse a number in the URL."""
-        text = self.given[part]
-        if len(text) > DIGITS or int(text) >= 1 << 64:
-            raise _Absent("no number in the database is that large")
-        return int(text)
-
-    def answer(self, template: str, document: Object | None, **more: Any) -> Any:
-        """Return the document as an HTML page or as JSON."""
-        if document is None:
-            raise _Absent("nothing in the database has this URL")
-        if self.json:
-            add_old_keys(self.rows, template.removesuffix(".html"), document)
-            return json_answer(document)
-        return html_answer(
-            self.datasette, template, at=self.addresses, doc=document, twin=self._twin(), **more
-        )
-
-    def _twin(self) -> str:
-        """The URL of the JSON version of this page."""
-        path = str(self.datasette.urls.path(self.request_path))
-        home = self.addresses.home
-        return f"{home}/overview.json" if path.rstrip("/") == home else f"{path}.json"
-
-
-def html_answer(datasette: Any, template: str, status: int = 200, **values: Any) -> Any:
-    """Create an HTML response."""
-    urls = datasette.urls
-    text = (
-        environment()
-        .get_template(template)
-        .render(
-            style=str(urls.static_plugins(databases.PLUGIN, "cursus.css")),
-            instance=str(urls.instance()),
-            list=str(urls.path("/-/cursus")),
-            version=__version__,
-            **values,
-        )
-    )
-    return Response.html(text, status=status, headers=dict(HEADERS))
-
-
-def json_answer(document: Any, status: int = 200) -> Any:
-    """Create a JSON response. In names, bytes that are not valid UTF-8 become lone surrogates."""
-    return _json(f"{_indented(document)}\n", status)
-
-
-def _indented(document: Any) -> str:
-    """``json.dumps(document, indent=2)``, but several times faster if all names are UTF-8."""
-    text = json.dumps(document)
-    try:
-        return msgspec.json.format(text, indent=2)
-    except msgspec.DecodeError:  # the text has a lone surrogate
-        return json.dumps(document, indent=2)
-
-
-def _json(text: str, status: int = 200) -> Any:
-    return Response(
-        text, status=status, headers=dict(HEADERS), content_type="application/json; charset=utf-8"
-    )
-
-
-# -- request handling ------------------------------------------------------------------------
-
-View = Callable[[Page], Any]
-
-
-def _on_database(view: View) -> Callable[..., Any]:
-    """Create the request handler for a view of one database.
-
-    The handler finds the database, checks the permissions, and calls the view with a connection
-    that has a time limit.
-    """
-
-    async def handle(datasette: Any, request: Any) -> Any:
-        try:
-            database = _database(datasette, tilde_decode(request.url_vars["database"]))
-            await releases.check(datasette, request.actor, database.name)
-            return await database.execute_fn(
-                lambda connection: view(Page(datasette, database, request, connection))
-            )
-        except _Absent as absent:
-            return refusal(datasette, request.path, str(absent), absent.status)
-        except sqlite3.Error as error:
-            if lacked := lacking(error):
-                return refusal(datasette, request.path, lacked, 404)
-            late = str(error) == "interrupted"
-            message = "this took too long and was ended" if late else f"SQLite says: {error}"
-            return refusal(datasette, request.path, message, 503)
-        except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
-            # A build never writes such values, so another program has changed the database.
-            _LOG.error("%s: %r", safe_text(request.path, 200), error)
-            message = (
-                "the database contains a value that a build never writes; build the database again"
-            )
-            return refusal(datasette, request.path, message, 500)
-
-    return handle
-
-
-def _database(datasette: Any, route: str) -> Any:
-    try:
-        database = datasette.get_database(route=route)
-    except KeyError:
-        raise _Absent("there is no database of this name") from None
-    version = databases.database_version(database.path)
-    if version is None:
-        raise _Absent("this database is not a database made by `inspect-db build`")
-    if not databases.is_ours(datasette, database.name):
-        raise _Absent(
-            f"this database has schema version {version}, which this release does not read; "
-            "build it again: inspect-db build LOG_DIR -o DATABASE"
-        )
-    return database
-
-
-def refusal(datasette: Any, path: str, message: str, status: int) -> Any:
-    """Create a response that explains why the page cannot be shown."""
-    if path.endswith(".json"):
-        return json_answer({"ok": False, "error": message}, status)
-    return html_answer(datasette, "absent.html", status, message=message, status_code=status)
-
-
-# -- pages -------------------------------------------------------------------------------------
+from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
 
 
 async def _list(datasette: Any, request: Any) -> Any:
@@ -224,7 +50,7 @@ async def _list(datasette: Any, request: Any) -> Any:
         for name, database in databases.ours(datasette)
         if await releases.may_see(datasette, request.actor, name)
     ]
-    return html_answer(datasette, "list.html", databases=found)
+    return html_answer(datasette, "list.html", at=None, databases=found)
 
 
 def _overview(page: Page) -> Any:
@@ -237,80 +63,277 @@ def _verdict(page: Page) -> Any:
     return json_answer(verdict.verdict_json(stored_judgement(page.rows)))
 
 
+def _queries(page: Page) -> Any:
+    return page.answer("queries.html", {"queries": overview.queries(page.rows)})
+
+
+# -- findings ----------------------------------------------------------------------------------
+
+
+def _findings(page: Page) -> Any:
+    return page.answer("findings.html", findings.findings(page.rows))
+
+
+def _code(page: Page) -> Any:
+    code = page.name("code", "code")
+    found = findings.of_code(page.rows, code, page.choice)
+    if found is None:
+        raise page.unknown("code", code, page.addresses.code)
+    return page.answer("code.html", found)
+
+
+def _finding(page: Page) -> Any:
+    found = findings.finding(page.rows, min(page.number("finding"), SIGNED_MAX))
+    return page.answer("finding.html", found)
+
+
+# -- the inventory -----------------------------------------------------------------------------
+
+
 def _inventory(page: Page) -> Any:
+    return page.answer("inventory.html", inventory.inventory(page.rows, page.choice))
+
+
+def _directory(page: Page) -> Any:
+    topic = page.name("topic", "topic")
+    found = inventory.directory(page.rows, topic, page.choice)
+    if found is None:
+        raise page.unknown("topic", topic, page.addresses.directory)
+    return page.answer("directory.html", found)
+
+
+def _report(page: Page, *, records: bool = True) -> bytes:
+    """The output of ``manifest inspect``. Without ``records``, it may lack the consumer records."""
+    text, error = page.rows.execute("select inventory, inventory_error from build").fetchone()
     try:
-        text = reference_inventory(page.rows, most=databases.MAX_VALUE)
+        text = reference_inventory(page.rows, most=databases.MAX_VALUE) if records else text
     except Failure as failure:
-        raise _Absent(str(failure)) from None
+        raise Absent(str(failure)) from None
     if text is None:
-        error = page.rows.execute("select inventory_error from build").fetchone()[0]
         shown = safe_text(str(error)) if error is not None else "the manifest was refused"
-        raise _Absent(f"there is no inventory: {shown}")
-    return _json(text.decode("utf-8"))
+        raise Absent(f"there is no inventory: {shown}")
+    return bytes(text)
+
+
+def _inventory_report(page: Page) -> Any:
+    return json_text(_report(page).decode("utf-8"))
+
+
+def _consumer_report(page: Page) -> Any:
+    return json_text(inventory.consumer_report(_report(page)).decode("utf-8"))
+
+
+def _orphan_report(page: Page) -> Any:
+    text = inventory.orphan_report(_report(page, records=False))
+    if text is None:
+        raise Absent("there is no manifest, so no directory can be called an orphan")
+    return json_text(text.decode("utf-8"))
+
+
+# -- groups and transactions -------------------------------------------------------------------
+
+
+def _groups(page: Page) -> Any:
+    found = groups.GROUPS.read(page.rows, page.choice)
+    more = {"recovered": recovered(page.rows), "later_records": later.count(page.rows)}
+    return page.answer("groups.html", found | more)
 
 
 def _group(page: Page) -> Any:
-    return page.answer("group.html", groups.group(page.rows, page.name("group", "group")))
+    name = page.name("group", "group")
+    found = groups.group(page.rows, name)
+    if found is None:
+        raise page.unknown("group", name, page.addresses.group)
+    axis = chart.usual_axis(found["timeline"])
+    if axis and "axis" in page.query:
+        axis = one_of("axis", page.query["axis"], {"time": "time", "commits": "commits"})
+    image = chart.offsets(found["timeline"], page.addresses, by_time=axis == "time")
+    return page.answer("group.html", found, image=image, axis=axis)
+
+
+def _transactions(page: Page) -> Any:
+    return page.answer("transactions.html", transactions.transactions(page.rows, page.choice))
+
+
+def _transaction(page: Page) -> Any:
+    name = page.name("transaction", "transaction")
+    found = transactions.transaction(page.rows, page.reader, name, page.choice.page)
+    if found is None:
+        raise page.unknown("transaction", name, page.addresses.transaction)
+    return page.answer("transaction.html", found, form=_form(page))
+
+
+# -- topics, partitions and records ------------------------------------------------------------
+
+
+def _topics(page: Page) -> Any:
+    found = topics.TOPICS.read(page.rows, page.choice)
+    known = if_known(lambda: page.rows.execute("select 1 from consumer_groups").fetchone() or 1)
+    return page.answer("topics.html", found | {"groups_known": known is not None})
 
 
 def _topic(page: Page) -> Any:
-    return page.answer("topic.html", topics.topic(page.rows, page.name("topic", "topic")))
+    name = page.name("topic", "topic")
+    found = topics.topic(page.rows, name, page.choice.page)
+    if found is None:
+        raise page.unknown("topic", name, page.addresses.topic)
+    return page.answer("topic.html", found)
+
+
+def _address(page: Page) -> tuple[SqlName, SqlNumber]:
+    return page.name("topic", "topic"), number(page.number("partition"))
+
+
+def _no_partition(page: Page) -> Absent:
+    """The error for a partition without files. It offers the partitions nearest to it."""
+    topic, partition = _address(page)
+    sql = "select topic, partition from partitions where topic = ? order by abs(partition - ?)"
+    near = objects(page.rows, f"{sql} limit 5", (topic, partition))
+    if not near:
+        return page.unknown("topic", topic, page.addresses.topic)
+    offers = (
+        (f"{it['topic']} / {it['partition']}", page.addresses.partition(topic, it["partition"]))
+        for it in near
+    )
+    return Absent(f"the topic has no files of partition {int(partition)}", offers=offers)
 
 
 def _partition(page: Page) -> Any:
-    address = page.name("topic", "topic"), number(page.number("partition"))
-    found = topics.partition(page.rows, *address)
-    image = None
-    if found is not None and not page.json:
-        image = drawing.partition(found, topics.outline(page.rows, *address))
+    address = _address(page)
+    found = topics.partition(page.rows, *address, page.choice.page)
+    if found is None:
+        raise _no_partition(page)
+    image = None if page.json else drawing.partition(found, topics.outline(page.rows, *address))
     return page.answer("partition.html", found, image=image)
 
 
+def _form(page: Page) -> str:
+    """How the reader wants to see payloads."""
+    forms = {name: name for name in ("auto", "text", "json", "hex")}
+    return one_of("as", page.query.get("as", "auto"), forms)
+
+
+def _continued(page: Page) -> record_list.Place | None:
+    """The place at which a list of records continues."""
+    file_id, position = page.asked_number("file"), page.asked_number("position")
+    return None if file_id is None else (min(file_id, SIGNED_MAX), min(position or 0, SIGNED_MAX))
+
+
+def _records(page: Page) -> Any:
+    order = one_of("order", page.query.get("order", "oldest"), {"oldest": "", "newest": "newest"})
+    wanted = record_list.Wanted(
+        offset=page.asked_number("offset"),
+        place=_continued(page),
+        newest=bool(order),
+        key=page.asked_name("key"),
+        transaction=page.asked_name("transaction"),
+    )
+    found = record_list.record_list(page.rows, page.reader, *_address(page), wanted)
+    if found is None:
+        raise _no_partition(page)
+    return page.answer("records.html", found, form=_form(page))
+
+
+def _offset(page: Page) -> Any:
+    address, offset = _address(page), page.number("offset")
+    place = record_list.next_record(page.rows, *address, offset)
+    if place is None:  # the list says why there is no such record
+        return Response.redirect(page.addresses.records(*address, offset=offset))
+    return Response.redirect(page.addresses.record(*place))
+
+
 def _record(page: Page) -> Any:
-    reader = databases.reader_of(page.datasette, page.database.name)
     try:
-        found = records.record(page.rows, reader, page.number("file"), page.number("position"))
+        found = records.record(page.rows, page.reader, page.number("file"), page.number("position"))
     except OverflowError:
         found = None
-    finally:
-        if reader is not None:
-            reader.close()
     return page.answer("record.html", found)
-
-
-async def _unknown(datasette: Any, request: Any) -> Any:
-    return refusal(datasette, request.path, "there is no page at this URL", 404)
 
 
 def _place(page: Page) -> Any:
     path = page.name("path", "path")
     row = page.rows.execute("select file_id from files where path = ?", (path,)).fetchone()
     if row is None:
-        raise _Absent("no file of this path is in the database")
+        raise page.unknown("path", path, page.addresses.place)
     position = page.given.get("position")
     if position is None:
         return Response.redirect(page.addresses.file(row[0]))
     return Response.redirect(page.addresses.record(row[0], page.number("position")))
 
 
+def _aggregates(page: Page) -> Any:
+    name = page.name("topic", "topic")
+    found = aggregates.aggregates(page.rows, name, page.choice)
+    if found is None:
+        raise page.unknown("topic", name, page.addresses.aggregates)
+    return page.answer("aggregates.html", found)
+
+
+def _aggregate(page: Page) -> Any:
+    address = (*_address(page), page.name("key", "key"))
+    found = aggregates.aggregate(page.rows, page.reader, address, _continued(page))
+    if found is None:
+        near = aggregates.near(page.rows, address[0], address[2])
+        offers = (
+            (it["key"], page.addresses.aggregate(address[0], it["partition"], it["key"]))
+            for it in near
+        )
+        raise Absent("the partition has no aggregate with this key", offers=offers)
+    return page.answer("aggregate.html", found, form=_form(page))
+
+
+# -- URLs --------------------------------------------------------------------------------------
+
+
+def _misspelt(page: Page) -> Any:
+    sections = {title.lower(): (title, address) for title, address in page.addresses.sections()}
+    near = get_close_matches(page.given["rest"].partition("/")[0][:40].lower(), sections)
+    raise Absent("there is no page at this URL", offers=(sections[title] for title in near))
+
+
+async def _unknown(datasette: Any, request: Any) -> Any:
+    return refusal(datasette, request.path, "there is no page at this URL", 404)
+
+
 _BASE: Final = r"^/-/cursus/(?P<database>[^/]+)"
+_TOPIC: Final = r"topic/(?P<topic>[^/.]+)"
+_PARTITION: Final = rf"{_TOPIC}/(?P<partition>[0-9]+)"
+
+
+def _page(path: str, view: View, *, evidence: bool = False) -> tuple[str, Callable[..., Any]]:
+    """The route of a page, and of its JSON document."""
+    return rf"{_BASE}/{path}(?P<json>\.json)?$", on_database(view, evidence=evidence)
+
+
 ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (r"^/-/cursus/?$", _list),
-    (rf"{_BASE}/?$", _on_database(_overview)),
-    (rf"{_BASE}/verdict\.json$", _on_database(_verdict)),
-    (rf"{_BASE}/overview(?P<json>\.json)$", _on_database(_overview)),
-    (rf"{_BASE}/inventory\.json$", _on_database(_inventory)),
-    (rf"{_BASE}/group/(?P<group>[^/.]+)(?P<json>\.json)?$", _on_database(_group)),
-    (rf"{_BASE}/topic/(?P<topic>[^/.]+)(?P<json>\.json)?$", _on_database(_topic)),
-    (
-        rf"{_BASE}/topic/(?P<topic>[^/.]+)/(?P<partition>[0-9]+)(?P<json>\.json)?$",
-        _on_database(_partition),
-    ),
-    (
-        rf"{_BASE}/record/(?P<file>[0-9]+)/(?P<position>[0-9]+)(?P<json>\.json)?$",
-        _on_database(_record),
-    ),
-    (rf"{_BASE}/at/(?P<path>[^/.]+)$", _on_database(_place)),
-    (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", _on_database(_place)),
+    (rf"{_BASE}/?$", on_database(_overview)),
+    (rf"{_BASE}/verdict\.json$", on_database(_verdict)),
+    (rf"{_BASE}/overview(?P<json>\.json)$", on_database(_overview)),
+    (rf"{_BASE}/inventory\.json$", on_database(_inventory_report)),
+    (rf"{_BASE}/consumer-records\.json$", on_database(_consumer_report)),
+    (rf"{_BASE}/orphans\.json$", on_database(_orphan_report)),
+    (rf"{_BASE}/inventory$", on_database(_inventory)),
+    (rf"{_BASE}/inventory/page(?P<json>\.json)$", on_database(_inventory)),
+    _page(r"directory/(?P<topic>[^/.]+)", _directory),
+    _page("findings", _findings),
+    _page(r"findings/(?P<code>[^/.]+)", _code),
+    _page(r"finding/(?P<finding>[0-9]+)", _finding),
+    _page("groups", _groups),
+    _page(r"group/(?P<group>[^/.]+)", _group),
+    _page("transactions", _transactions),
+    _page(r"transaction/(?P<transaction>[^/.]+)", _transaction, evidence=True),
+    _page("topics", _topics),
+    _page(_TOPIC, _topic),
+    _page(f"{_TOPIC}/aggregates", _aggregates),
+    _page(_PARTITION, _partition),
+    _page(f"{_PARTITION}/records", _records, evidence=True),
+    _page(rf"{_PARTITION}/aggregate/(?P<key>[^/.]+)", _aggregate, evidence=True),
+    (rf"{_BASE}/{_PARTITION}/offset/(?P<offset>[0-9]+)$", on_database(_offset)),
+    _page(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _record, evidence=True),
+    (rf"{_BASE}/at/(?P<path>[^/.]+)$", on_database(_place)),
+    (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", on_database(_place)),
+    _page("queries", _queries),
+    (rf"{_BASE}/(?P<rest>.+)$", on_database(_misspelt)),
     (r"^/-/cursus/", _unknown),
 ]

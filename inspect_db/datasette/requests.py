@@ -14,15 +14,17 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from difflib import get_close_matches
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
 
 from datasette.utils import await_me_maybe, tilde_decode
 
 from inspect_db.database import schema_objects
-from inspect_db.datasette import databases, metadata, pages
-from inspect_db.datasette.addresses import QUERY
+from inspect_db.datasette import answers, csv_files, databases, metadata
+from inspect_db.datasette.addresses import QUERY, addresses_in, query_name
 from inspect_db.datasette.connections import Cost, Lane, counted, current_cost
+from inspect_db.queries_catalogue import named_queries
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 _READING: Final = {"GET", "HEAD", "OPTIONS"}
@@ -41,6 +43,7 @@ class Place:
     table: str
     format: str
     given: tuple[tuple[str, str], ...]
+    database: str | None = None
 
     @property
     def sql(self) -> bool:
@@ -51,7 +54,8 @@ class Place:
         """The threads that may handle the request, and the limits that apply to it."""
         lane: Lane = "page" if self.page else "sql" if self.sql else "table"
         query = self.sql or self.table.startswith(QUERY)
-        return Cost(lane, query, self.format == "csv", self.table, self.format in _FORMATS)
+        export = self.format in _FORMATS
+        return Cost(lane, query, self.format == "csv", self.table, export, self.database)
 
 
 def guard(datasette: Any) -> Callable[[App], App]:
@@ -68,11 +72,13 @@ def guard(datasette: Any) -> Callable[[App], App]:
             reads = scope["method"] in _READING
             message = _mistake(place) if reads else "Databases are read-only: use GET."
             if message is not None:
-                refusal = pages.refusal(datasette, scope["path"], message, 400 if reads else 405)
+                refusal = answers.refusal(datasette, scope["path"], message, 400 if reads else 405)
                 await refusal.asgi_send(send)
                 return
             scope = {**scope, "query_string": _query(place, scope.get("query_string", b""))}
             cost = place.cost()
+            if cost.csv:
+                send = csv_files.neutralising(send)
             if cost.lane == "page":
                 work = app(scope, _nothing, send)
             else:
@@ -108,7 +114,7 @@ def _place(datasette: Any, scope: Any) -> Place | None:
         table == "-" and scope["method"] == "POST"
     ):
         return None  # Datasette 1.0 saves queries here, in its internal database
-    return Place(False, tilde_decode(table), ending if dot else "", tuple(given))
+    return Place(False, tilde_decode(table), ending if dot else "", tuple(given), database.name)
 
 
 def _query(place: Place, asked: bytes) -> bytes:
@@ -164,6 +170,20 @@ def blame(exception: BaseException) -> None:
     """Change the HTTP status from 500 to 400 if Datasette rejects a request and explains why."""
     if current_cost() is not None and getattr(exception, "status", None) == 500:
         exception.status = 400  # type: ignore[attr-defined]
+
+
+def error_page(datasette: Any, exception: BaseException) -> Any:
+    """Our page for a mistake in a request for a table or query, or ``None`` for any other error."""
+    cost, status = current_cost(), getattr(exception, "status", None)
+    if cost is None or cost.database is None or cost.export or status not in {400, 404}:
+        return None
+    if getattr(exception, "message_is_html", False):
+        return None
+    at = addresses_in(datasette, datasette.databases[cost.database])
+    names = [*schema_objects(), *map(query_name, named_queries())]
+    near = [] if cost.table in names else get_close_matches(cost.table[:80], names, 5)
+    message = str(getattr(exception, "message", None) or exception)
+    return answers.refusal(datasette, "", message, status, at, [(it, at.table(it)) for it in near])
 
 
 async def while_handling(exception: BaseException, answer: Any) -> Any:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
 from typing import Any, Final
 
 from markupsafe import Markup, escape
@@ -12,6 +14,7 @@ from cursus.findings import Lost
 from cursus.formats.display import safe_line, safe_text
 from cursus.formats.terminal import counted
 from cursus.replay import verdict_text
+from inspect_db.datasette.addresses import as_typed
 from inspect_db.datasette.cells import moment
 
 #: Default for the maximum length of a name or message, in characters.
@@ -21,6 +24,7 @@ _FIELD_BYTES: Final = 512
 #: Maximum number of characters that are shown from a payload.
 _PAYLOAD: Final = 16_384
 _LINE: Final = 16
+_HIGH_BYTES: Final = "".join(map(chr, range(0xDC80, 0xDD00)))
 
 
 def finalize(value: Any) -> Any:
@@ -40,6 +44,75 @@ def figure(value: Any) -> Any:
 def size(value: Any) -> Any:
     """A number of bytes with its unit."""
     return counted(value, "byte") if isinstance(value, int) else value
+
+
+def amount(value: Any) -> Any:
+    """A size as people read it, such as 3.2 MiB. The exact size appears on hover."""
+    if not isinstance(value, int) or value < 1024:
+        return Markup("{}&nbsp;B").format(figure(value)) if isinstance(value, int) else value
+    scaled, units = value / 1024, ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"]
+    while scaled >= 999.5 and len(units) > 1:
+        scaled, units = scaled / 1024, units[1:]
+    digits = f"{scaled:.1f}" if scaled < 99.95 else f"{scaled:.0f}"
+    return Markup(f'<span title="{value:,} bytes">{digits}&nbsp;{units[0]}</span>')
+
+
+def parsed(value: Any) -> datetime | None:
+    """A stored time, or ``None`` if the value is not a time from the year 1 on."""
+    try:
+        return datetime.fromisoformat(value[:26].removesuffix("Z"))
+    except (AttributeError, TypeError, ValueError):
+        return None
+
+
+def when(value: Any, *, seconds: bool = False) -> Any:
+    """A time in UTC as people read it. The exact time appears on hover."""
+    found = parsed(value)
+    if found is None:
+        return value
+    clock = f"{found:%H:%M:%S}" if seconds else f"{found:%H:%M}"
+    return Markup('<time title="{}">{} {} {}, {}</time>').format(
+        safe_text(value), found.day, f"{found:%b}", found.year, clock
+    )
+
+
+def count(value: Any, noun: str, plural: str = "") -> Any:
+    """A number with its noun, as in 1 record."""
+    return counted(value, noun, plural) if isinstance(value, int) else f"? {plural or noun + 's'}"
+
+
+def sentence(text: Any) -> Any:
+    """Begin a message with a capital letter, and end it with a full stop."""
+    if not isinstance(text, str) or not text:
+        return text
+    # The first word can be a name, whose spelling must not change.
+    plain = re.match(r"[a-z]+ ", text)
+    return (text[0].upper() if plain else text[0]) + text[1:] + ("" if text[-1] in ".…" else ".")
+
+
+def prose(text: Any) -> Markup:
+    """Text of the catalogue, in which backticks enclose commands."""
+    return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", str(escape(safe_text(str(text))))))
+
+
+def payload(item: Mapping[str, Any], form: str) -> Markup:
+    """The beginning of a payload as ``text``, indented ``json`` or ``hex``.
+
+    With any other form, only a payload that is not UTF-8 is shown in hexadecimal.
+    """
+    text = item["payload"]
+    data = text.encode("utf-8", "surrogateescape")
+    left = item["payload_bytes"] - len(data)
+    # A cut can split the last character.
+    binary = re.search("[\0\udc80-\udcff]", text.rstrip(_HIGH_BYTES) if left else text)
+    if form == "hex" or (form not in {"text", "json"} and (binary or not text.strip(_HIGH_BYTES))):
+        shown = escape(data.hex(" "))
+    elif form == "json" and not left:
+        shown = Markup("\n").join(lines(text))
+    else:
+        shown = escape(safe_text(text))
+    more = Markup(' <span class="quiet">… {} more</span>').format(size(left)) if left > 0 else ""
+    return Markup('<span class="payload">{}</span>{}').format(shown, more)
 
 
 def short(value: Any, limit: int = TEXT) -> Any:
@@ -104,6 +177,14 @@ def lost(item: Mapping[str, Any]) -> str:
 FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "figure": figure,
     "size": size,
+    "amount": amount,
+    "when": when,
+    "count": count,
+    "sentence": sentence,
+    "prose": prose,
+    "payload": payload,
+    # What a form shows is escaped already, and must not be escaped a second time.
+    "typed": lambda value: escape(as_typed(value or "")),
     "short": short,
     "words": words,
     "change": change,

@@ -26,6 +26,8 @@ _NUMBERS: Final = frozenset(
         *("retention_hours", "retention_bytes", "lost_bytes", "lost_records"),
         *("lost_first_offset", "lost_last_offset", "sequence", "aggregate_version"),
         *("declared_partitions", "replication_factor", "partition", "stored", "actual"),
+        *("epoch_before", "epoch_after", "offset_before", "offset_after", "marker_offset"),
+        *("low", "high", "version", "expected", "found", "missing_partitions"),
     )
 )
 Object = dict[str, Any]

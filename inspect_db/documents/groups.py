@@ -13,14 +13,17 @@ from inspect_db.documents import (
     findings_where,
     first,
     if_known,
+    later,
     objects,
     partial_note,
     recovered,
     total,
     uncommitted,
 )
+from inspect_db.documents.listing import Listing
+from inspect_db.documents.timeline import losses, timeline
 from inspect_db.reading import Rows
-from inspect_db.values import SqlName, from_name
+from inspect_db.values import SqlName, SqlNumber, from_name
 
 #: Maximum number of revisions on the page. The newest come first.
 REVISIONS: Final = 50
@@ -58,6 +61,27 @@ _REASONS: Final = {
     "evidence": "a broker stops before it, or does not read this segment",
 }
 
+GROUPS: Final = Listing(
+    "g.group_name, g.state, g.topic, g.epoch, g.disputed, s.lag, s.bytes, s.last_activity, "
+    "s.outside, s.unexplained",
+    "consumer_groups as g cross join _group_totals as s using (group_name)",
+    searched="g.group_name || ' ' || coalesce(g.topic, '')",
+    key="g.group_name",
+    sorts={
+        "-lag": "s.lag",
+        "name": "g.group_name",
+        "topic": "g.topic",
+        "-bytes": "s.bytes",
+        "-activity": "s.last_activity",
+    },
+    filters={
+        "behind": "s.lag > 0",
+        "troubled": "g.disputed or g.state = 'conflict' or s.outside or s.unexplained",
+        "live": "g.state = 'live'",
+        "deleted": "g.state = 'deleted'",
+    },
+)
+
 
 def group(rows: Rows, name: SqlName) -> Object | None:
     """The JSON document that describes a group.
@@ -80,18 +104,28 @@ def group(rows: Rows, name: SqlName) -> Object | None:
             (name,),
         )
     )
-    if state is None and not lives and not snapshots and not historical:
+    newer = later.of_group(rows, name)
+    if state is None and not lives and not snapshots and not historical and not newer:
         return None
     unknown = dict.fromkeys(("topic", "partition_count", "epoch", "next_epoch"))
+    lost = losses(rows, name)
     return {
         "group": from_name(name),
         **(state or {**unknown, "state": "unregistered", "disputed": 0}),
         "recovered": recovered(rows),
         **partial_note(rows),
         **_committed(rows, name),
+        "totals": first(
+            rows,
+            "select lag, bytes, last_activity from _group_totals where group_name = ?",
+            (name,),
+        ),
+        **lost,
+        "timeline": timeline(rows, name, lost["losses"]),
         "epochs": _epochs(rows, name, lives),
         "revisions_total": snapshots,
         "historical_offsets": historical,
+        "later_records": newer,
         **findings_where(rows, _OF_GROUP, (name, name)),
     }
 
@@ -143,6 +177,24 @@ def _marked(item: Object) -> Object:
     return {**item, "mark": mark, "reason": _REASONS.get(item["disposition"])}
 
 
+def _oldest_shown(rows: Rows, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
+    """An epoch and revision below which no snapshot is shown. It saves sorting a long history."""
+    histories = rows.execute(
+        "select topic, epoch from snapshot_runs where group_name = ? group by topic, epoch "
+        f"order by epoch desc, max(last_revision) desc limit {REVISIONS}",
+        (name,),
+    )
+    for topic, epoch in histories.fetchall():
+        found = rows.execute(
+            "select revision from snapshots where group_name = ? and topic = ? and epoch = ? "
+            f"order by revision desc limit 1 offset {REVISIONS}",
+            (name, topic, epoch),
+        ).fetchone()
+        if found:
+            return epoch, found[0]
+    return 0, 0
+
+
 def _epochs(rows: Rows, name: SqlName, lives: list[Object]) -> list[Object]:
     """The epochs of a group, newest first, with their lifecycle records and revisions."""
     revisions = [
@@ -150,9 +202,10 @@ def _epochs(rows: Rows, name: SqlName, lives: list[Object]) -> list[Object]:
         for item in objects(
             rows,
             "select topic, epoch, revision, committed_at, disposition, code, disputed, state, "
-            "file_id, position from snapshots where group_name = ? "
+            "file_id, position from snapshots where group_name = ?1 "
+            "and epoch >= ?2 and revision >= iif(epoch = ?2, ?3, 0) "
             f"order by epoch desc, revision desc, file_id, position limit {REVISIONS}",
-            (name,),
+            (name, *_oldest_shown(rows, name)),
         )
     ]
     older: dict[tuple[object, ...], dict[object, int]] = {}

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from dataclasses import replace
+from typing import Final
 
-from cursus.replay.verdict_text import STEP_TITLES
 from inspect_db.coverage import coverage_of
 from inspect_db.documents import (
     FINDING,
     LINES,
     Object,
+    findings,
     first,
     if_known,
     objects,
@@ -17,12 +18,17 @@ from inspect_db.documents import (
     recovered,
     total,
 )
+from inspect_db.documents.groups import GROUPS
+from inspect_db.documents.inventory import strays
+from inspect_db.documents.listing import Choice, Listing
+from inspect_db.documents.topics import TOPICS
+from inspect_db.documents.transactions import blocking
 from inspect_db.judging import stored_headline
 from inspect_db.queries_catalogue import named_queries
 from inspect_db.reading import Rows
 
-#: Maximum number of places that are shown for similar findings or actions.
-_PLACES: Final = 3
+#: Number of rows in each short list of the first page.
+_TOP: Final = 5
 
 
 def overview(rows: Rows) -> Object:
@@ -44,21 +50,39 @@ def overview(rows: Rows) -> Object:
         "build": build,
         "word": word,
         "sentence": sentence,
-        "steps": _steps(rows),
+        "steps": findings.steps(rows),
         "first_cause": _first_cause(rows),
-        **_found(rows),
-        "actions": if_known(lambda: _actions(rows)),
-        **_lost(rows),
+        **findings.found(rows),
+        "actions": if_known(lambda: findings.actions(rows)),
+        **findings.lost(rows),
         **(if_known(lambda: _topics(rows)) or dict.fromkeys(("topics", "topics_total"))),
         **(if_known(lambda: _groups(rows)) or dict.fromkeys(("groups", "groups_total"))),
         **(dict.fromkeys(("records", "files", "bytes")) if coverage else _sums(rows)),
-        "queries": [
-            {"name": query.name, "title": query.title, "question": query.question}
-            for query in named_queries().values()
-            if not query.databases  # these queries need two databases, but Datasette serves one
-            if coverage is None or query.name in coverage.queries
-        ],
+        "largest_topics": if_known(lambda: _top(rows, TOPICS)),
+        "most_lag": if_known(lambda: _top(rows, replace(GROUPS, where="s.lag > 0"))),
+        "troubled_groups": if_known(
+            lambda: _top(rows, replace(GROUPS, where=GROUPS.filters["troubled"]))
+        ),
+        **(if_known(lambda: strays(rows, _TOP)) or dict.fromkeys(("strays", "strays_total"))),
+        **(if_known(lambda: blocking(rows)) or dict.fromkeys(("blocking", "blocking_total"))),
+        "queries": queries(rows),
     }
+
+
+def queries(rows: Rows) -> list[Object]:
+    """The named queries that the browser can answer for this database."""
+    coverage = coverage_of(rows)
+    return [
+        {"name": it.name, "title": it.title, "question": it.question, "occasion": it.occasion}
+        for it in named_queries().values()
+        if not it.databases  # these queries need two databases, but Datasette serves one
+        if coverage is None or it.name in coverage.queries
+    ]
+
+
+def _top(rows: Rows, listing: Listing) -> Object:
+    found = replace(listing, size=_TOP).read(rows, Choice())
+    return {key: found[key] for key in ("items", "items_total")}
 
 
 def _sums(rows: Rows) -> Object:
@@ -69,111 +93,12 @@ def _sums(rows: Rows) -> Object:
     }
 
 
-def _steps(rows: Rows) -> list[Object]:
-    found = objects(
-        rows,
-        "select s.step, s.name, s.outcome, "
-        "coalesce(sum(f.severity = 'error'), 0) as errors, "
-        "coalesce(sum(f.severity = 'warning'), 0) as warnings, "
-        "coalesce(sum(f.severity = 'info'), 0) as notes "
-        "from recovery_steps as s left join findings as f on f.step = s.step "
-        "group by s.step order by s.step",
-    )
-    return [{**step, "title": STEP_TITLES[step["step"]]} for step in found]
-
-
 def _first_cause(rows: Rows) -> Object | None:
     return first(
         rows,
         f"select {FINDING}, c.meaning from build as b join findings as f "
         "on f.finding_id = b.first_cause join finding_codes as c on c.code = f.code",
     )
-
-
-def _found(rows: Rows) -> Object:
-    """The findings, grouped by step, code, severity and effect.
-
-    Each group lists the locations of its first few findings.
-    """
-    places = objects(
-        rows,
-        f"select {FINDING}, c.meaning, n.total from (select finding_id, "
-        "row_number() over (partition by step, code, severity, effect order by finding_id) as n, "
-        "count(*) over (partition by step, code, severity, effect) as total from findings) as n "
-        "join findings as f on f.finding_id = n.finding_id "
-        "join finding_codes as c on c.code = f.code "
-        f"where n.n <= {_PLACES} order by f.step is null, f.step, f.finding_id",
-    )
-    groups: dict[tuple[Any, ...], Object] = {}
-    for place in places:
-        key = (place["step"], place["code"], place["severity"], place["effect"])
-        kept = {k: v for k, v in place.items() if k not in {"meaning", "total", "action"}}
-        group = groups.setdefault(
-            key,
-            {
-                "step": place["step"],
-                "code": place["code"],
-                "severity": place["severity"],
-                "effect": place["effect"],
-                "meaning": place["meaning"],
-                "actions": [],
-                "total": place["total"],
-                "places": [],
-            },
-        )
-        group["places"].append(kept)
-        if place["action"] not in group["actions"]:
-            group["actions"].append(place["action"])
-    by_step: dict[int | None, list[Object]] = {}
-    for group in groups.values():
-        by_step.setdefault(group["step"], []).append(group)
-    order = {"error": 0, "warning": 1, "info": 2}
-    return {
-        "found": [
-            {
-                "step": step,
-                "title": STEP_TITLES[step] if step else None,
-                "codes": sorted(codes, key=lambda item: order[item["severity"]]),
-            }
-            for step, codes in by_step.items()
-        ],
-        "findings_total": sum(group["total"] for group in groups.values()),
-    }
-
-
-def _actions(rows: Rows) -> list[Object]:
-    places = objects(
-        rows,
-        "select a.step, a.kind, a.path, a.file_id, a.position, a.message, n.total from "
-        "(select action_id, row_number() over (partition by kind order by action_id) as n, "
-        "count(*) over (partition by kind) as total from recovery_actions) as n "
-        "join recovery_actions as a on a.action_id = n.action_id "
-        f"where n.n <= {_PLACES} order by a.action_id",
-    )
-    kinds: dict[str, Object] = {}
-    for place in places:
-        kind, count = place.pop("kind"), place.pop("total")
-        kinds.setdefault(kind, {"kind": kind, "total": count, "places": []})
-        kinds[kind]["places"].append(place)
-    return list(kinds.values())
-
-
-_LOST: Final = (
-    "effect in ('refuses', 'unknown', 'data_missing', 'repairs') and (lost_bytes is not null "
-    "or lost_records is not null or lost_first_offset is not null)"
-)
-
-
-def _lost(rows: Rows) -> Object:
-    return {
-        "lost": objects(
-            rows,
-            "select finding_id, code, effect, path, file_id, position, lost_bytes, lost_records, "
-            f"lost_first_offset, lost_last_offset from findings where {_LOST} "
-            f"order by finding_id limit {LINES}",
-        ),
-        "lost_total": total(rows, f"select count(*) from findings where {_LOST}"),
-    }
 
 
 def _topics(rows: Rows) -> Object:

@@ -10,8 +10,9 @@ from typing import Any, Final
 
 from cursus.findings import FormatError
 from cursus.formats import record as codec
+from cursus.formats.later_records import LAYOUTS
 from cursus.formats.record_generations import decode_any
-from inspect_db.documents import Object, findings_where, first, if_known, objects
+from inspect_db.documents import Object, findings_where, first, if_known, objects, transactions
 from inspect_db.functions import as_json
 from inspect_db.reading import (
     DEFAULT_LIMIT,
@@ -55,10 +56,12 @@ def record(rows: Rows, reader: EvidenceReader | None, file_id: int, position: in
         frame = first(
             rows,
             "select transactional_id, kind, state, producer_epoch, revision, updated_at, "
-            "after_damage, length "
+            "after_damage, length, file_id, position "
             "from journal_frames where file_id = ? and position = ?",
             address,
         )
+    if frame is not None:
+        frame["content"] = transactions.content(rows, reader, frame)
     return {
         "file": file,
         "position": position,
@@ -195,7 +198,7 @@ def _bytes(
 
 def _fields_begun(raw: Excerpt) -> list[Object]:
     """The fields of an incomplete record. Empty if the bytes are not the start of a record."""
-    if not raw.file.segment or raw.data[4:8] != codec.MAGIC:
+    if not raw.file.segment or raw.data[4:8] not in {codec.MAGIC, *LAYOUTS}:
         return []
     found = [_field(item, raw.data) for item in fields_of(raw.data)]
     if len(raw.data) < raw.file.size - raw.position and found[-1]["name"].endswith("cut off"):
@@ -225,7 +228,7 @@ def _frame(file: Object, frame: Excerpt) -> Object:
             topic.encode("utf-8", "surrogateescape"),
             partition if isinstance(partition, int) else -1,
         )
-        generation, decoded, reason = known.generation, known.record, None
+        generation, decoded, reason = known.generation, known.extended or known.record, None
     except FormatError as error:
         generation, decoded, reason = None, None, f"{error.code}: {error}"
     unversioned = generation == "unversioned"

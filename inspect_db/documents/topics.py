@@ -16,6 +16,8 @@ from inspect_db.documents import (
     total,
     uncommitted,
 )
+from inspect_db.documents.listing import Listing, paged
+from inspect_db.documents.transactions import blocking
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, from_name
 
@@ -28,7 +30,32 @@ _PARTITION: Final = (
 )
 
 
-def topic(rows: Rows, name: SqlName) -> Object | None:
+TOPICS: Final = Listing(
+    "t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
+    "t.missing_partitions, t.segments, t.lifecycle_epoch, t.marker_epoch, t.cleanup_policy, "
+    "s.bytes, s.records, s.groups, s.lag, s.last_activity, exists (select 1 from partitions as p "
+    "where p.topic = t.topic and (p.damaged_offsets or p.missing_offsets "
+    "or p.unreachable_records or not p.readable)) as damaged",
+    "topics as t join _topic_totals as s using (topic)",
+    searched="t.topic",
+    key="t.topic",
+    sorts={
+        "-bytes": "s.bytes",
+        "name": "t.topic",
+        "-partitions": "t.partitions_on_disk",
+        "-records": "s.records",
+        "-lag": "s.lag",
+        "-activity": "s.last_activity",
+    },
+    filters={
+        "behind": "s.lag > 0",
+        "undeclared": "t.declared = 0",
+        "incomplete": "t.missing_partitions > 0",
+    },
+)
+
+
+def topic(rows: Rows, name: SqlName, page: int = 1) -> Object | None:
     """The JSON document that describes a topic.
 
     The result is ``None`` if the database does not contain the topic. If only consumer metadata
@@ -37,13 +64,18 @@ def topic(rows: Rows, name: SqlName) -> Object | None:
     definition = first(
         rows,
         "select declared, state, lifecycle_epoch, marker_epoch, revision, declared_partitions, "
+        "missing_partitions, "
         "partitions_on_disk, replication_factor, idempotent, event_sourcing, cleanup_policy, "
         "partitioner, auth_policy, retention_hours, retention_bytes from topics where topic = ?",
         (name,),
     )
+    count = total(rows, "select count(*) from partitions where topic = ?", (name,))
+    position = paged(page, count, PARTS)
     parts = objects(
         rows,
-        f"select {_PARTITION} from partitions where topic = ? order by partition limit {PARTS}",
+        f"select {_PARTITION}, (select coalesce(sum(size), 0) from segments as s "
+        "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes from partitions as p "
+        f"where topic = ? order by partition limit {PARTS} offset {position['skipped']}",
         (name,),
     )
     if definition is None and not parts and not if_known(lambda: _named(rows, name)):
@@ -59,22 +91,28 @@ def topic(rows: Rows, name: SqlName) -> Object | None:
         "topic": from_name(name),
         "definition": definition,
         "parts": parts,
-        "parts_total": total(rows, "select count(*) from partitions where topic = ?", (name,)),
+        "parts_total": count,
+        **position,
         "records": total(
             rows, "select coalesce(sum(live_records), 0) from partitions where topic = ?", (name,)
         ),
         "sums": sums,
         **(if_known(lambda: _groups(rows, name)) or {"groups": None, "groups_total": None}),
+        **(if_known(lambda: blocking(rows, "topic = ?", (name,))) or _UNKNOWN_BLOCKING),
         **findings_where(rows, "f.file_id in (select file_id from files where topic = ?)", (name,)),
         **partial_note(rows),
     }
+
+
+_UNKNOWN_BLOCKING: Final = dict.fromkeys(("blocking", "blocking_total"))
 
 
 def _groups(rows: Rows, name: SqlName) -> Object:
     return {
         "groups": objects(
             rows,
-            "select group_name, state, epoch, partition_count from consumer_groups "
+            "select group_name, state, epoch, partition_count, lag, last_activity "
+            "from consumer_groups left join _group_totals using (group_name) "
             f"where topic = ? order by group_name limit {LINES}",
             (name,),
         ),
@@ -92,7 +130,7 @@ def _named(rows: Rows, name: SqlName) -> bool:
     )
 
 
-def partition(rows: Rows, name: SqlName, number: int | str) -> Object | None:
+def partition(rows: Rows, name: SqlName, number: int | str, page: int = 1) -> Object | None:
     """The JSON document that describes a partition.
 
     The result is ``None`` if the database does not contain the partition. A partition can exist
@@ -109,6 +147,8 @@ def partition(rows: Rows, name: SqlName, number: int | str) -> Object | None:
         found = dict.fromkeys(_PARTITION.split(", "))
         found |= {"partition": plain("partition", number)}
     where = "s.topic = ? and s.partition = ?"
+    count = total(rows, f"select count(*) from segments as s where {where}", address)
+    position = paged(page, count, PARTS)
     return {
         **found,
         "topic": from_name(name),
@@ -118,10 +158,15 @@ def partition(rows: Rows, name: SqlName, number: int | str) -> Object | None:
             "s.ends, s.end_position, s.first_offset, s.last_offset, s.records, "
             "s.previous_last, s.seam, s.records - s.reachable_records as unreachable_records "
             f"from segments as s join files as f on f.file_id = s.file_id where {where} "
-            f"order by s.state desc, s.base_offset limit {PARTS}",
+            f"order by s.state desc, s.base_offset limit {PARTS} offset {position['skipped']}",
             address,
         ),
-        "segments_total": total(rows, f"select count(*) from segments as s where {where}", address),
+        "segments_total": count,
+        **position,
+        **(
+            if_known(lambda: blocking(rows, "topic = ? and partition = ?", address))
+            or _UNKNOWN_BLOCKING
+        ),
         **(if_known(lambda: _damage(rows, address)) or {"damage": None, "damage_total": None}),
         **(if_known(lambda: _committed(rows, address)) or dict.fromkeys(_OF_GROUPS)),
         **partial_note(rows),

@@ -146,9 +146,9 @@ def walk(visitor: Visitor, how: str, refused: str) -> None:
     assert page.locator("ol.steps > li.refuses").count() == 1
 
     follow("snapshot_offset_regression", ".cause")
-    assert "/broker/findings/1" in page.url
+    assert page.url.endswith("/broker/finding/1")
     assert "back from offset 52 to offset 12" in page.locator("body").inner_text()
-    follow("1126")
+    follow("partition_1_segment")
     assert visitor.heading() == "Record 3 of __consumer_offsets / 1"
     fields = page.locator("table.fields")
     assert fields.locator("tr", has_text="magic").inner_text().split() == [
@@ -175,6 +175,46 @@ def walk(visitor: Visitor, how: str, refused: str) -> None:
     assert visitor.complaints == []
 
 
+#: From the overview of a fixture: the links to follow, and a text on the last page.
+ERRANDS = {
+    "orphan-with-a-checkpoint": [
+        (["Inventory", "refunds"], "refunds/partition_0_segment_00000000000000000005.log")
+    ],
+    "offset-goes-backwards": [(["Groups", "dispatch", "Revision 3"], "epoch 1, revision 3")],
+    "shop-killed": [
+        (["Groups", "mailer", "Next record"], "Record 1,562 of orders / 0"),
+        (["Transactions", "settle-1"], "consumers of orders / 1 stop at offset 1,683"),
+    ],
+    "group-names-hostile": [(["Groups", "<"], "Committed offsets over time")],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("packages", [None, NEXT], ids=["installed", "next"])
+def test_three_clicks_lead_to_what_an_investigator_seeks(
+    chromium: Browser, packages: Path | None
+) -> None:
+    if packages and not packages.exists():
+        pytest.skip("the next Datasette could not be installed")
+    axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe()
+    context = chromium.new_context(viewport={"width": 1280, "height": 900})
+    visitor = Visitor(context)
+    visitor.page.on("dialog", lambda dialog: visitor.complaints.append(dialog.message))
+    for name, errands in ERRANDS.items():
+        for address in serve(name, packages):
+            for links, text in errands:
+                visitor.page.goto(address)
+                assert visitor.page.evaluate("document.documentElement.scrollHeight") <= 2 * 900
+                for link in links:
+                    visitor.click(link)
+                assert text in " ".join(visitor.page.locator("main").inner_text().split())
+                assert visitor.page.locator("script, img").count() == 0
+                found = axe.run(visitor.page).response["violations"]
+                assert [it["id"] for it in found if it["impact"] in {"serious", "critical"}] == []
+    assert visitor.complaints == []
+    context.close()
+
+
 def ask(visitor: Visitor, how: str, name: str, value: str) -> None:
     """Give a parameter of a named query and ask."""
     page = visitor.page
@@ -199,6 +239,14 @@ PATHS = {
     "topic": "topic/shipments",
     "partition": "topic/shipments/1",
     "record": "record/{record}",
+    "findings": "findings",
+    "finding": "finding/1",
+    "inventory": "inventory",
+    "directory": "directory/shipments",
+    "groups": "groups",
+    "records": "topic/shipments/1/records",
+    "queries": "queries",
+    "table": "../../../broker/topics",
     "list": "..",
     "absent": "group/nobody",
 }

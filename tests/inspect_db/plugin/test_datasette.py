@@ -119,7 +119,7 @@ def test_cells_lead_on(small: Site) -> None:
     findings = small.page(f"/{DAMAGED}/findings")
     row = small.json(f"/{DAMAGED}/findings.json?_shape=objects&file_id__notnull=1")["rows"][0]
     assert f'href="/{DAMAGED}/files/{row["file_id"]}"' in findings
-    assert f'href="/{DAMAGED}/finding_codes/{row["code"]}"' in findings
+    assert f'href="/-/cursus/{DAMAGED}/findings/{row["code"]}"' in findings
     segments = small.page(f"/{DAMAGED}/segments")
     assert f'href="/-/cursus/{DAMAGED}/topic/orders/0"' in segments
     lag = small.page(f"/{SMALL}/query-unread")
@@ -160,6 +160,7 @@ def test_other_databases_are_left_alone(mixed: Site) -> None:
     assert '<a href="http://example.org/">' in page
     assert "-/cursus/foreign" not in page
     assert "tables.css" not in page
+    assert "cursus-bar" not in page
     assert mixed.json("/foreign.json")["queries"] == []
     assert mixed.json("/older.json")["queries"] == []
     assert (

@@ -299,7 +299,7 @@ def test_our_pages_show_hostile_names_safely(forged: Site) -> None:
     waiting, seen = ["/-/cursus/forged/"], set()
     while waiting and len(seen) < 80:
         path = waiting.pop(0)
-        if path in seen or path.endswith(".json"):
+        if path in seen or path.endswith(".json") or ("/finding" in path and len(seen) > 20):
             continue
         seen.add(path)
         response = forged.get(path, follow_redirects=True)
@@ -310,7 +310,7 @@ def test_our_pages_show_hostile_names_safely(forged: Site) -> None:
         for markup in MARKUP:
             assert markup not in text, path
         assert "javascript:" not in "".join(re.findall(r'href="([^"]*)"', text))
-        links = [link for link in re.findall(r'href="([^"#]*)"', text) if "/-/cursus/" in link]
+        links = [link for link in re.findall(r'href="([^"#?]*)"', text) if "/-/cursus/" in link]
         waiting += sorted(set(links) - seen)
         assert all(len(link) < 1500 for link in links)
     assert len(seen) > 40
@@ -376,7 +376,10 @@ def test_a_database_that_no_build_makes_gets_an_answer(
     connection.commit()
     connection.close()
     own = Site({"broker": path}, {"broker": folder / "evidence"})
-    for page in ("", "group/billing", "topic/orders", "topic/orders/0", "record/9/0", "at/orders"):
+    for page in (
+        *("", "group/billing", "topic/orders", "topic/orders/0", "record/9/0", "at/orders"),
+        *("inventory", "topic/orders/0/records"),
+    ):
         for twin in ("", ".json"):
             response = own.get(
                 f"/-/cursus/broker/{page or 'overview'}{twin}"

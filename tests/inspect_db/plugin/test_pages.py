@@ -27,13 +27,15 @@ from support.browse_help import Site, site
 from cursus.catalogue import FINDINGS
 from cursus.formats.record import Record, decode, encode_frame
 from inspect_db import verdict
-from inspect_db.datasette import addresses, drawing, pages
+from inspect_db.datasette import addresses, answers, drawing
 from inspect_db.queries_catalogue import named_queries
 from inspect_db.record_fields import fields_of
 from inspect_db.values import from_name
 
 HEALTHY = ["small-healthy", "shop-healthy", "shop-killed"]
 CAPTURES = [name for name in help_.FIXTURES if (help_.ROOT / name / "expected.json").exists()]
+#: The parts of a URL that do not tell which kind of page it is.
+NAMED = r"(?:(?<=group/)|(?<=topic/)|(?<=ion/)|(?<=ory/)|(?<=ings/)|(?<=gate/))[^/.]+|\d+"
 GIVEN = {"key": "quote-0001", "group": "billing", "moment": "2026-09-08T08:00:00Z"}
 
 
@@ -82,15 +84,12 @@ def every_page_answers(name: str) -> None:
     waiting = [f"{home(name)}/"]
     while waiting:
         path = waiting.pop(0)
-        kind = (path.removeprefix(home(name)) + "/").split("/")[1]
-        if path in seen or kinds[kind] >= 6:
+        kind = re.sub(NAMED, "*", path.removeprefix(home(name)).strip("/").partition("?")[0])
+        if path in seen or kinds[kind] >= (3 if kind in {"group/*", "record/*/*"} else 1):
             continue
         seen.add(path)
         kinds[kind] += 1
         response = own.get(path, follow_redirects=True)
-        if path.endswith("inventory.json") and not has_inventory(name):
-            assert response.status_code == 404
-            continue
         assert response.status_code == 200, (path, response.text[-500:])
         if path.endswith(".json"):
             json.loads(response.text)
@@ -121,13 +120,6 @@ def as_datasette(value: bytes) -> Any:
     except UnicodeDecodeError:
         pass
     return {"$base64": True, "encoded": base64.b64encode(value).decode("latin-1")}
-
-
-def has_inventory(name: str) -> bool:
-    connection = sqlite3.connect(help_.built(name))
-    found = connection.execute("select inventory is not null from build").fetchone()[0]
-    connection.close()
-    return bool(found)
 
 
 def the_first_page_says_what_the_case_expects(name: str) -> None:
@@ -338,7 +330,7 @@ def test_hostile_names_have_pages() -> None:
         for row in help_.rows(help_.built(name), "select group_name from consumer_groups")
     ]  # type: ignore[arg-type]
     assert len(names) == case(name)["inspector"]["facts"]["group_count"]
-    first = own.page(f"{home(name)}/")
+    first = own.page(f"{home(name)}/groups")
     for group in names:
         link = f"{home(name)}/group/{part(group)}"
         assert f'href="{link}"' in first
@@ -582,7 +574,7 @@ def test_offsets_at_the_edge_are_drawn() -> None:
     "value", [[], {}, {"a": [1, {"b": None}]}, 2**70, 1.5, "\udcff", {"x": "\udc80"}, "é\u202e\\"]
 )
 def test_documents_are_written_as_the_commands_write_them(value: Any) -> None:
-    assert pages.json_answer(value).body == json.dumps(value, indent=2) + "\n"
+    assert answers.json_answer(value).body == json.dumps(value, indent=2) + "\n"
 
 
 # -- twins and limits -----------------------------------------------------------------------------
@@ -598,7 +590,8 @@ def test_a_page_links_to_its_twin_and_both_say_the_same() -> None:
 
 def test_every_link_of_the_first_page_leads_somewhere() -> None:
     own, name = site("small-healthy"), "small-healthy"
-    links = set(re.findall(r'href="([^"#]+)"', own.page(f"{home(name)}/")))
+    text = own.page(f"{home(name)}/") + own.page(f"{home(name)}/queries")
+    links = set(re.findall(r'href="([^"#]+)"', text))
     assert len(links) > len(named_queries())
     assert [link for link in links if own.get(unescape(link)).status_code != 200] == []
 
@@ -608,9 +601,9 @@ def test_no_list_is_longer_than_needed() -> None:
     own = site(name)
     document = own.json(f"{home(name)}/overview.json")
     assert document["topics_total"] > 9_000
-    page = own.page(f"{home(name)}/")
-    assert page.count('data-label="Topic"') <= 60
-    assert f"of {document['topics_total']:,} topics are shown" in page
+    page = own.page(f"{home(name)}/topics")
+    assert page.count('data-label="Topic"') == 50
+    assert f"1 to 50 of {document['topics_total']:,} topics" in page
     assert len(page) < 200_000
 
 

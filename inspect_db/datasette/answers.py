@@ -1,0 +1,291 @@
+"""Turn a request for one of our pages into a response.
+
+A template turns the JSON document for a page into HTML. Clients can also request the document
+itself. One connection reads the whole document, so all of it comes from the same file, even if the
+database is being replaced.
+
+Our pages need no scripts, and their content security policy forbids scripts. They have a separate
+template environment, so that the templates of other plugins cannot change them. This environment
+escapes every text automatically.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sqlite3
+from collections.abc import Callable, Iterable
+from contextlib import closing, nullcontext
+from functools import cache
+from typing import Any, Final
+from urllib.parse import parse_qsl, urlencode
+
+import msgspec
+from datasette.utils import tilde_decode
+from datasette.utils.asgi import Response
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from cursus import __version__
+from cursus.formats.display import safe_text
+from inspect_db.compat.page_keys import add_old_keys
+from inspect_db.coverage import lacking
+from inspect_db.datasette import databases, markup, releases
+from inspect_db.datasette.addresses import Addresses, addresses_in, decode, typed_name
+from inspect_db.datasette.show import FILTERS, finalize, short
+from inspect_db.documents import Object, partial_note
+from inspect_db.documents.listing import Choice, ChoiceError
+from inspect_db.documents.nearest import nearest
+from inspect_db.reading import EvidenceReader, Rows
+from inspect_db.values import DIGITS, SqlName, from_name
+
+HEADERS: Final = {
+    "content-security-policy": (
+        "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; "
+        "base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
+    "cache-control": "no-cache",
+}
+_STYLES: Final = ("theme.css", "cursus.css")
+_LOG: Final = logging.getLogger(__name__)
+
+
+class Absent(Exception):
+    """The page does not exist. The message says why.
+
+    ``offers`` has the name and URL of each page that the reader may have meant.
+    """
+
+    def __init__(
+        self, message: str, status: int = 404, offers: Iterable[tuple[str, str]] = ()
+    ) -> None:
+        super().__init__(message)
+        self.status = status
+        self.offers = list(offers)
+
+
+@cache
+def environment() -> Environment:
+    """The environment of our templates. :func:`show.finalize` escapes every text."""
+    found = Environment(
+        loader=PackageLoader("inspect_db.datasette", "templates/cursus"),
+        autoescape=True,
+        finalize=finalize,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    found.filters.update(FILTERS)
+    found.globals.update(markup.GLOBALS)
+    return found
+
+
+class Page:
+    """A request for a page of one database, with a connection to it."""
+
+    def __init__(
+        self, datasette: Any, database: Any, request: Any, rows: Rows, reader: EvidenceReader | None
+    ) -> None:
+        self.reader = reader
+        self.query = dict(parse_qsl(request.query_string, errors="surrogateescape"))
+        self.addresses = addresses_in(datasette, database)
+        self.datasette = datasette
+        self.database = database
+        self.rows = rows
+        self.given: dict[str, str] = request.url_vars
+        self.request_path = "/-/cursus" + str(request.path).partition("/-/cursus")[2]
+        self.json = bool(self.given.get("json"))
+
+    def name(self, kind: str, part: str) -> Any:
+        """Decode a name in the URL to its stored form."""
+        found = decode(self.rows, kind, self.given[part])
+        if found is None:
+            raise Absent(f"no {kind} of this name is in the database")
+        return found
+
+    def number(self, part: str) -> int:
+        """Parse a number in the URL."""
+        text = self.given[part]
+        if len(text) > DIGITS or int(text) >= 1 << 64:
+            raise Absent("no number in the database is that large")
+        return int(text)
+
+    def asked_name(self, parameter: str) -> SqlName | None:
+        """A name that the reader has typed into a form, or ``None`` for an empty field."""
+        text = self.query.get(parameter)
+        return typed_name(text) if text else None
+
+    def asked_number(self, parameter: str) -> int | None:
+        """A number in the query string. It can have separators, as our pages print them."""
+        text = self.query.get(parameter, "").replace(",", "").strip()
+        if not text:
+            return None
+        if not (text.isascii() and text.isdigit()) or len(text) > DIGITS or int(text) >= 1 << 64:
+            raise ChoiceError(f"{parameter} must be a number from 0 to {(1 << 64) - 1:,}")
+        return int(text)
+
+    @property
+    def choice(self) -> Choice:
+        """How the reader wants a list to be filtered and sorted, and which page of it."""
+        get = self.query.get
+        page = self.asked_number("page") or 1
+        return Choice(self.asked_name("q") or "", get("only", ""), get("sort", ""), page)
+
+    def unknown(self, kind: str, wanted: SqlName, address: Callable[[str], str]) -> Absent:
+        """The error for a name that the database does not have. It offers similar names."""
+        return Absent(
+            f'the database has no {kind} "{short(from_name(wanted), 80)}"',
+            offers=((found, address(found)) for found in nearest(self.rows, kind, wanted)),
+        )
+
+    def changed(self, **values: object) -> str:
+        """The URL of this page with other parameters. ``None`` removes a parameter."""
+        query = {key: value for key, value in (self.query | values).items() if value is not None}
+        path = str(self.datasette.urls.path(self.request_path))
+        return f"{path}?{urlencode(query, errors='surrogateescape')}" if query else path
+
+    def answer(self, template: str, document: Object | None, **more: Any) -> Any:
+        """Return the document as an HTML page or as JSON."""
+        if document is None:
+            raise Absent("nothing in the database has this URL")
+        document |= partial_note(self.rows)
+        if self.json:
+            add_old_keys(self.rows, template.removesuffix(".html"), document)
+            return json_answer(document)
+        return html_answer(
+            self.datasette,
+            template,
+            at=self.addresses,
+            doc=document,
+            twin=self._twin(),
+            changed=self.changed,
+            asked=self.query,
+            **more,
+        )
+
+    def _twin(self) -> str:
+        """The URL of the JSON version of this page."""
+        path = str(self.datasette.urls.path(self.request_path))
+        home = self.addresses.home
+        # `inventory.json` is the report of `cursus-storage`.
+        other = {home: f"{home}/overview", f"{home}/inventory": f"{home}/inventory/page"}
+        _, mark, query = self.changed().partition("?")
+        return f"{other.get(path.rstrip('/'), path)}.json{mark}{query}"
+
+
+def html_answer(datasette: Any, template: str, status: int = 200, **values: Any) -> Any:
+    """Create an HTML response."""
+    urls = datasette.urls
+    text = (
+        environment()
+        .get_template(template)
+        .render(
+            styles=[str(urls.static_plugins(databases.PLUGIN, name)) for name in _STYLES],
+            instance=str(urls.instance()),
+            list=str(urls.path("/-/cursus")),
+            version=__version__,
+            **values,
+        )
+    )
+    return Response.html(text, status=status, headers=dict(HEADERS))
+
+
+def json_answer(document: Any, status: int = 200) -> Any:
+    """Create a JSON response. In names, bytes that are not valid UTF-8 become lone surrogates."""
+    return json_text(f"{_indented(document)}\n", status)
+
+
+def _indented(document: Any) -> str:
+    """``json.dumps(document, indent=2)``, but several times faster if all names are UTF-8."""
+    text = json.dumps(document)
+    try:
+        return msgspec.json.format(text, indent=2)
+    except msgspec.DecodeError:  # the text has a lone surrogate
+        return json.dumps(document, indent=2)
+
+
+def json_text(text: str, status: int = 200) -> Any:
+    """Create a response with text that is JSON already."""
+    return Response(
+        text, status=status, headers=dict(HEADERS), content_type="application/json; charset=utf-8"
+    )
+
+
+# -- request handling ------------------------------------------------------------------------
+
+View = Callable[[Page], Any]
+
+
+def on_database(view: View, *, evidence: bool = False) -> Callable[..., Any]:
+    """Create the request handler for a view of one database.
+
+    The handler finds the database, checks the permissions, and calls the view with a connection
+    that has a time limit. With ``evidence``, the view also gets a reader for the log directory.
+    """
+
+    async def handle(datasette: Any, request: Any) -> Any:
+        at = None
+
+        def show(connection: Rows) -> Any:
+            reader = databases.reader_of(datasette, database.name) if evidence else None
+            with nullcontext() if reader is None else closing(reader):
+                return view(Page(datasette, database, request, connection, reader))
+
+        try:
+            database = _database(datasette, tilde_decode(request.url_vars["database"]))
+            await releases.check(datasette, request.actor, database.name)
+            at = addresses_in(datasette, database)
+            return await database.execute_fn(show)
+        except Absent as absent:
+            return refusal(datasette, request.path, str(absent), absent.status, at, absent.offers)
+        except ChoiceError as error:
+            return refusal(datasette, request.path, str(error), 400, at)
+        except sqlite3.Error as error:
+            if lacked := lacking(error):
+                return refusal(datasette, request.path, lacked, 404, at)
+            late = str(error) == "interrupted"
+            message = "this took too long and was ended" if late else f"SQLite says: {error}"
+            return refusal(datasette, request.path, message, 503, at)
+        except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+            # A build never writes such values, so another program has changed the database.
+            _LOG.error("%s: %r", safe_text(request.path, 200), error)
+            message = (
+                "the database contains a value that a build never writes; build the database again"
+            )
+            return refusal(datasette, request.path, message, 500, at)
+
+    return handle
+
+
+def _database(datasette: Any, route: str) -> Any:
+    try:
+        database = datasette.get_database(route=route)
+    except KeyError:
+        raise Absent("there is no database of this name") from None
+    version = databases.database_version(database.path)
+    if version is None:
+        raise Absent("this database is not a database made by `inspect-db build`")
+    if not databases.is_ours(datasette, database.name):
+        raise Absent(
+            f"this database has schema version {version}, which this release does not read; "
+            "build it again: inspect-db build LOG_DIR -o DATABASE"
+        )
+    return database
+
+
+def refusal(
+    datasette: Any,
+    path: str,
+    message: str,
+    status: int,
+    at: Addresses | None = None,
+    offers: Iterable[tuple[str, str]] = (),
+) -> Any:
+    """Create a response that explains why the page cannot be shown."""
+    if path.endswith(".json"):
+        similar = {"nearest": [name for name, _ in offers]} if offers else {}
+        return json_answer({"ok": False, "error": message, **similar}, status)
+    return html_answer(
+        datasette, "absent.html", status, at=at, message=message, status_code=status, offers=offers
+    )

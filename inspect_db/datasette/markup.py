@@ -1,0 +1,92 @@
+"""The tables and bars of our pages.
+
+The content security policy forbids inline styles, so a bar is a small SVG.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from itertools import cycle
+from typing import Any, Final
+
+from markupsafe import Markup, escape
+
+from inspect_db.documents import Object
+
+#: A heading, or a heading and its default order, such as ``("Size", "-bytes")``. The heading of a
+#: column of numbers begins with ``#``.
+Column = str | tuple[str, str]
+_CELL: Final = re.compile(r'<td(?: class="([^"]*)")?>(.*?)</td>', re.DOTALL)
+
+
+def table(
+    *columns: Column,
+    caller: Callable[[], str],
+    kind: str = "",
+    sort: str = "",
+    changed: Callable[..., str] | None = None,
+) -> Markup:
+    """A table with the rows of a ``call`` block. Each row must have a cell for every column.
+
+    Each cell gets the heading of its column, which a narrow screen shows instead of the first row.
+    If the table is in the order ``sort``, then ``changed`` creates the links to other orders.
+    """
+    titles = [column if isinstance(column, str) else column[0] for column in columns]
+    labels = cycle((escape(title.lstrip("#")), title.startswith("#")) for title in titles)
+
+    def labelled(cell: re.Match[str]) -> str:
+        label, figure = next(labels)
+        kinds = " ".join(filter(None, (cell[1], "figure" if figure else None)))
+        return f'<td class="{kinds}" data-label="{label}"><div>{cell[2].strip()}</div></td>'
+
+    return Markup(
+        '<div class="wide"><table class="{}"><thead><tr>{}</tr></thead><tbody>{}</tbody></table>'
+        "</div>"
+    ).format(
+        f"{kind} sortable" if changed else kind,
+        Markup("").join(_heading(column, sort, changed) for column in columns),
+        # The block has escaped all text, so each <td> in it comes from the template.
+        Markup(_CELL.sub(labelled, str(caller()))),
+    )
+
+
+def _heading(column: Column, sort: str, changed: Callable[..., str] | None) -> Markup:
+    title, order = (column, "") if isinstance(column, str) else column
+    text = escape(title.lstrip("#"))
+    more = Markup(' class="figure"' if title.startswith("#") else "")
+    if order and changed:
+        if order.lstrip("-") == sort.lstrip("-"):
+            down = sort.startswith("-")
+            more += Markup(' aria-sort="{}"').format("descending" if down else "ascending")
+            order = sort[1:] if down else f"-{sort}"
+        text = Markup('<a href="{}">{}</a>').format(changed(sort=order, page=None), text)
+    return Markup('<th scope="col"{}>{}</th>').format(more, text)
+
+
+def bar(value: Any, most: Any, kind: str = "") -> Markup:
+    """A bar whose length is the share that ``value`` has of ``most``."""
+    return stretch(0, value, 0, most, kind)
+
+
+def stretch(first: Any, end: Any, low: Any, high: Any, kind: str = "") -> Markup:
+    """A bar from ``first`` to ``end`` on a scale from ``low`` to ``high``."""
+    if not all(isinstance(value, int) for value in (first, end, low, high)):
+        return Markup("")
+    start, stop = (min(max(100 * (at - low) / max(high - low, 1), 0), 100) for at in (first, end))
+    width = max(stop - start, 1.5) if end > first else 0
+    shape = f'<rect x="{min(start, 100 - width):.1f}%" width="{width:.1f}%" height="100%"/>'
+    return Markup(f'<svg class="bar {escape(kind)}" aria-hidden="true">{shape}</svg>')
+
+
+def largest(items: list[Object], key: str) -> int:
+    """The highest number that the items have for a key, or 0."""
+    return max((item[key] for item in items if isinstance(item[key], int)), default=0)
+
+
+GLOBALS: Final[dict[str, Any]] = {
+    "table": table,
+    "bar": bar,
+    "stretch": stretch,
+    "largest": largest,
+}

@@ -1,0 +1,17 @@
+// Datasette's own pages lack some labels that a screen reader needs. Our pages use no script.
+document.documentElement.lang ||= "en";
+addEventListener("load", () =>
+  setTimeout(() => {
+    const labels = {
+      "[name^=_filter_column]": "Column",
+      "[name^=_filter_op]": "Comparison",
+      "[name^=_filter_value]": "Value",
+      "select[name=_sort]": "Sort by",
+      "textarea, .cm-content": "SQL",
+    };
+    for (const [selector, label] of Object.entries(labels)) {
+      for (const field of document.querySelectorAll(selector)) field.ariaLabel ||= label;
+    }
+    for (const box of document.querySelectorAll(".table-wrapper, .cm-scroller")) box.tabIndex = 0;
+  }),
+);

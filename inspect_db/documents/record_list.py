@@ -1,0 +1,172 @@
+"""The JSON document that lists records of a partition.
+
+The database has no index of offsets or keys. An offset is found by bisecting the byte positions of
+a segment. A search for a key examines a limited number of records, and says where it can continue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from inspect_db.documents import LINES, Object, first, objects, payloads
+from inspect_db.reading import EvidenceReader, Rows
+from inspect_db.values import SqlName, SqlNumber, from_name, number
+
+#: A search examines about this many records for one page.
+SEARCHED: Final = 400_000
+_END: Final = 1 << 62
+_COLUMNS: Final = (
+    "record_offset, state, key, payload, payload_bytes, event_type, aggregate_version, producer, "
+    "transactional_id, transaction_marker, file_id, position, length"
+)
+
+#: The ID of a segment file, and a byte position in it.
+Place = tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """Which records to list.
+
+    The list begins at ``place`` or at ``offset``. Without both, it begins at one end of the log.
+    """
+
+    offset: int | None = None
+    place: Place | None = None
+    newest: bool = False
+    key: SqlName | None = None
+    transaction: SqlName | None = None
+
+
+def record_list(
+    rows: Rows, reader: EvidenceReader | None, topic: SqlName, partition: SqlNumber, wanted: Wanted
+) -> Object | None:
+    """Some records of a partition, or ``None`` if the partition has no files.
+
+    ``next`` is the place at which the list continues. ``searched_all`` is false if the list is
+    short only because the search has stopped.
+    """
+    found = first(
+        rows,
+        "select topic, partition, log_start, log_end, live_records, (select event_sourcing from "
+        "topics where topic = ?1) as event_sourcing, (select records = 'all' or records = "
+        "'internal' and ?1 = '__consumer_offsets' from build) as stored "
+        "from partitions where topic = ?1 and partition = ?2",
+        (topic, partition),
+    )
+    if found is None:
+        return None
+    spans = _spans(rows, _segments(rows, topic, partition, wanted.place), wanted)
+    items, following = _read(rows, spans, wanted)
+    return found | {
+        "offset": wanted.offset,
+        "newest": wanted.newest,
+        "key": None if wanted.key is None else from_name(wanted.key),
+        "transaction": None if wanted.transaction is None else from_name(wanted.transaction),
+        "items": payloads.with_payloads(rows, reader, items[:LINES]),
+        "next": following and {"file_id": following[0], "position": following[1]},
+        "searched_all": following is None or len(items) > LINES,
+        "has_evidence": reader is not None,
+    }
+
+
+def _segments(
+    rows: Rows, topic: SqlName, partition: SqlNumber, place: Place | None
+) -> list[Object]:
+    """The live segments by offset, or the deleted ones if ``place`` is in such a segment."""
+    return objects(
+        rows,
+        "select file_id, coalesce(first_offset, base_offset) as first_offset, last_offset, size, "
+        "records from segments where topic = ? and partition = ? and records > 0 "
+        "and state = coalesce((select state from segments where file_id = ?), 'live') "
+        "order by 2, base_offset",
+        (topic, partition, place and place[0]),
+    )
+
+
+def _spans(rows: Rows, segments: list[Object], wanted: Wanted) -> Iterator[tuple[Object, int, int]]:
+    """Each segment to read, with the first and last byte position of the records to read in it."""
+    place = wanted.place
+    if place is None and wanted.offset is not None and segments:
+        place = _place_of(rows, segments, wanted.offset, newest=wanted.newest)
+    begun = place is None
+    for segment in reversed(segments) if wanted.newest else segments:
+        low, high = 0, segment["size"]
+        if place is not None and place[0] == segment["file_id"]:
+            begun = True
+            low, high = (0, min(place[1], high)) if wanted.newest else (place[1], high)
+        if begun and low <= high:
+            yield segment, low, high
+
+
+def _place_of(rows: Rows, segments: Sequence[Object], offset: int, *, newest: bool) -> Place:
+    """The place of the record with this offset, or of the gap in which it would be."""
+    below = [item for item in segments if item["first_offset"] <= offset] or [segments[0]]
+    # Segments can overlap, and unreachable records come after the last offset of a segment.
+    segment = next((it for it in below if (it["last_offset"] or 0) >= offset), below[-1])
+    low, high = 0, segment["size"]
+    passed = "<=" if newest else "<"
+    while low < high:
+        middle = (low + high) // 2
+        row = rows.execute(
+            f"select position, record_offset {passed} ? from _record_rows "
+            "where file_id = ? and position >= ? order by position limit 1",
+            (number(offset), segment["file_id"], middle),
+        ).fetchone()
+        low, high = (row[0] + 1, high) if row and row[1] else (low, middle)
+    return segment["file_id"], low - 1 if newest else low
+
+
+def _read(
+    rows: Rows, spans: Iterator[tuple[Object, int, int]], wanted: Wanted
+) -> tuple[list[Object], Place | None]:
+    """One record more than a page shows, and the place at which the next page begins."""
+    where, values = _condition(wanted)
+    items: list[Object] = []
+    left = SEARCHED
+    for segment, low, high in spans:
+        file_id, average = segment["file_id"], max(segment["size"] // segment["records"], 1)
+        if left <= 0:
+            return items, (file_id, high if wanted.newest else low)
+        reach = left * average if where else _END
+        stopped = high - low > reach
+        if stopped:
+            low, high = (high - reach, high) if wanted.newest else (low, low + reach)
+        items += objects(
+            rows,
+            f"select {_COLUMNS} from records where file_id = ?1 and position between ?2 and ?3 "
+            f"{where} order by position {'desc' if wanted.newest else ''} "
+            f"limit {LINES + 1 - len(items)}",
+            (file_id, low, high, *values),
+        )
+        if len(items) > LINES:
+            return items, (file_id, items[-1]["position"])
+        if stopped:
+            return items, (file_id, low - 1 if wanted.newest else high + 1)
+        left -= (high - low) // average
+    return items, None
+
+
+def _condition(wanted: Wanted) -> tuple[str, list[Any]]:
+    conditions, values = [], []
+    if wanted.key is not None:
+        # The subquery skips most records without looking up their header, which is the slow part.
+        conditions.append(
+            "and key = ?4 and position in (select position from _record_rows where file_id = ?1 "
+            "and position between ?2 and ?3 and coalesce(key = ?4, 1))"
+        )
+        values.append(wanted.key)
+    if wanted.transaction is not None:
+        conditions.append(f"and transactional_id = ?{4 + len(values)}")
+        values.append(wanted.transaction)
+    return " ".join(conditions), values
+
+
+def next_record(rows: Rows, topic: SqlName, partition: SqlNumber, offset: int) -> Place | None:
+    """The place of the first record from ``offset`` on. Markers are skipped."""
+    wanted = Wanted(offset=offset)
+    items, _ = _read(rows, _spans(rows, _segments(rows, topic, partition, None), wanted), wanted)
+    data = (item for item in items if item["transaction_marker"] is None)
+    return next(((item["file_id"], item["position"]) for item in data), None)

@@ -243,7 +243,7 @@ def pages(index: Path) -> Iterator[tuple[str, str]]:
 
 
 def measure(scale: Scale) -> Figures:
-    """Measure the median response time of each page in milliseconds."""
+    """Measure the median response time of each page in milliseconds, and its CPU time."""
     records = QUICK_RECORDS if scale.quick else RECORDS
     with scale.place() as folder:
         index, log_dir = make(folder, records)
@@ -256,13 +256,15 @@ async def _measure(index: Path, log_dir: Path, runs: int) -> Figures:
     await datasette.invoke_startup()
     found = {}
     for name, path in pages(index):
-        spent = []
+        spent, used = [], []
         for _ in range(runs):
-            begin = time.perf_counter()
+            begin, cpu = time.perf_counter(), time.process_time()
             response = await datasette.client.get(path)
             spent.append((time.perf_counter() - begin) * 1000)
+            used.append((time.process_time() - cpu) * 1000)
             assert response.status_code == (404 if name in ABSENT else 200), (path, response.text)
         found[f"{name}_ms"] = statistics.median(spent)
+        found[f"cpu_{name}_ms"] = statistics.median(used)
     return found
 
 

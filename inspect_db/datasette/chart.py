@@ -196,9 +196,9 @@ def _marks(timeline: Object, axes: _Axes, at: Addresses) -> Iterator[Markup]:
         shapes = Markup("<title>Revision {} of {} is {}</title>").format(
             f"{point['revision']:,}", safe_text(short(point["topic"], 80)), kind
         )
-        shapes += Markup('<line x1="{0:.2f}%" x2="{0:.2f}%" y1="{1}" y2="{2}"/>').format(
-            place, TOP - 14, BOTTOM
-        )
+        line = Markup('<line class="{0}" x1="{1:.2f}%" x2="{1:.2f}%" y1="{2}" y2="{3}"/>')
+        for part in ("target", "dashes"):  # the target is invisible, and wide enough to click
+            shapes += line.format(part, place, TOP - 14, BOTTOM)
         for offset in dict.fromkeys(point["offsets"]):
             if offset is not None:
                 ring = Markup('<circle cx="{:.2f}%" cy="{:.1f}" r="5"/>')

@@ -50,6 +50,9 @@ def finding(rows: Rows, finding_id: int) -> Object | None:
     if item is None:
         return None
     place = (item["file_id"], item["position"])
+    listed = "select count(*) from topics where topic = (select topic from files where file_id = ?)"
+    if not if_known(lambda: total(rows, listed, (item["file_id"],))):
+        item["topic"] = None  # not every directory is a topic
     return item | {
         "same_code": total(rows, "select count(*) from findings where code = ?", (item["code"],)),
         "groups": if_known(

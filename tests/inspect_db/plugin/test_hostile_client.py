@@ -19,6 +19,7 @@ from support.browse_help import Site
 
 from inspect_db.database import schema_objects
 from inspect_db.datasette import pages
+from inspect_db.sql_scripts import script
 from inspect_db.values import name
 
 SMALL = "small-healthy"
@@ -286,7 +287,7 @@ def forged(folder: Path) -> Site:
                     f"update or ignore {item.name} set {column} = ? where {column} = ?",
                     (hostile, value),
                 )
-    connection.commit()
+    connection.executescript(script("load", "totals.sql"))
     connection.close()
     return Site({"forged": path}, {"forged": folder / "evidence"})
 

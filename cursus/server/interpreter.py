@@ -23,6 +23,8 @@ _M_TRIM_THRESHOLD: Final = -1, 128 << 20
 _M_MMAP_THRESHOLD: Final = -3, 32 << 20
 #: Otherwise, each of the threads would keep that much freed memory for itself.
 _M_ARENA_MAX: Final = -8, 1
+#: The default arguments of :func:`gc.set_threshold`.
+_THRESHOLDS: Final = 700, 10, 10
 #: Number of descriptors that the broker asks for, if the hard limit permits it.
 _DESCRIPTORS: Final = 1 << 16
 
@@ -55,6 +57,8 @@ def _raise_descriptor_limit() -> None:
 def opened() -> None:
     """Exclude all objects that exist after startup from garbage collection.
 
-    Most of them exist until the broker stops.
+    Most of them exist until the broker stops. From now on, collect as often as Python does: a
+    closed connection is a reference cycle with large buffers, and would otherwise stay for days.
     """
     gc.freeze()
+    gc.set_threshold(*_THRESHOLDS)

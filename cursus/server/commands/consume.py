@@ -252,7 +252,7 @@ class Watch:
         self._session = session
         self._partitions = partitions
         self._event = asyncio.Event()
-        self._told: Callable[[], None] = self.wake
+        self._told: Callable[[], None] = self._event.set  # a method of self would be a cycle
 
     def __enter__(self) -> Watch:
         for partition in self._partitions:

@@ -132,10 +132,15 @@ class Load:
                     record = await consumer.get(PATIENCE)
                     ledger.read_in_group(record.partition, record.offset, record.value)
             ledger.close()
-            async with self.changing_topics:
+            async with self.changing_topics, asyncio.timeout(PATIENCE):
                 while ledger.topic in await client.topics():
-                    with self.excused_by_restart(OutcomeUnknown):
-                        await client.delete_topic(ledger.topic, missing_ok=True)
+                    # If the member could not leave in time, it stays until its session expires.
+                    try:
+                        with self.excused_by_restart(OutcomeUnknown):
+                            await client.delete_topic(ledger.topic, missing_ok=True)
+                    except Conflict as error:
+                        law("answer", error.code == "topic_delete_blocked", str(error))
+                        await self.pause(0.5)
             law("dead", ledger.topic not in await client.groups(), "a group outlives its topic")
         self.counts["topics deleted"] += 1
 

@@ -62,7 +62,7 @@ fuzz: setup
 		--contradictions $(or $(CONTRADICTIONS),100000)
 	@$(BIN)/python -m pytest tests/evidence/test_hostile.py -n $(JOBS) --fuzz-mutations 1000000
 	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspect_db/test_questions.py \
-		-n $(JOBS) --full-size --accidents 500
+		tests/inspect_db/many -n $(JOBS) --full-size --accidents 500
 
 # The salvage of 2,000 directories after accidents; minutes.
 incidents: setup

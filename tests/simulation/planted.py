@@ -122,6 +122,7 @@ def _write_twice(files: PartitionFiles, units: Any) -> None:
     before = files.extent().bases
     _WRITE(files, units)
     if files.extent().bases != before and units[-1].count == 1:
+        files._next = units[-1].first  # otherwise the engine skips what it has written
         _WRITE(files, units[-1:])
 
 

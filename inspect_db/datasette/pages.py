@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable
 from difflib import get_close_matches
 from typing import Any, Final
@@ -44,9 +45,20 @@ from inspect_db.judging import stored_judgement
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
 
 
+async def _summary(database: Any) -> Any:
+    try:
+        return await database.execute_fn(overview.summary)
+    except (sqlite3.Error, LookupError, TypeError, ValueError):
+        return None  # the other databases are still listed, and this one's page has the reason
+
+
 async def _list(datasette: Any, request: Any) -> Any:
     found = [
-        {"name": name, "href": addresses_in(datasette, database).home}
+        {
+            "name": name,
+            "href": addresses_in(datasette, database).home,
+            "build": await _summary(database),
+        }
         for name, database in databases.ours(datasette)
         if await releases.may_see(datasette, request.actor, name)
     ]
@@ -56,7 +68,13 @@ async def _list(datasette: Any, request: Any) -> Any:
 def _overview(page: Page) -> Any:
     found = overview.overview(page.rows)
     evidence = databases.evidence_of(page.datasette, page.database.name)
-    return page.answer("overview.html", found, evidence=evidence)
+    return page.answer(
+        "overview.html",
+        found,
+        evidence=evidence,
+        log_bytes=overview.log_bytes(page.rows),
+        unreachable=topics.unreachable(page.rows),
+    )
 
 
 def _verdict(page: Page) -> Any:
@@ -99,7 +117,7 @@ def _directory(page: Page) -> Any:
     found = inventory.directory(page.rows, topic, page.choice)
     if found is None:
         raise page.unknown("topic", topic, page.addresses.directory)
-    return page.answer("directory.html", found)
+    return page.answer("directory.html", found, codes=inventory.findings_by_code(page.rows, topic))
 
 
 def _report(page: Page, *, records: bool = True) -> bytes:
@@ -169,7 +187,11 @@ def _transaction(page: Page) -> Any:
 def _topics(page: Page) -> Any:
     found = topics.TOPICS.read(page.rows, page.choice)
     known = if_known(lambda: page.rows.execute("select 1 from consumer_groups").fetchone() or 1)
-    return page.answer("topics.html", found | {"groups_known": known is not None})
+    return page.answer(
+        "topics.html",
+        found | {"groups_known": known is not None},
+        unreachable=topics.unreachable(page.rows),
+    )
 
 
 def _topic(page: Page) -> Any:
@@ -177,7 +199,7 @@ def _topic(page: Page) -> Any:
     found = topics.topic(page.rows, name, page.choice.page)
     if found is None:
         raise page.unknown("topic", name, page.addresses.topic)
-    return page.answer("topic.html", found)
+    return page.answer("topic.html", found, unreachable=topics.unreachable(page.rows))
 
 
 def _address(page: Page) -> tuple[SqlName, SqlNumber]:
@@ -239,7 +261,8 @@ def _offset(page: Page) -> Any:
     place = record_list.next_record(page.rows, *address, offset)
     if place is None:  # the list says why there is no such record
         return Response.redirect(page.addresses.records(*address, offset=offset))
-    return Response.redirect(page.addresses.record(*place))
+    asked = "" if record_list.offset_at(page.rows, place) == offset else f"?offset={offset}"
+    return Response.redirect(page.addresses.record(*place) + asked)
 
 
 def _record(page: Page) -> Any:
@@ -247,7 +270,10 @@ def _record(page: Page) -> Any:
         found = records.record(page.rows, page.reader, page.number("file"), page.number("position"))
     except OverflowError:
         found = None
-    return page.answer("record.html", found)
+    gap = None
+    if found and found["record"] and not page.json:
+        gap = record_list.gap_before(page.rows, found["record"], page.asked_number("offset"))
+    return page.answer("record.html", found, gap=gap)
 
 
 def _place(page: Page) -> Any:

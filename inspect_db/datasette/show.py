@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final
 
+import msgspec
 from markupsafe import Markup, escape
 
 from cursus.findings import Lost
@@ -142,11 +142,12 @@ def lines(text: str) -> Iterator[Markup]:
 
 
 def _pretty(text: str) -> str | None:
+    """Change only white space. Decoding would round numbers and drop duplicate keys."""
     if text[:1] not in {"{", "["}:
         return None
     try:
-        return json.dumps(json.loads(text), indent=2, ensure_ascii=False)
-    except (ValueError, RecursionError):
+        return msgspec.json.format(text, indent=2)
+    except (msgspec.DecodeError, ValueError, RecursionError):
         return None
 
 

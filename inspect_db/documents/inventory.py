@@ -9,7 +9,16 @@ import msgspec
 
 from cursus.formats import canonical_json
 from inspect_db.coverage import coverage_of
-from inspect_db.documents import LINES, Object, findings_where, first, if_known, objects, total
+from inspect_db.documents import (
+    FINDING,
+    LINES,
+    Object,
+    findings_where,
+    first,
+    if_known,
+    objects,
+    total,
+)
 from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.topics import TOPICS
 from inspect_db.reading import Rows
@@ -19,6 +28,12 @@ from inspect_db.values import SqlName, from_name, name, number
 _TOPICS: Final = 20
 _PARTITIONS: Final = 8
 _SEGMENTS: Final = 4
+#: Maximum number of findings with one code on the page of a directory.
+_PLACES: Final = 3
+#: The errors and warnings about the directory ``?1``, or about paths that begin with ``?2``.
+_IN_DIRECTORY: Final = (
+    "f.severity <> 'info' and (f.path = ?1 or substr(cast(f.path as blob), 1, length(?2)) = ?2)"
+)
 
 #: Directories that do not match the manifest. ``t`` is the table ``topics``.
 _STRAY: Final = "t.declared = 0 and t.segments > 0 or t.missing_partitions > 0"
@@ -67,7 +82,8 @@ def _parts(rows: Rows, topic: SqlName) -> Object:
         part["segments"] = objects(
             rows,
             "select file_id, base_offset, state, active, compacted, size, first_offset, "
-            "last_offset, records, ends, seam from segments where topic = ? and partition = ? "
+            "last_offset, records, records - reachable_records as unreachable_records, ends, seam "
+            "from segments where topic = ? and partition = ? "
             f"order by base_offset desc limit {_SEGMENTS}",
             (topic, number(part["partition"])),
         )[::-1]
@@ -96,12 +112,14 @@ def directory(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
         "select topic, declared, state, declared_partitions, partitions_on_disk, "
         "missing_partitions, segments, lifecycle_epoch, marker_epoch, bytes, "
         "(select coalesce(sum(records), 0) from segments where topic = ?1) as records, "
+        "(select coalesce(sum(records - reachable_records), 0) from segments where topic = ?1) "
+        "as unreachable_records, "
         "last_activity from topics join _topic_totals using (topic) where topic = ?1",
         (topic,),
     )
     if found is None:
         return None
-    inside = from_name(topic).encode("utf-8", "surrogateescape") + b"/"
+    inside = _inside(topic)
     readers = "select group_name from consumer_groups where topic = ? order by 1 limit ?"
     return {
         **found,
@@ -109,13 +127,28 @@ def directory(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
         "only_segments": (known := coverage_of(rows)) is not None and "damage" not in known.tables,
         "missing": _missing(rows, topic) if found["missing_partitions"] else [],
         "groups": if_known(lambda: objects(rows, readers, (topic, LINES))),
-        **findings_where(
-            rows,
-            "f.severity <> 'info' and (f.path = ?1 "
-            "or substr(cast(f.path as blob), 1, length(?2)) = ?2)",
-            (topic, inside),
-        ),
+        **findings_where(rows, _IN_DIRECTORY, (topic, inside)),
     }
+
+
+def _inside(topic: SqlName) -> bytes:
+    return from_name(topic).encode("utf-8", "surrogateescape") + b"/"
+
+
+def findings_by_code(rows: Rows, topic: SqlName) -> list[Object]:
+    """For each code, the number of findings in a directory and the first few of them."""
+    found = objects(
+        rows,
+        f"select {FINDING}, n.total from (select finding_id, count(*) over (partition by code) "
+        "as total, row_number() over (partition by code order by finding_id) as n "
+        f"from findings as f where {_IN_DIRECTORY}) as n join findings as f using (finding_id) "
+        f"where n.n <= {_PLACES} order by f.severity, f.finding_id",
+        (topic, _inside(topic)),
+    )
+    codes: dict[str, list[Object]] = {}
+    for item in found:
+        codes.setdefault(item["code"], []).append(item)
+    return [items[0] | {"places": items} for items in codes.values()]
 
 
 def _missing(rows: Rows, topic: SqlName) -> list[int]:

@@ -69,6 +69,19 @@ def overview(rows: Rows) -> Object:
     }
 
 
+def log_bytes(rows: Rows) -> int | None:
+    """The size of all segments. The size of all files says little: indexes are preallocated."""
+    return if_known(lambda: total(rows, "select total(size) from segments"))
+
+
+def summary(rows: Rows) -> Object:
+    """The path and the verdict, for the list of databases."""
+    build = first(rows, "select log_dir, verdict from build")
+    if build is None:
+        raise LookupError("the table build is empty")
+    return build | {"word": stored_headline(rows, build["verdict"])[0]}
+
+
 def queries(rows: Rows) -> list[Object]:
     """The named queries that the browser can answer for this database."""
     coverage = coverage_of(rows)

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from inspect_db.documents import LINES, Object, first, objects, payloads
+from inspect_db.documents import LINES, Object, first, if_known, objects, payloads
 from inspect_db.reading import EvidenceReader, Rows
-from inspect_db.values import SqlName, SqlNumber, from_name, number
+from inspect_db.values import SqlName, SqlNumber, from_name, name, number
 
 #: A search examines about this many records for one page.
 SEARCHED: Final = 400_000
@@ -50,9 +50,10 @@ def record_list(
     """
     found = first(
         rows,
-        "select topic, partition, log_start, log_end, live_records, (select event_sourcing from "
-        "topics where topic = ?1) as event_sourcing, (select records = 'all' or records = "
-        "'internal' and ?1 = '__consumer_offsets' from build) as stored "
+        "select topic, partition, log_start, log_end, live_records, unreachable_records, "
+        "(select event_sourcing from topics where topic = ?1) as event_sourcing, "
+        "(select records = 'all' or records = 'internal' and ?1 = '__consumer_offsets' "
+        "from build) as stored "
         "from partitions where topic = ?1 and partition = ?2",
         (topic, partition),
     )
@@ -170,3 +171,36 @@ def next_record(rows: Rows, topic: SqlName, partition: SqlNumber, offset: int) -
     items, _ = _read(rows, _spans(rows, _segments(rows, topic, partition, None), wanted), wanted)
     data = (item for item in items if item["transaction_marker"] is None)
     return next(((item["file_id"], item["position"]) for item in data), None)
+
+
+def offset_at(rows: Rows, place: Place) -> int | None:
+    """The offset of the record at a place."""
+    sql = "select record_offset from _record_rows where file_id = ? and position = ?"
+    found = first(rows, sql, place)
+    return None if found is None else int(found["record_offset"])
+
+
+def gap_before(rows: Rows, record: Object, asked: int | None) -> Object | None:
+    """The offsets that a reader has skipped to reach a record, and why. ``None`` if there are none.
+
+    ``asked`` is the offset that the reader wanted. It comes from a URL, so it counts only if it
+    leads to this record. Without it, only damage directly before the record is reported. The
+    ``kind`` is ``None`` if no damage is known at the offset.
+    """
+    address, offset = (name(record["topic"]), number(record["partition"])), record["record_offset"]
+    place = (record["file_id"], record["position"])
+    if asked is not None and (asked == offset or next_record(rows, *address, asked) != place):
+        asked = None
+    if asked is None and (offset == 0 or record["state"] == "deleted"):
+        return None
+    damage = if_known(
+        lambda: first(
+            rows,
+            "select kind, first_offset, last_offset from damage where topic = ? and partition = ? "
+            "and kind <> 'unreachable' and ? between first_offset and last_offset",
+            (*address, number(offset - 1 if asked is None else asked)),
+        )
+    )
+    if damage is not None or asked is None:
+        return damage
+    return {"kind": None, "first_offset": asked, "last_offset": asked}

@@ -55,6 +55,13 @@ TOPICS: Final = Listing(
 )
 
 
+def unreachable(rows: Rows) -> dict[str, int]:
+    """The number of unreachable records of each topic that has any."""
+    sql = "select topic, sum(unreachable_records) as records from partitions"
+    found = if_known(lambda: objects(rows, f"{sql} where unreachable_records group by topic"))
+    return {item["topic"]: item["records"] for item in found or ()}
+
+
 def topic(rows: Rows, name: SqlName, page: int = 1) -> Object | None:
     """The JSON document that describes a topic.
 

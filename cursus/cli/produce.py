@@ -144,7 +144,8 @@ def produce(
 
     The exit code is 1 if the broker refused records, 3 if the outcome of some records is unknown,
     and otherwise 128 plus the number of a signal. In these cases, the command prints how many
-    records were accepted, and the line from which to continue.
+    records were accepted, and the line from which to continue. With `--acks 0`, the broker does not
+    answer, so the exit code can be 0 although it refused records.
     """
     if topic is None and not jsonl:
         raise click.UsageError("name a topic")

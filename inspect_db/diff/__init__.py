@@ -29,4 +29,5 @@ def compare(first: str, second: str, as_of: int) -> Comparison:
             of_records = list(records.changes(pair))
             changes += [*of_records, *state.changes(pair, of_records)]
         changes.sort(key=lambda change: SUBJECTS.index(change.subject))
-        return Comparison(pair.a.name, pair.b.name, tuple(changes), tuple(pair.notes))
+        empty = tuple(it.label for it in pair.sides if it.judged.holds_nothing and not it.hidden)
+        return Comparison(pair.a.name, pair.b.name, tuple(changes), tuple(pair.notes), empty)

@@ -39,6 +39,7 @@ _HEADLINES: Final = {
     "different": "DIFFERENT: this is what changes if B replaces A.",
     "undetermined": "UNDETERMINED: no difference was found, but not everything could be compared.",
 }
+_BOTH_EMPTY: Final = "EQUAL, BUT BOTH ARE EMPTY: check the paths, and that the volumes are mounted."
 #: The lines under each heading and their length, unless everything is requested.
 _LINES, _CHARACTERS = 10, 400
 
@@ -61,12 +62,16 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The differences between ``a`` and ``b``, and what could not be compared."""
+    """The differences between ``a`` and ``b``, and what could not be compared.
+
+    ``empty`` names the sides, ``A`` and ``B``, that have no manifest and no topics.
+    """
 
     a: str
     b: str
     changes: tuple[Change, ...]
     not_compared: tuple[str, ...]
+    empty: tuple[str, ...] = ()
 
     @property
     def result(self) -> Literal["equal", "different", "undetermined"]:
@@ -93,10 +98,12 @@ class Comparison:
     def page(self, *, everything: bool = False) -> Iterator[str]:
         """The comparison as lines of safe text."""
         gaps = " Not everything could be compared." if self.changes and self.not_compared else ""
-        yield _HEADLINES[self.result] + gaps
+        nothing = self.result == "equal" and self.empty
+        yield _BOTH_EMPTY if nothing else _HEADLINES[self.result] + gaps
         yield ""
-        yield f"  A  {safe_text(self.a)}"
-        yield f"  B  {safe_text(self.b)}"
+        for label, name in (("A", self.a), ("B", self.b)):
+            remark = " (empty: no manifest and no topics)" if label in self.empty else ""
+            yield f"  {label}  {safe_text(name)}{remark}"
         if totals := self._totals():
             yield ""
             yield f"In short: {totals}."

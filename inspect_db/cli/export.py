@@ -10,6 +10,7 @@ from click.core import ParameterSource
 from cursus.formats.terminal import counted
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import say
+from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
@@ -26,6 +27,19 @@ payload_option = click.option(
     metavar="N",
     help="Export the first N bytes of each payload.",
 )
+force_option = click.option(
+    "--force",
+    is_flag=True,
+    help="Replace an earlier export even if the source is empty or has unreadable files.",
+)
+
+
+def given_flags(*names: str) -> tuple[str, ...]:
+    """The flags of those of these parameters that the user has set."""
+    context = click.get_current_context()
+    unset = {None, ParameterSource.DEFAULT}
+    given = (name for name in names if context.get_parameter_source(name) not in unset)
+    return tuple(f"--{name.replace('_', '-')}" for name in given)
 
 
 @click.command("export")
@@ -36,6 +50,7 @@ payload_option = click.option(
 )
 @records_option
 @payload_option
+@force_option
 @as_of_option
 @config_option
 def command(
@@ -44,6 +59,7 @@ def command(
     broker: str | None,
     records: RecordsMode,
     payload_bytes: int,
+    force: bool,
     config: StartupConfig,
     as_of: int,
 ) -> None:
@@ -51,7 +67,9 @@ def command(
 
     SOURCE is a database, or anything that `inspect-db build` accepts. DIR gets a folder for each
     table, and can hold the exports of many brokers. A second export of a broker replaces its
-    first. This command needs the extra `fleet`.
+    first, unless SOURCE is empty or has unreadable files. This command needs the extra `fleet`.
+
+    The exit code is 1 if files of SOURCE are unreadable, or if the earlier export remains.
 
     \b
     Example:
@@ -64,18 +82,20 @@ def command(
     if broker == "":
         raise click.UsageError("--broker needs a name")
     fleet.require("pyarrow")
-    context = click.get_current_context()
+    given = given_flags("records", "payload_bytes", "config", "as_of")
     with sources.opened(source) as found:
-        for name in ("records", "payload_bytes", "config", "as_of"):
-            given = context.get_parameter_source(name) is not ParameterSource.DEFAULT
-            if given and found.kind == "database":
-                flag = name.replace("_", "-")
-                raise click.UsageError(f"a database is exported as it was built, without --{flag}")
+        if given and found.kind == "database":
+            raise click.UsageError(f"a database is exported as it was built, without {given[0]}")
         options = BuildOptions(as_of, records, payload_bytes, config=config)
-        done = export(found, folder, options, broker)
+        done = export(found, folder, options, broker, force=force)
     rows = f"{counted(sum(done.rows.values()), 'row')} in {counted(len(done.rows), 'table')}"
-    say(f"{folder}: {done.broker}, {done.judged.verdict}, {rows}")
+    state: str = done.judged.verdict
+    if state == "starts_clean" and done.judged.holds_nothing:
+        state = "empty (no manifest and no topics)"
+    say(f"{folder}: {done.broker}, {state}, {rows}")
     if done.lacks:
         say(
             f"note: data is missing from {counted(len(done.lacks), 'table')}; see the table exports"
         )
+    if done.unread:
+        raise Failure(f"the export is incomplete: {done.unread}")

@@ -15,7 +15,7 @@ import click
 
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
-from inspect_db.cli.export import folder_option, payload_option
+from inspect_db.cli.export import folder_option, force_option, given_flags, payload_option
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import Format, format_options, say, write_json, write_rows
 from inspect_db.fleet import require
@@ -89,13 +89,16 @@ def verdict(**given: Any) -> int:
 @folder_option
 @records_option
 @payload_option
+@force_option
 @_run_options
 def export(folder: str, **given: Any) -> int:
     """Export each SOURCE as Parquet files, and print its verdict.
 
     The column broker contains the absolute path of the source. The lines and the exit code are
     those of `inspect-db fleet verdict`. Every source that is not unreadable was exported. A
-    database is exported as it was built. This command needs the extra `fleet`.
+    source that is empty or has unreadable files does not replace its earlier export, and then
+    counts as unreadable. A database is exported as it was built. This command needs the extra
+    `fleet`.
 
     \b
     Example:
@@ -149,6 +152,7 @@ def _run(
     jobs: int | None,
     scheduler: str | None,
     timeout: int,
+    force: bool = False,
     **building: Any,
 ) -> int:
     from cursus import layout
@@ -164,7 +168,9 @@ def _run(
         for path in typed:
             exports.require_outside(folder, path)
         exports.prepare(folder)
-    tasks = [board.Task(path, BuildOptions(**building, jobs=1), folder) for path in typed]
+    given = given_flags("records", "payload_bytes", "config")
+    options = BuildOptions(**building, jobs=1)
+    tasks = [board.Task(path, options, folder, force, given) for path in typed]
     if scheduler is None:
         found = processes.locally(tasks, jobs or min(os.cpu_count() or 1, 8), timeout)
     else:

@@ -15,6 +15,7 @@ from cursus.formats.terminal import counted
 from cursus.replay import verdict_text
 from inspect_db import sources
 from inspect_db.failure import Failure
+from inspect_db.fleet.exports import Exported, NotReplaced, export
 from inspect_db.judging import Judgement, judge
 from inspect_db.load.options import BuildOptions
 from inspect_db.verdict import EXIT_CODES, finding_json
@@ -32,11 +33,16 @@ _DAY: Final = 86_400 * timestamps.SECOND
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """Judge the absolute path ``source``, and export it if ``folder`` is set."""
+    """Judge the absolute path ``source``, and export it if ``folder`` is set.
+
+    ``force`` is as for an export. ``given`` has the user's options that apply only to a build.
+    """
 
     source: str
     options: BuildOptions
     folder: str | None = None
+    force: bool = False
+    given: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +78,16 @@ def examine(task: Task) -> Line:
     """Carry out a task in this process. Every error becomes a line."""
     try:
         with sources.opened(task.source) as source:
-            rows = None
+            done = None
             if task.folder is None:
                 judged = judge(source, task.options.config, task.options.as_of, topic=True)
             else:
-                from inspect_db.fleet.exports import export
-
-                done = export(source, task.folder, task.options, task.source)
-                judged, rows = done.judged, sum(done.rows.values())
+                done = export(source, task.folder, task.options, task.source, force=task.force)
+                judged = done.judged
             built_at = judged.built_at if source.kind == "database" else None
-            return _line(task, judged, built_at, rows)
+            return _line(task, judged, built_at, done)
+    except NotReplaced as error:
+        return Line(task.source, "unreadable", str(error))
     except Failure as error:
         return unreadable(task, str(error))
     except OSError as error:
@@ -91,25 +97,32 @@ def examine(task: Task) -> Line:
         return unreadable(task, f"{type(error).__name__}: {error}")
 
 
-def _line(task: Task, judged: Judgement, built_at: str | None, rows: int | None) -> Line:
+def _line(task: Task, judged: Judgement, built_at: str | None, done: Exported | None) -> Line:
     cause = judged.first_cause
     doubts = []
     if cause is None and (signs := verdict_text.signs_of_loss(judged.findings)):
         doubts.append(f"data may be missing: {signs[0].code} in {signs[0].path}")
     if cause is None and judged.holds_nothing:
         doubts.append("empty: no manifest and no topics")
+    if done and done.unread:
+        doubts.append(f"the export is incomplete: {done.unread}")
     if judged.in_use:
         doubts.append("a broker was using it")
     if built_at and (days := (task.options.as_of - timestamps.parse(built_at)) // _DAY) > 0:
         doubts.append(f"judged {counted(days, 'day')} ago")
     reasons = [f"{cause.code} in {cause.path or 'the log directory'}"] if cause else []
+    notes = []
+    if built_at and task.given:
+        notes.append(
+            f"note: a database is used as it was built, without {' and '.join(task.given)}"
+        )
     return Line(
         task.source,
         "unconfirmed" if doubts and judged.verdict == "starts_clean" else judged.verdict,
-        "; ".join([*reasons, *doubts]),
+        "; ".join([*reasons, *doubts, *notes]),
         judged.verdict,
         finding_json(cause) if cause else None,
         judged.in_use,
         built_at,
-        rows,
+        sum(done.rows.values()) if done else None,
     )

@@ -27,6 +27,7 @@ from typing import Final
 from inspect_db import sources
 from inspect_db.database import reading
 from inspect_db.failure import Failure
+from inspect_db.fleet.gaps import gaps_of, summary
 from inspect_db.judging import Judgement, judge
 from inspect_db.load import BuildOptions, build
 from inspect_db.sources.unpacking import private_folder
@@ -34,25 +35,41 @@ from inspect_db.sources.unpacking import private_folder
 #: This folder marks a folder of exports.
 _MARK: Final = "exports"
 _READY: Final = ".ready-"
+#: The export of an empty directory has no rows in these tables.
+_DATA: Final = ("topics", "partitions", "records", "consumer_groups", "transactions")
+
+
+class NotReplaced(Failure):
+    """The source is empty or partly unreadable, so the earlier export remains."""
 
 
 @dataclass(frozen=True, slots=True)
 class Exported:
-    """The result of an export. ``lacks`` says what is missing from each incomplete table."""
+    """The result of an export. ``lacks`` says what is missing from each incomplete table.
+
+    ``unread`` says which files of the source could not be read, or is empty.
+    """
 
     broker: str
     judged: Judgement
     rows: dict[str, int]
     lacks: dict[str, str]
+    unread: str
 
 
 def export(
-    named: str | sources.Source, folder: str, options: BuildOptions, broker: str | None = None
+    named: str | sources.Source,
+    folder: str,
+    options: BuildOptions,
+    broker: str | None = None,
+    *,
+    force: bool = False,
 ) -> Exported:
     """Export any evidence or database, in place of an earlier export of the same broker.
 
     ``broker`` defaults to the absolute path of the source. ``options`` do not apply to a database.
-    Raises :class:`Failure` and ``OSError``.
+    Without ``force``, a source that is empty or has unreadable files does not replace an export
+    that has data. Raises :class:`NotReplaced`, any other :class:`Failure`, and ``OSError``.
     """
     from inspect_db.fleet import tables
 
@@ -74,10 +91,14 @@ def export(
         os.mkdir(aside)
         stack.callback(shutil.rmtree, aside, ignore_errors=True)
         with reading(database) as connection:
-            listed = tables.write(connection, name, lambda table: os.path.join(aside, table))
-        _publish(folder, aside, key)
+            gaps = gaps_of(connection, judged.findings)
+            listed = tables.write(connection, name, gaps, lambda table: os.path.join(aside, table))
+        unread = summary([gap for gap in gaps if gap.unread])
+        empty = "the source is empty (no manifest and no topics)" if judged.holds_nothing else ""
+        _publish(folder, aside, key, "" if force else unread or empty)
     rows = {table: count for table, _, count in listed}
-    return Exported(name, judged, rows, {table: lacks for table, lacks, _ in listed if lacks})
+    lacking = {table: lacks for table, lacks, _ in listed if lacks}
+    return Exported(name, judged, rows, lacking, unread)
 
 
 def require_outside(folder: str, log_dir: str) -> None:
@@ -119,11 +140,19 @@ def published(folder: str) -> Iterator[list[str]]:
             _move_ready(folder)
 
 
-def _publish(folder: str, aside: str, key: str) -> None:
+def _publish(folder: str, aside: str, key: str, objection: str) -> None:
+    """With an ``objection``, publish only if no data is replaced."""
+    from inspect_db.fleet.tables import has_rows
+
     for name in (*os.listdir(aside), "."):
         _sync(os.path.join(aside, name))
     with _locked(folder, fcntl.LOCK_EX):
         _move_ready(folder)
+        earlier = (os.path.join(folder, table, f"{key}.parquet") for table in _DATA)
+        if objection and any(map(has_rows, earlier)):
+            raise NotReplaced(
+                f"the earlier export remains, because {objection}; --force replaces it"
+            )
         os.rename(aside, os.path.join(folder, _READY + key))
         _sync(folder)
         _move_ready(folder)

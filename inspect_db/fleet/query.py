@@ -58,11 +58,11 @@ def answered(folder: str, sql: str) -> Iterator[Answer]:
                 connection.execute("set lock_configuration = true")
                 for table in {"exports", *(named or tables)}:
                     connection.read_parquet(
-                        os.path.join(glob.escape(folder), table, "*.parquet"),
+                        _files(folder, table),
                         union_by_name=True,  # a later release can add columns
                         hive_partitioning=False,
                     ).create_view(table)
-                notes = _notes(connection, named)
+                notes = [*_lost_files(connection, folder, named), *_notes(connection, named)]
                 relation = _relation(connection, sql)
                 yield Answer(relation.columns, _rows(relation), notes)
         except UnicodeEncodeError:
@@ -86,6 +86,44 @@ def _rows(relation: duckdb.DuckDBPyRelation) -> Iterator[list[Any]]:
     )
     for row in shown.iter_rows():
         yield [int(value) if isinstance(value, Decimal) else value for value in row]
+
+
+def _lost_files(
+    connection: duckdb.DuckDBPyConnection, folder: str, tables: list[str]
+) -> Iterator[str]:
+    """Compare the files with the table ``exports``, because a view reads whatever files exist."""
+    listed = connection.execute(
+        "select parse_filename(filename), broker, table_name, row_count from read_parquet("
+        "?, filename = true, union_by_name = true, hive_partitioning = false) order by broker",
+        [_files(folder, "exports")],
+    ).fetchall()
+    # Every export has a file in `build`, so that folder shows what `exports` itself has lost.
+    for table in sorted({"build" if table == "exports" else table for table in tables}):
+        sql = "select parse_filename(file_name), num_rows from parquet_file_metadata(?)"
+        rows = dict(connection.execute(sql, [_files(folder, table)]).fetchall())
+        brokers = [
+            broker
+            for file, broker, name, count in listed
+            if name == table and rows.pop(file, 0) != count
+        ]
+        if brokers:
+            yield (
+                f"the table {table} has a missing or changed file for "
+                f"{counted(len(brokers), 'broker')} ({_some(brokers)}); repeat the export"
+            )
+        if rows:
+            yield (
+                f"the table exports does not list {counted(len(rows), 'file')} of the table "
+                f"{table} ({_some(sorted(rows))}), so missing data can go unnoticed"
+            )
+
+
+def _files(folder: str, table: str) -> str:
+    return os.path.join(glob.escape(folder), table, "*.parquet")
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:3]) + (", ..." if names[3:] else "")
 
 
 def _notes(connection: duckdb.DuckDBPyConnection, tables: list[str]) -> list[str]:

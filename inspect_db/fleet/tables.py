@@ -22,6 +22,7 @@ from cursus.formats.terminal import counted
 from inspect_db import column_kinds as kinds
 from inspect_db.coverage import coverage_of, lacking
 from inspect_db.database import empty_database, schema_objects
+from inspect_db.fleet.gaps import Gap, summary
 
 #: The table that lists the exported tables of each broker, and what they lack.
 EXPORTS: Final = "exports"
@@ -61,7 +62,9 @@ def schemas() -> dict[str, Any]:
     return found | {EXPORTS: pa.schema([*texts, ("row_count", pa.int64())])}
 
 
-def write(connection: apsw.Connection, broker: str, path_of: Callable[[str], str]) -> list[Any]:
+def write(
+    connection: apsw.Connection, broker: str, gaps: Sequence[Gap], path_of: Callable[[str], str]
+) -> list[Any]:
     """Write a file for every table. Return the rows of ``exports``, without the broker."""
     coverage = coverage_of(connection)
     built: Any = connection.execute("select records, payload_bytes from build").fetchone()
@@ -87,11 +90,24 @@ def write(connection: apsw.Connection, broker: str, path_of: Callable[[str], str
                 raise
             count = _write_file(path_of(table), schemas()[table], ())
             lacks = [f"all rows: built from {coverage.evidence}"]
+        if harm := summary([gap for gap in gaps if table in gap.tables]):
+            lacks.append(harm)
         lacks += [f"{counted(n, 'number')} too large for {name}" for name, n in misfits.items()]
         listed.append((table, "; ".join(lacks) or None, count))
     own = _batches(EXPORTS, broker, schemas()[EXPORTS].names[1:], iter(listed), 100, Counter())
     _write_file(path_of(EXPORTS), schemas()[EXPORTS], own)
     return listed
+
+
+def has_rows(path: str) -> bool:
+    """Does this file exist and have rows? A file that cannot be read may have some."""
+    try:
+        with open(path, "rb") as file:
+            return bool(pq.read_metadata(file).num_rows)
+    except FileNotFoundError:
+        return False
+    except (OSError, pa.ArrowException):
+        return True
 
 
 def _write_file(path: str, schema: Any, batches: Iterable[Any]) -> int:

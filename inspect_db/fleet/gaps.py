@@ -1,0 +1,143 @@
+"""Find out which tables lack data because the source is unreadable, damaged or incomplete.
+
+In doubt, a table counts as incomplete. So the lists name the exceptions, and a new table or a new
+cause of a refusal is reported until somebody has checked it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from cursus import layout
+from cursus.findings import Finding
+from cursus.formats.display import safe_text
+from cursus.formats.terminal import counted
+from cursus.replay.verdict_text import signs_of_loss
+from inspect_db.database import schema_objects
+from inspect_db.reading import Rows
+from inspect_db.values import from_name
+
+Tables = frozenset[str]
+
+
+def _set(names: str) -> frozenset[str]:
+    return frozenset(names.split())
+
+
+_ALL: Final = frozenset(schema_objects()) - _set(
+    "build findings finding_codes recovery_steps recovery_actions"
+)
+_MANIFEST: Final = _set("topics inventory orphan_directories")
+_JOURNAL: Final = _set("journal_frames transactions transaction_partitions staged_offsets events")
+_GROUPS: Final = _set(
+    "consumer_recovery consumer_records lifecycle_records snapshots snapshot_offsets snapshot_runs "
+    "initial_offsets historical_offsets consumer_groups group_lives committed_offsets "
+    "offset_losses offset_history group_partitions consumer_lag lifecycle_epochs offset_revisions "
+    "later_consumer_records later_consumer_items events"
+)
+_LOGS: Final = _ALL - _JOURNAL - _GROUPS - {"files", "damage"} | {"events"}
+#: These tables also need the files of a topic, if only to list them or to compute a lag.
+_ABOUT_LOGS: Final = _set("files damage committed_offsets group_partitions consumer_lag")
+
+#: A broker refuses to start, but all data was read.
+_LOSE_NOTHING: Final = _set(
+    "topic_capacity_exceeded undeclared_persisted_topic declared_topic_partition_out_of_range "
+    "lifecycle_reset_pending counter_exhausted truncation_blocked_by_transaction"
+)
+#: The tables of losses that the effect and the path of a finding do not show.
+_LOSSES: Final = {
+    "torn_record_length": _LOGS,
+    "torn_record_body": _LOGS,
+    "hwm_checkpoint_ahead_of_log": _LOGS,
+    "committed_transaction_missing_in_log": _LOGS,
+    "committed_offset_behind_journal": _GROUPS,
+    "journal_frame_truncated": _JOURNAL,
+    "snapshot_file_damaged": _set("aggregate_snapshots"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """``unread`` is set if the data may well exist, but could not be read."""
+
+    tables: Tables
+    reason: str
+    unread: bool = False
+
+
+def gaps_of(rows: Rows, findings: Sequence[Finding]) -> list[Gap]:
+    """The gaps of a database that has these findings. The unread ones come first."""
+    return [*_unread(rows, findings), *_losses(findings), *_damage(rows)]
+
+
+def summary(gaps: Sequence[Gap]) -> str:
+    """The first reason, and the number of the others. It is empty if there is no gap."""
+    reasons = list(dict.fromkeys(gap.reason for gap in gaps))
+    more = f" (and {counted(len(reasons) - 1, 'other problem')})" if reasons[1:] else ""
+    return "".join(reasons[:1]) + more
+
+
+def _unread(rows: Rows, findings: Sequence[Finding]) -> Iterator[Gap]:
+    reasons = {
+        item.path: item.message
+        for item in findings
+        if item.code == "file_unreadable" and item.effect != "ignores"  # such as lost+found
+    }
+    refused = {item.path for item in findings if item.effect == "refuses"}
+    for stored, class_ in rows.execute("select path, class from files where type = 'symlink'"):
+        path = from_name(stored)
+        if class_ in {"authoritative", "derived"} or path in refused | {layout.INTERNAL_TOPIC}:
+            reasons[path] = "is a symbolic link, which is not followed"
+    for path, reason in reasons.items():
+        tables = _filled_from(path)
+        if tables == _MANIFEST:
+            tables = _ALL  # the manifest says what else must exist
+        elif tables != _JOURNAL:
+            tables |= _ABOUT_LOGS
+        yield Gap(tables, f"{_place(path)} {safe_text(reason)}", unread=True)
+
+
+def _losses(findings: Sequence[Finding]) -> Iterator[Gap]:
+    signs = {id(item) for item in signs_of_loss(findings)}
+    for item in findings:
+        if item.code in _LOSE_NOTHING or item.code == "file_unreadable":
+            continue
+        if item.code in _LOSSES:
+            tables = _LOSSES[item.code] | _groups_of(item.path)
+        elif item.effect in {"refuses", "data_missing"} or item.severity == "error":
+            tables = _JOURNAL if item.step == 4 else _filled_from(item.path)
+        elif id(item) in signs or item.code == "reported_problem":
+            tables = _filled_from(item.path)
+        else:
+            continue
+        yield Gap(tables, f"{item.code} in {_place(item.path)}")
+
+
+def _damage(rows: Rows) -> Iterator[Gap]:
+    """Reports have no table ``damage``, but a view that fails."""
+    if rows.execute(
+        "select 1 from sqlite_schema where name = 'damage' and type = 'table'"
+    ).fetchone():
+        for (stored,) in rows.execute(
+            "select distinct topic from damage where kind != 'unreachable'"
+        ):
+            topic = from_name(stored)
+            yield Gap(_LOGS | _groups_of(topic), f"missing or damaged records in {_place(topic)}")
+
+
+def _filled_from(path: str) -> Tables:
+    if not path:
+        return _ALL
+    if path == layout.MANIFEST:
+        return _MANIFEST
+    return _JOURNAL if path.startswith(layout.JOURNAL) else _LOGS | _groups_of(path)
+
+
+def _groups_of(path: str) -> Tables:
+    return _GROUPS if path.partition("/")[0] == layout.INTERNAL_TOPIC else frozenset()
+
+
+def _place(path: str) -> str:
+    return safe_text(path) or "the log directory"

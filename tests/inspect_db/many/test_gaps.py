@@ -1,0 +1,173 @@
+"""What is unreadable, damaged, missing or ignored never looks complete."""
+
+import json
+import os
+import shutil
+
+import pyarrow.parquet as pq
+import pytest
+from support import database_help as help_
+from support.fixture_cases import as_ordinary_user, open_directory  # noqa: F401
+from support.sent_evidence import said
+
+import inspect_db
+from inspect_db import fixtures
+
+HEALTHY = "small-healthy"
+CLOSED = "orders/partition_0_segment_00000000000000000166.log"
+ACTIVE = "orders/partition_0_segment_00000000000000000501.log"
+OFFSETS = "__consumer_offsets"
+JOURNAL = "__transaction_state.journal"
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def log(tmp_path):
+    return fixtures.materialise(help_.FIXTURES[HEALTHY], tmp_path)
+
+
+def lacking(folder):
+    rows = pq.read_table(folder / "exports").to_pylist()
+    return {row["table_name"]: row["lacks"] for row in rows if row["lacks"]}
+
+
+def content(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def query(capsys, folder, table):
+    return said(capsys, "fleet", "query", folder, "--sql", f"select count(*) from {table}")
+
+
+def flip(path):
+    data = bytearray(path.read_bytes())
+    data[1] ^= 0xFF
+    path.write_bytes(data)
+
+
+def tear(path):
+    os.truncate(path, path.stat().st_size - 3)
+
+
+def link(path):
+    path.symlink_to(path.rename(path.parents[1] / "moved"))
+
+
+@pytest.mark.parametrize(
+    ("harm", "path", "table", "whole"),
+    [
+        (flip, CLOSED, "records", "transactions"),
+        (tear, ACTIVE, "records", "consumer_groups"),
+        (os.remove, CLOSED, "records", "consumer_groups"),
+        (shutil.rmtree, "orders", "records", "consumer_groups"),
+        (shutil.rmtree, OFFSETS, "committed_offsets", "build"),
+        (flip, JOURNAL, "transactions", "records"),
+    ],
+)
+def test_damage_is_exported_with_a_note(harm, path, table, whole, log, tmp_path, capsys):
+    folder = tmp_path / "out"
+    harm(log / path)
+    code, _, err = said(capsys, "export", log, "-o", folder)
+    assert (code, "note: data is missing" in err) == (0, True)
+    assert table in lacking(folder)
+    assert whole not in lacking(folder)
+    assert f"the table {table} is incomplete for 1 broker" in query(capsys, folder, table)[2]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "table"),
+    [
+        ("orders/*.log", "records"),
+        ("orders", "records"),
+        (f"{OFFSETS}/*.log", "committed_offsets"),
+        (JOURNAL, "transactions"),
+        ("lost+found", None),
+    ],
+)
+def test_unreadable_files_do_not_replace_an_export(pattern, table, open_directory, capsys):  # noqa: F811
+    log = fixtures.materialise(help_.FIXTURES[HEALTHY], open_directory)
+    folder, database = open_directory / "out", open_directory / "open" / "a.db"
+    (log / "lost+found").mkdir()
+    database.parent.mkdir()
+    for path in open_directory.rglob("*"):
+        path.chmod(0o777)
+    assert said(capsys, "export", log, "-o", folder, "--broker", "n")[0] == 0
+    assert lacking(folder) == {}
+    before, closed = content(folder), list(log.glob(pattern))
+    for path in closed:
+        path.chmod(0)
+    try:
+        assert as_ordinary_user(lambda: (inspect_db.build(log, database), [])[1]) == []
+    finally:
+        for path in closed:
+            path.chmod(0o700)
+    words = ("export", database, "-o", folder, "--broker", "n")
+    code, _, err = said(capsys, *words)
+    if table is None:
+        assert (code, lacking(folder)) == (0, {})
+        return
+    assert (code, "Permission denied" in err, "--force" in err) == (1, True, True)
+    assert content(folder) == before
+    assert said(capsys, *words, "--force")[0] == 1
+    assert "Permission denied" in lacking(folder)[table]
+
+
+@pytest.mark.parametrize("path", ["orders", OFFSETS, CLOSED])
+def test_a_link_is_unreadable(path, log, tmp_path, capsys):
+    folder, first = tmp_path / "out", tmp_path / "first"
+    said(capsys, "export", log, "-o", folder)
+    before = content(folder)
+    link(log / path)
+    assert said(capsys, "export", log, "-o", folder)[0] == 1
+    assert content(folder) == before
+    assert said(capsys, "export", log, "-o", first)[0] == 1
+    assert "symbolic link" in lacking(first)["records"]
+
+
+def test_an_empty_directory_replaces_data_only_on_purpose(log, tmp_path, capsys):
+    folder = tmp_path / "out"
+    said(capsys, "export", log, "-o", folder)
+    before = content(folder)
+    shutil.rmtree(log)
+    log.mkdir()
+    for words in (["export"], ["fleet", "export"]):
+        code, out, err = said(capsys, *words, log, "-o", folder)
+        assert (code, "is empty" in out + err, "--force" in out + err) == (1, True, True)
+        assert content(folder) == before
+    assert said(capsys, "fleet", "export", log, "-o", folder, "--force")[0] == 6
+    assert pq.read_table(folder / "records").num_rows == 0
+    code, _, err = said(capsys, "export", log, "-o", folder)
+    assert (code, ", empty" in err, "starts_clean" in err) == (0, True, False)
+
+
+def test_a_query_names_a_broker_whose_file_is_missing(tmp_path, capsys):
+    folder = tmp_path / "out [1]"
+    for broker in ("one", "two"):
+        said(capsys, "export", help_.built(HEALTHY), "-o", folder, "--broker", broker)
+    assert "note" not in query(capsys, folder, "records")[2]
+    next((folder / "records").glob("two-*")).unlink()
+    err = query(capsys, folder, "records")[2]
+    assert "the table records has a missing or changed file for 1 broker (two)" in err
+    assert "note" not in query(capsys, folder, "topics")[2]
+    next((folder / "exports").glob("one-*")).unlink()
+    for table in ("topics", "exports"):
+        assert "the table exports does not list 1 file" in query(capsys, folder, table)[2]
+
+
+def test_a_line_names_the_options_that_a_database_ignores(log, tmp_path, capsys):
+    inspect_db.build(log, tmp_path / "a.db")
+    words = ("fleet", "export", tmp_path / "a.db", log, "-o", tmp_path / "out", "--json")
+    code, out, _ = said(capsys, *words, "--payload-bytes", 9, "--records", "all", "--jobs", 1)
+    note = "note: a database is used as it was built, without --records and --payload-bytes"
+    assert (code, [line["reason"] for line in json.loads(out)]) == (0, [note, ""])
+
+
+def test_diff_says_which_copies_are_empty(log, tmp_path, capsys):
+    a, b = tmp_path / "a", tmp_path / "b"
+    a.mkdir()
+    b.mkdir()
+    code, out, _ = said(capsys, "diff", a, b)
+    assert (code, out.startswith("EQUAL, BUT BOTH ARE EMPTY")) == (0, True)
+    assert f"{b} (empty" in said(capsys, "diff", log, b)[1]
+    assert json.loads(said(capsys, "diff", log, b, "--json")[1])["empty"] == ["B"]

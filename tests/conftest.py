@@ -22,6 +22,19 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 #: A test that needs one of these programs names it in the reason for skipping.
 TOOLS = ("strace", "chromium", "datasette", "playwright", "promtool")
 
+#: ``make quick`` runs these folders and files. All others start processes or run campaigns, and
+#: get the marker ``slow``.
+QUICK = (
+    *("formats/", "replay/", "settings/", "storage/", "wire/", "official/test_names"),
+    *("house/test_citations", "house/test_docs", "house/test_doors", "house/test_floors"),
+    *("broker/test_groups.py", "cli/test_options", "cli/test_restore.py", "client/test_use"),
+    *("client/test_transactions", "evidence/test_segment_scan", "evidence/test_walk"),
+    *("incidents/test_examples", "released/test_interface", "released/test_older_sql"),
+    *("inspect_db/test_named_queries", "inspect_db/test_questions", "inspect_db/test_salvage.py"),
+    *("server/test_authorisation", "server/test_config.py", "server/test_publish"),
+    *("server/test_transactions", "server/test_typed_settings"),
+)
+
 # The same examples in every run, however busy the machine is.
 settings.register_profile(
     "seeded",
@@ -80,6 +93,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="fail a test that would be skipped because a tool is missing (.ci/run)",
     )
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if not item.nodeid.removeprefix("tests/").startswith(QUICK):
+        item.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -35,6 +35,9 @@ NOT_RUN = {
     "bootstrap-check": "asks a broker, and reads no directory",
     "completion": "prints a script, and reads no directory",
     "fixture check": "examines only its own copy of a case",
+    "fleet export": "runs export in a child process for each source",
+    "fleet query": "reads exports, and no directory",
+    "fleet verdict": "runs verdict in a child process for each source",
     "orphan archive": "moves a directory",
     "serve": "reads evidence when a page asks for it, by the functions of query",
 }
@@ -74,6 +77,8 @@ def commands(log_dir: Path, elsewhere: Path) -> Iterator[Command]:
     yield cli.run, ["salvage", where, "-o", str(elsewhere / "saved")], SALVAGED
     yield cli.run, ["build", where, "-o", index, "--hash", "--payload-bytes", "64"], DONE
     yield cli.run, ["build", where, "-o", index, "--update"], DONE
+    yield cli.run, ["diff", where, index], frozenset({0, 3, 6})
+    yield cli.run, ["export", where, "-o", str(elsewhere / "exported")], frozenset({0, 1, 6})
     yield cli.run, ["digest", index], DONE
     yield cli.run, ["metadata", index], DONE
     yield cli.run, ["queries"], DONE

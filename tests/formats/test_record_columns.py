@@ -227,12 +227,12 @@ def test_many_records_of_one_producer_are_one_row() -> None:
         small.columns()
 
 
-def test_consumer_records_stay_whole() -> None:
+def test_undecodable_consumer_records_keep_their_payloads() -> None:
     records = [Record(b"__consumer_offsets", 0, at, payload=b"{}") for at in range(5)]
     small = batch_of(records, internal=True).to_rows()
     again = pickle.loads(pickle.dumps(small))
-    assert list(again) == items(records)
-    assert [again.columns().record(row) for row in range(5)] == records
+    kept = [(item.address.offset, item.payload) for item in again.consumers.in_file_order(())]
+    assert kept == [(at, b"{}") for at in range(5)]
 
 
 @pytest.mark.parametrize("changes", [{"reachable": False}, {"deleted": True}])

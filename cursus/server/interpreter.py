@@ -23,6 +23,8 @@ _M_TRIM_THRESHOLD: Final = -1, 128 << 20
 _M_MMAP_THRESHOLD: Final = -3, 32 << 20
 #: Otherwise, each of the threads would keep that much freed memory for itself.
 _M_ARENA_MAX: Final = -8, 1
+#: Seconds for which freed memory is kept for the next requests.
+_TRIM_SECONDS: Final = 10
 #: The default arguments of :func:`gc.set_threshold`.
 _THRESHOLDS: Final = 700, 10, 10
 #: Number of descriptors that the broker asks for, if the hard limit permits it.
@@ -32,7 +34,16 @@ _DESCRIPTORS: Final = 1 << 16
 def run(main: Coroutine[Any, Any, None]) -> None:
     """Run a broker until it stops."""
     _prepare()
-    asyncio.run(main)
+    with asyncio.Runner() as runner:
+        runner.get_loop().call_later(_TRIM_SECONDS, _return_freed_memory)
+        runner.run(main)
+
+
+def _return_freed_memory() -> None:
+    """Large buffers move through the heap, so without this, ever more free pages stay resident."""
+    with suppress(AttributeError, OSError):  # only glibc has ``malloc_trim``
+        ctypes.CDLL(None).malloc_trim(0)
+        asyncio.get_running_loop().call_later(_TRIM_SECONDS, _return_freed_memory)
 
 
 def _prepare() -> None:

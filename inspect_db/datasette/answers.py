@@ -23,7 +23,7 @@ from urllib.parse import parse_qsl, urlencode
 import msgspec
 from datasette.utils import tilde_decode
 from datasette.utils.asgi import Response
-from jinja2 import Environment, PackageLoader, StrictUndefined
+from jinja2 import Environment, PackageLoader, StrictUndefined, UndefinedError
 
 from cursus import __version__
 from cursus.formats.display import safe_text
@@ -215,6 +215,15 @@ def json_text(text: str, status: int = 200) -> Any:
 # -- request handling ------------------------------------------------------------------------
 
 View = Callable[[Page], Any]
+#: What a view or its template raises for rows that are missing or have the wrong type.
+_IMPOSSIBLE: Final = (
+    ArithmeticError,
+    AttributeError,
+    LookupError,
+    TypeError,
+    UndefinedError,
+    ValueError,
+)
 
 
 def on_database(view: View, *, evidence: bool = False) -> Callable[..., Any]:
@@ -247,7 +256,7 @@ def on_database(view: View, *, evidence: bool = False) -> Callable[..., Any]:
             late = str(error) == "interrupted"
             message = "this took too long and was ended" if late else f"SQLite says: {error}"
             return refusal(datasette, request.path, message, 503, at)
-        except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+        except _IMPOSSIBLE as error:
             # A build never writes such values, so another program has changed the database.
             _LOG.error("%s: %r", safe_text(request.path, 200), error)
             message = (

@@ -83,6 +83,9 @@ def same_answers(part, whole, wanted=lambda row: True):
                 continue
             expected = list(filter(wanted, theirs.query(name, **values).dicts()))
             assert len(rows) == len(expected), name
+            for row in expected if name == "offset_losses" else ():
+                # Reports lack the epochs of topics, so they show only the group's deletion.
+                row["cause"] = re.sub("^topic_.*", "group_deleted", row["cause"])
             columns = [key for key in (rows or [{}])[0] if any(it[key] for it in rows)]
             columns = [key for key in columns if key != "position"]
             assert known(rows, columns) == known(expected, columns), name

@@ -314,4 +314,4 @@ def test_a_server_that_cannot_listen_says_so(tmp_path: Path) -> None:
         timeout=60,
     )
     assert (missing.returncode, missing.stderr.count("\n")) == (1, 1)
-    assert "no such file" in missing.stderr
+    assert "no such file" in missing.stderr.lower()

@@ -31,7 +31,7 @@ test: setup
 	@$(MAKE) --no-print-directory lint
 	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools)
 
-# The tests that are not marked as slow; about a minute.
+# The tests that are not marked as slow; one to two minutes.
 quick: setup
 	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal -m 'not slow'
 

@@ -19,6 +19,7 @@ from cursus.client import ConnectionFailed, NotFound, RecordsLost, sync
 
 
 def test_produce_and_consume(served: BrokerProcess) -> None:
+    before = set(threading.enumerate())
     with (
         sync.Client(served.address, tls=served.tls) as client,
     ):
@@ -36,7 +37,7 @@ def test_produce_and_consume(served: BrokerProcess) -> None:
                     break
             consumer.commit()
         assert client.committed("g", "t", 0) == 8
-    assert threading.active_count() == 1
+    assert set(threading.enumerate()) <= before
 
 
 def test_what_was_lost_is_raised(served: BrokerProcess) -> None:

@@ -3,35 +3,47 @@
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage and
-the expectations go to ``tests/released/VERSION``. To record an earlier release, run this file with
-the Python of that release. Then replace the three texts in ``case.json`` that begin with DRAFT.
+the expectations go to ``tests/released/VERSION``, and the databases of a new schema to
+``tests/released/databases``. Then replace the three texts in ``case.json`` that begin with DRAFT.
 """
 
 from __future__ import annotations
 
+import json
+import lzma
+import sqlite3
 import subprocess
 import sys
 import tempfile
 import time
-from importlib.util import find_spec
+from contextlib import closing, suppress
 from pathlib import Path
 
-from cursus.broker.runtime import Runtime, Settings
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.runtime import Settings
 from cursus.formats import timestamps
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
+from inspect_db import digest, fixtures, load, queries_catalogue
+from inspect_db.database import SCHEMA_VERSION, reading
 
 ROOT = Path(__file__).resolve().parents[1]
+#: Named after their fixtures; ``-none`` means ``--records none``.
+DATABASES = (
+    "damaged-older-offsets",
+    "damaged-zero-sector",
+    "damaged-zero-sector-none",
+    "offset-goes-backwards",
+    "values-at-the-edge",
+)
+#: Queries that need other parameters are not recorded.
+PARAMETERS = {"offset_history": {"group": "billing"}, "records_of_key": {"key": "visit-00049"}}
 
 
 def write(log_dir: str) -> None:
     """Write the content that tests/released/test_stored_data.py expects."""
-    start = Runtime.start
-    if find_spec("cursus.broker.blocking"):  # 8a1d6e4 has no such module
-        from cursus.broker.blocking import BlockingRuntime
-
-        start = BlockingRuntime.start
-    with start(log_dir, Settings(LogSettings(log_index_size_bytes=1024))) as runtime:
+    settings = Settings(LogSettings(log_index_size_bytes=1024))
+    with BlockingRuntime.start(log_dir, settings) as runtime:
         storage = runtime.storage
         storage.create_topic("parcels", {"partitions": 2, "retention_hours": 1_000_000})
         storage.publish("parcels", 0, [Record(key=b"a", payload=b"one"), Record(payload=b"two")])
@@ -51,22 +63,45 @@ def write(log_dir: str) -> None:
         storage.journal_append(state | {"created_at": now, "updated_at": now})
 
 
+def store_database(name: str, kept: Path) -> None:
+    """Store the database of a fixture, with its digest and its answers to the named queries."""
+    fixture = fixtures.load(ROOT / "fixtures" / name.removesuffix("-none"))
+    options = load.BuildOptions(fixture.as_of, records="none" if name.endswith("-none") else "all")
+    with tempfile.TemporaryDirectory() as scratch:
+        path = f"{scratch}/broker.db"
+        load.build(str(fixtures.materialise(fixture, Path(scratch))), path, options)
+        with closing(sqlite3.connect(path)) as writing:
+            writing.executescript("update build set log_dir = '/srv/cursus/log_dir'; vacuum")
+        with reading(path) as connection:
+            queries = {}
+            for query in queries_catalogue.named_queries().values():
+                given = PARAMETERS.get(query.name, {})
+                with suppress(queries_catalogue.QueryError):
+                    columns, rows = queries_catalogue.run(connection, query, given)
+                    queries[query.name] = {"parameters": given, "columns": columns, "rows": [*rows]}
+            said = {"digest": digest.digest(connection), "queries": queries}
+        (kept / f"{name}.db.xz").write_bytes(lzma.compress(Path(path).read_bytes()))
+    text = json.dumps(said, default=bytes.hex)
+    (kept / f"{name}.json.xz").write_bytes(lzma.compress(text.encode()))
+
+
 def main(version: str) -> None:
     """Write all files of one version."""
     kept = ROOT / "tests" / "released" / version
     kept.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
         write(f"{scratch}/logs")
-        commands = [
-            ["fixture", "new", "logs", f"written-by-{version}", "--into", ROOT / "fixtures"]
-        ]
-        if find_spec("inspect_db.salvage"):
-            commands += [
-                ["salvage", "logs", "--topic", "parcels", "-o", kept / "salvage"],
-                ["bootstrap-plan", "logs", "--expect", kept / "expectations.json"],
-            ]
-        for words in commands:
+        for words in (
+            ["fixture", "new", "logs", f"written-by-{version}", "--into", ROOT / "fixtures"],
+            ["salvage", "logs", "--topic", "parcels", "-o", kept / "salvage"],
+            ["bootstrap-plan", "logs", "--expect", kept / "expectations.json"],
+        ):
             subprocess.run([sys.executable, "-m", "inspect_db", *words], cwd=scratch, check=True)
+    databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"
+    if not databases.exists():
+        databases.mkdir()
+        for name in DATABASES:
+            store_database(name, databases)
 
 
 if __name__ == "__main__":

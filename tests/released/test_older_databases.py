@@ -33,8 +33,8 @@ OF_THE_BUILD = {"build", "files", "findings", "finding_codes", "recovery_steps",
 NOT_IN_SCHEMA_2 = {"metadata", "control_key", "control_value", "content", "seam"}
 
 
-def test_every_older_schema_has_stored_databases():
-    assert (*SCHEMAS, SCHEMA_VERSION) == READABLE_VERSIONS
+def test_every_released_schema_has_stored_databases():
+    assert {*SCHEMAS, SCHEMA_VERSION} == set(READABLE_VERSIONS)
 
 
 @every_schema
@@ -141,7 +141,7 @@ def test_what_a_user_added_is_kept_and_a_changed_file_is_read_again(schema, tmp_
             assert database.sql("select * from mine").rows == [(note,)]
 
 
-@every_schema
+@pytest.mark.parametrize("schema", [schema for schema in SCHEMAS if schema < SCHEMA_VERSION])
 def test_a_failed_conversion_is_a_clear_error(schema, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with pytest.raises(Failure, match=r"no such table.*the file is unchanged"):

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from click.testing import CliRunner
 from support import database_help
-from support.released_databases import DAMAGED, FIXTURES, OLDER, recorded, stored
+from support.released_databases import DAMAGED, FIXTURES, OLDER, SCHEMAS, recorded, stored
 
 from inspect_db import queries_catalogue
 from inspect_db.cli.program import cli
@@ -49,12 +49,14 @@ def test_the_queries_of_schema_2_give_the_recorded_answers(name):
                 assert found == expected["rows"], query
 
 
+@pytest.mark.parametrize("schema", SCHEMAS[1:])
 @pytest.mark.parametrize("name", [OLDER, DAMAGED])
-def test_the_queries_of_schema_4_give_the_recorded_answers(name):
-    with reading(str(stored(4, name))) as connection:
-        for query, expected in recorded(4, name)["queries"].items():
+def test_the_queries_of_later_schemas_give_the_recorded_answers(schema, name):
+    assert len(recorded(schema, name)["queries"]) > 30
+    with reading(str(stored(schema, name))) as connection:
+        for query, expected in recorded(schema, name)["queries"].items():
             found = answer(connection, query, expected)
-            if query == "unread":  # schema 4 wrongly left out partitions without a commit
+            if (schema, query) == (4, "unread"):  # it wrongly left out partitions without a commit
                 at = expected["columns"].index("committed_offset")
                 found = [row for row in found if row[at] is not None]
             assert found == expected["rows"], query

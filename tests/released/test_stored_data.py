@@ -91,14 +91,15 @@ def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path
     with RunningBroker(tmp_path / "logs") as broker:
         command.append(f"--broker=127.0.0.1:{broker.port}")
         said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert "lacks the settings of topics, empty topics and partitions, groups" in said
-    assert ("access for everyone" in said) != expect
+    only_records = release == "244212b"  # later ones also save the settings and groups of a topic
+    assert "holds only the topic parcels" in said or only_records
+    assert ("lacks the settings of topics, empty topics and partitions" in said) == only_records
+    assert ("access for everyone" in said) == (only_records and not expect)
     assert "complete" not in said
     with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
         assert parcels(runtime.storage) == PARCELS
-        assert (
-            ("readers" in runtime.storage.groups) == ("carts" in runtime.storage.topics) == expect
-        )
+        assert ("readers" in runtime.storage.groups) == (expect or not only_records)
+        assert ("carts" in runtime.storage.topics) == expect
 
 
 @releases_with("profiles.yaml")

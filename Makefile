@@ -61,8 +61,8 @@ fuzz: setup
 	@$(BIN)/python -m pytest tests/contradictions/test_contradictions.py -n $(JOBS) \
 		--contradictions $(or $(CONTRADICTIONS),100000)
 	@$(BIN)/python -m pytest tests/evidence/test_hostile.py -n $(JOBS) --fuzz-mutations 1000000
-	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspect_db/test_questions.py \
-		tests/inspect_db/many -n $(JOBS) --full-size --accidents 500
+	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspector/test_questions.py \
+		tests/inspector/many -n $(JOBS) --full-size --accidents 500
 
 # The salvage of 2,000 directories after accidents; minutes.
 incidents: setup

@@ -30,7 +30,7 @@ QUICK = (
     *("broker/test_groups.py", "cli/test_options", "cli/test_restore.py", "client/test_use"),
     *("client/test_transactions", "evidence/test_segment_scan", "evidence/test_walk"),
     *("incidents/test_examples", "released/test_interface", "released/test_older_sql"),
-    *("inspect_db/test_named_queries", "inspect_db/test_questions", "inspect_db/test_salvage.py"),
+    *("inspector/test_named_queries", "inspector/test_questions", "inspector/test_salvage.py"),
     *("server/test_authorisation", "server/test_config.py", "server/test_publish"),
     *("server/test_transactions", "server/test_typed_settings"),
 )
@@ -63,7 +63,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--accidents",
         type=int,
         default=60,
-        help="damaged directories in tests/inspect_db/test_questions.py (make fuzz: 500)",
+        help="damaged directories in tests/inspector/test_questions.py (make fuzz: 500)",
     )
     parser.addoption(
         "--minutes",

@@ -376,7 +376,7 @@ def test_numbers_sort_and_names_survive() -> None:
 # -- known answers -----------------------------------------------------------------------
 
 #: Questions that a healthy or spotless place answers with nothing. (What each
-#: query answers where there is something: tests/inspect_db/test_named_queries.py.)
+#: query answers where there is something: tests/inspector/test_named_queries.py.)
 EMPTY = [
     ("segment_seams", "small-healthy"),
     ("offset_losses", "values-at-the-edge"),

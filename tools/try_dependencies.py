@@ -20,8 +20,8 @@ ROOT = Path(__file__).resolve().parents[1]
 #: Together, these tests use every dependency.
 SMOKE = (
     "tests/released",
-    "tests/inspect_db/commands/test_terminal.py",
-    "tests/inspect_db/test_opened.py",
+    "tests/inspector/commands/test_terminal.py",
+    "tests/inspector/test_opened.py",
     "tests/server/test_health.py",
     "tests/server/test_metrics.py",
     "tests/wire/test_compression.py",

@@ -64,8 +64,8 @@ class Producers(Idempotence):
         self._clock = clock
         self._written: deque[tuple[int, str, ProducerEntry]] = deque()
         #: Offsets of the latest sequences of each producer, as runs of consecutive sequence
-        #: numbers.
-        self._runs: dict[str, deque[_Run]] = {}
+        #: numbers. A deque would take 600 bytes for each producer, even for one run.
+        self._runs: dict[str, list[_Run]] = {}
         #: Time of the last request of each producer. A producer without an entry has not
         #: sent a request since startup.
         self._heard: dict[str, int] = {}
@@ -163,12 +163,13 @@ class Producers(Idempotence):
         """Store the offsets of these sequences for later retries."""
         runs = self._runs.get(name)
         if runs is None:
-            runs = self._runs[name] = deque(maxlen=REMEMBERED_RUNS)
+            runs = self._runs[name] = []
         latest = runs[-1] if runs else None
         if latest is not None and latest.goes_on_with(run):
             runs[-1] = _Run(run.epoch, latest.first, run.last, latest.offset)
         else:
             runs.append(run)
+            del runs[:-REMEMBERED_RUNS]
 
     def offset_of(self, record: Record) -> int | None:
         """The offset of a record that was sent before, or ``None`` if it is no longer known.

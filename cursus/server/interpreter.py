@@ -7,7 +7,8 @@ import ctypes
 import gc
 import resource
 import sys
-from collections.abc import Coroutine
+import time
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
@@ -25,6 +26,8 @@ _M_MMAP_THRESHOLD: Final = -3, 32 << 20
 _M_ARENA_MAX: Final = -8, 1
 #: Seconds for which freed memory is kept for the next requests.
 _TRIM_SECONDS: Final = 10
+#: Share of the time that our own full collections may take. They stop all clients.
+_COLLECTING_SHARE: Final = 1e-4
 #: The default arguments of :func:`gc.set_threshold`.
 _THRESHOLDS: Final = 700, 10, 10
 #: Number of descriptors that the broker asks for, if the hard limit permits it.
@@ -35,15 +38,27 @@ def run(main: Coroutine[Any, Any, None]) -> None:
     """Run a broker until it stops."""
     _prepare()
     with asyncio.Runner() as runner:
-        runner.get_loop().call_later(_TRIM_SECONDS, _return_freed_memory)
+        with suppress(AttributeError, OSError):  # only glibc has ``malloc_trim``
+            trim = ctypes.CDLL(None).malloc_trim
+            runner.get_loop().call_later(_TRIM_SECONDS, _return_freed_memory, trim)
         runner.run(main)
 
 
-def _return_freed_memory() -> None:
+def _collect() -> None:
+    """Free the reference cycles of closed connections and deleted topics.
+
+    Python would leave them for minutes, and new objects would take ever new places in the heap.
+    """
+    began = time.thread_time()
+    gc.collect()
+    pause = max(_TRIM_SECONDS, (time.thread_time() - began) / _COLLECTING_SHARE)
+    asyncio.get_running_loop().call_later(pause, _collect)
+
+
+def _return_freed_memory(trim: Callable[[int], object]) -> None:
     """Large buffers move through the heap, so without this, ever more free pages stay resident."""
-    with suppress(AttributeError, OSError):  # only glibc has ``malloc_trim``
-        ctypes.CDLL(None).malloc_trim(0)
-        asyncio.get_running_loop().call_later(_TRIM_SECONDS, _return_freed_memory)
+    trim(0)
+    asyncio.get_running_loop().call_later(_TRIM_SECONDS, _return_freed_memory, trim)
 
 
 def _prepare() -> None:
@@ -73,3 +88,4 @@ def opened() -> None:
     """
     gc.freeze()
     gc.set_threshold(*_THRESHOLDS)
+    asyncio.get_running_loop().call_later(_TRIM_SECONDS, _collect)

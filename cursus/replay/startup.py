@@ -30,7 +30,7 @@ docs/spec/broker.md, section 2.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import cast
@@ -401,6 +401,10 @@ class _Judge:
             text += " by default; a broker starts only if its configuration raises this limit"
             self._add([finding("default_capacity_exceeded", layout.MANIFEST, message=text)], 1)
 
+    def _advise(self, advised: Callable[[Finding], Finding]) -> None:
+        for items in (*self.found.values(), self.without_step):
+            items[:] = map(advised, items)
+
     def _conclude(
         self,
         consumers: ConsumerResult,
@@ -408,9 +412,10 @@ class _Judge:
         partitions: Mapping[PartitionKey, Partition],
         planner: Planner,
     ) -> Plan:
+        if self.survey.topics.undeclared:
+            self._advise(self.survey.topics.advised)
         if later_release.signs(chain(*self.found.values(), self.without_step)):
-            for items in (*self.found.values(), self.without_step):
-                items[:] = map(later_release.advised, items)
+            self._advise(later_release.advised)
         steps = outcomes(self.found)
         verdict = verdict_of(steps)
         openings: list[Opening] = []

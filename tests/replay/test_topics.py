@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.database_help import FIXTURES
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -20,6 +21,7 @@ from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay import startup
 from cursus.replay.survey.manifest import ManifestReplay, replay_manifest
 from cursus.replay.survey.topics import TopicsReplay, judge_topics
+from inspect_db import fixtures
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads((GOLDEN / "manifest" / "vectors.json").read_text("utf-8"))
@@ -459,3 +461,15 @@ def test_a_directory_that_cannot_be_listed_is_not_said_to_be_empty(
     assert plan.verdict == "undetermined"
     told = [item.code for item in plan.findings if item.severity == "error"]
     assert told == ["file_unreadable"]
+
+
+def test_damage_in_an_orphan_is_no_reason_to_empty_the_log_directory(tmp_path: Path) -> None:
+    log_dir = fixtures.materialise(FIXTURES["orphan-with-a-checkpoint"], tmp_path)
+    for topic in ("orders", "refunds"):
+        (log_dir / topic / "partition_0_segment_7.log").write_bytes(b"no record")
+    with LogDirectory.at(str(log_dir)) as evidence:
+        grave = [item for item in startup.plan(evidence).findings if item.severity != "info"]
+    inside = [item.action for item in grave if item.path.startswith("refunds/")]
+    assert inside
+    assert all("orphan archive" in text and "empty the log" not in text for text in inside)
+    assert not any("orphan" in item.action for item in grave if item.path.startswith("orders/"))

@@ -18,6 +18,7 @@ from itertools import islice
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue import FINDINGS
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats import checkpoints
 from cursus.formats.terminal import counted
@@ -78,6 +79,19 @@ class TopicsReplay:
     topics: dict[str, TopicStorage]
     findings: tuple[Finding, ...]
     undeclared: tuple[str, ...]
+
+    def advised(self, item: Finding) -> Finding:
+        """Return a finding with the advice for an orphan, if it is about a file of one.
+
+        The usual advice is for declared topics, and can end with deleting all data.
+        """
+        name, inside, _ = item.path.partition("/")
+        if not inside or item.severity == "info" or item.effect == "unknown":
+            return item
+        if name not in self.undeclared:
+            return item
+        action = FINDINGS["undeclared_persisted_topic"].action
+        return replace(item, action=f"The manifest does not declare this topic. {action}")
 
 
 def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:

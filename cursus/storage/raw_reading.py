@@ -179,7 +179,7 @@ def _run(
         return frames, True
     offsets = _offsets(frames, base if position == 0 else None, gaps=gaps and not active)
     first = int(np.searchsorted(offsets, np.uint64(wanted[0])))
-    below = int(np.searchsorted(offsets, np.uint64(wanted[1])))
+    below = max(int(np.searchsorted(offsets, np.uint64(wanted[1]))), first)
     fits = int(np.searchsorted(frames.start, frames.start[first] + room, "right")) - 1
     last = min(below, fits, first + records)
     if first == len(frames) and to_the_end:

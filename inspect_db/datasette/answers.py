@@ -167,11 +167,14 @@ class Page:
     def _twin(self) -> str:
         """The URL of the JSON version of this page."""
         path = str(self.datasette.urls.path(self.request_path))
-        home = self.addresses.home
+        # Not by the whole path: a name with a dot can be typed with or without its encoding.
+        page = self.request_path.removeprefix("/-/cursus/").partition("/")[2].rstrip("/")
         # `inventory.json` is the report of `cursus-storage`.
-        other = {home: f"{home}/overview", f"{home}/inventory": f"{home}/inventory/page"}
+        other = {"": "/overview", "inventory": "/inventory/page"}
+        if page in other:
+            path = self.addresses.home + other[page]
         _, mark, query = self.changed().partition("?")
-        return f"{other.get(path.rstrip('/'), path)}.json{mark}{query}"
+        return f"{path}.json{mark}{query}"
 
 
 def html_answer(datasette: Any, template: str, status: int = 200, **values: Any) -> Any:

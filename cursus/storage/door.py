@@ -12,14 +12,18 @@ Source: docs/design.md, principle 12.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable
-from threading import Lock, Thread
+from threading import Lock, Thread, current_thread
 from typing import Any, Final, Protocol, TypeVar
 
 T = TypeVar("T")
 #: Number of threads that wait for disks. Each file has at most one fsync in progress.
 WORKERS: Final = 16
+#: A thread that is older ends instead of waiting for the next job. glibc keeps some freed blocks
+#: for each thread until it ends. They split the free parts of the heap, which would grow for hours.
+_LIFE_SECONDS: Final = 10
 
 Job = Callable[[], Any]
 #: Called on the event loop with the result of a job, or with its error.
@@ -71,22 +75,33 @@ class ThreadDoor:
             if self._closed:
                 raise RuntimeError("the door is closed")
             if not self._idle and len(self._threads) < self._most:
-                # A door that was not closed must not keep the program from ending.
-                thread = Thread(target=self._work, name="storage", daemon=True)
-                thread.start()
-                self._threads.append(thread)
+                self._start_thread()
             self._jobs.append((job, done))
             if self._idle:
                 self._idle.pop().release()
 
+    def _start_thread(self) -> None:
+        # A door that was not closed must not keep the program from ending.
+        thread = Thread(target=self._work, name="storage", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:  # the system permits no more threads, so the job waits for a busy one
+            if not self._threads:
+                raise
+        else:
+            self._threads.append(thread)
+
     def _work(self) -> None:
-        wake = Lock()
+        wake, old_at = Lock(), time.monotonic() + _LIFE_SECONDS
         wake.acquire()
         while True:
             with self._guard:
                 found = self._jobs.popleft() if self._jobs else None
                 if found is None:
                     if self._closed:
+                        return
+                    if time.monotonic() >= old_at and len(self._threads) > 1:
+                        self._threads.remove(current_thread())
                         return
                     self._idle.append(wake)
             if found is None:

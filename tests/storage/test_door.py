@@ -5,6 +5,7 @@ import threading
 
 import pytest
 
+from cursus.storage import door as door_module
 from cursus.storage.door import ThreadDoor, through
 
 
@@ -37,3 +38,37 @@ def test_closing_waits_for_every_job_and_ends_the_threads():
     assert set(threading.enumerate()) <= before
     with pytest.raises(RuntimeError):
         door(print, print)
+
+
+def test_old_threads_end_and_no_job_is_lost(monkeypatch):
+    monkeypatch.setattr(door_module, "_LIFE_SECONDS", 0)
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        door, together, seen = ThreadDoor(loop, 3), threading.Barrier(3, timeout=60), set()
+
+        def job():
+            together.wait()
+            return threading.current_thread()
+
+        for _ in range(200):
+            seen.update(await asyncio.gather(*(through(door, loop, job) for _ in range(3))))
+        door.close()
+        assert len(seen) > 3
+
+    asyncio.run(main())
+
+
+def test_a_job_waits_for_a_busy_thread_if_no_other_can_start(monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    loop, go_on, ran = asyncio.new_event_loop(), threading.Event(), []
+    door = ThreadDoor(loop, 2)
+    door(go_on.wait, print)
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    door(lambda: ran.append(None), print)
+    go_on.set()
+    door.close()
+    loop.close()
+    assert ran == [None]

@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 JOBS ?= 2
 
-.PHONY: setup demo browse test quick test-deps lint docs fuzz incidents crash simulate soak survive bench dependencies clean
+.PHONY: setup demo browse test test-full quick test-deps lint docs fuzz incidents crash simulate soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
@@ -29,7 +29,11 @@ test: setup
 	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --target $(VENV)/next \
 		--disable-pip-version-check datasette==1.0a41 || rm -rf $(VENV)/next
 	@$(MAKE) --no-print-directory lint
-	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools)
+	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools) $(SIZE)
+
+# Every case of the tests of which `make test` runs a sample.
+test-full:
+	@$(MAKE) --no-print-directory test SIZE=--full-size
 
 # The tests that are not marked as slow; one to two minutes.
 quick: setup

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 import signal
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from support.sampling import pytest_collection_modifyitems, size  # noqa: F401
 
 # A shell starts background jobs with SIGINT ignored, and the programs under test inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -18,6 +20,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # Hundreds of programs start here. Compiling their modules takes longer than most of them run, so
 # they may keep the result, as Python usually does.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy's idle threads would add a tenth to each start
 
 #: A test that needs one of these programs names it in the reason for skipping.
 TOOLS = ("strace", "chromium", "datasette", "playwright", "promtool")
@@ -50,49 +53,57 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--fuzz-mutations",
         type=int,
-        default=1_000,
+        default=400,
         help="mutations of directories in tests/evidence/test_hostile.py (make fuzz: a million)",
     )
     parser.addoption(
         "--contradictions",
         type=int,
-        default=800,
+        default=300,
         help="contradicting directories that are started (make fuzz: a hundred thousand)",
     )
     parser.addoption(
         "--accidents",
         type=int,
-        default=60,
+        default=20,
         help="damaged directories in tests/inspector/test_questions.py (make fuzz: 500)",
     )
     parser.addoption(
         "--minutes",
         type=float,
-        default=0.15,
+        default=0.05,
         help="time for which tests/evidence/test_beside_a_broker.py looks (make soak MINUTES=60)",
     )
     parser.addoption(
         "--kill-rounds",
         type=int,
-        default=5,
+        default=2,
         help="times that a loaded store is killed in tests/broker/test_kill.py (make soak: 200)",
     )
     parser.addoption(
         "--server-kill-rounds",
         type=int,
-        default=3,
+        default=2,
         help="times that a broker with clients is killed (make soak: 20)",
     )
     parser.addoption(
         "--full-size",
         action="store_true",
-        help="the full size of tests that otherwise run a sample (make survive, make fuzz)",
+        help="the full size of tests that otherwise run a sample (make test-full)",
     )
     parser.addoption(
         "--require-tools",
         action="store_true",
         help="fail a test that would be skipped because a tool is missing (.ci/run)",
     )
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # thousands of tests and their data, which every full collection would visit
+
+
+def pytest_runtest_setup() -> None:
+    gc.set_threshold(20_000, 10, 10)  # again for each test, because the programs set their own
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

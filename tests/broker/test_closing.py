@@ -126,7 +126,8 @@ def open_files(log_dir: Path) -> list[str]:
 
 
 def closed(log_dir: Path) -> tuple[BlockingStorage, BlockingRuntime]:
-    runtime = BlockingRuntime.start(str(log_dir), Settings(log=LogSettings(log_segment_bytes=4096)))
+    small = LogSettings(log_segment_bytes=4096, log_index_size_bytes=4096)
+    runtime = BlockingRuntime.start(str(log_dir), Settings(log=small))
     storage = runtime.storage
     assert storage is not None, runtime.diagnostics
     filled(storage)

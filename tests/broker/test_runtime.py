@@ -109,6 +109,7 @@ def cases(*wanted: str) -> list[Any]:
 # -- cases and captures ----------------------------------------------------------------------
 
 
+@pytest.mark.sample(every=1)
 @pytest.mark.parametrize(("log_dir", "name"), cases("refuses"), indirect=["log_dir"])
 def test_a_directory_that_refuses_is_left_as_it_was(log_dir: Path, name: str) -> None:
     case = FIXTURES[name].case

@@ -51,7 +51,9 @@ def kill_when_filled(command, client, topic):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["shop-healthy", "shop-killed"])
+@pytest.mark.parametrize(
+    "name", ["shop-killed", pytest.param("shop-healthy", marks=pytest.mark.full_size)]
+)
 def test_a_new_broker_serves_what_the_old_one_did(name, cursus, tmp_path, monkeypatch):
     expected = json.loads((ROOT / name / "expected.json").read_bytes())
     topics = sorted(set(expected["topics"]) - {"__consumer_offsets"})

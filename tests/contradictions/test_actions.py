@@ -20,6 +20,7 @@ FIXTURES = {item.name: item for item in fixtures.find(Path(__file__).parents[2] 
 STARTING = [name for name, item in FIXTURES.items() if "starts" in item.case["broker"]["effect"]]
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", STARTING)
 def test_a_start_does_what_the_verdict_lists(name: str, tmp_path: Path) -> None:
     log_dir, as_of = fixtures.materialise(FIXTURES[name], tmp_path), FIXTURES[name].case["as_of"]

@@ -20,6 +20,7 @@ from crash.workloads import WORKLOADS
 STRIDE = 60
 
 
+@pytest.mark.sample(every=5)
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_no_error_of_the_disk_breaks_a_law(name: str) -> None:
     examination = FaultExamination(WORKLOADS[name]())
@@ -32,6 +33,7 @@ def test_no_error_of_the_disk_breaks_a_law(name: str) -> None:
     assert report.states > examination.runs > len(examination.effects) // STRIDE
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", ["event-streams", "transactions"])
 def test_a_directory_whose_sync_failed_is_synced_again(name: str) -> None:
     """The next change in the same directory syncs it again, or is refused."""
@@ -80,6 +82,7 @@ def test_a_broken_engine_is_caught_by_the_law_that_it_breaks(name: str) -> None:
     assert set(report.laws) <= mutant.law | {"continues"}, report.violations
 
 
+@pytest.mark.sample(every=7)
 @pytest.mark.parametrize("name", FAULT_MUTANTS)
 def test_no_crash_without_an_error_tells_these_engines_from_a_whole_one(name: str) -> None:
     mutant = FAULT_MUTANTS[name]

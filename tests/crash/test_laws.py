@@ -43,34 +43,36 @@ def sample(recording: Recording, states: Sequence[State], quota: int, seed: int)
     return list(chosen.values())
 
 
-def examined(recording: Recording, quota: int, seed: int = 0, nested: int = 2) -> Report:
+def examined(recording: Recording, quota: int, every: int, seed: int = 0) -> Report:
     states = crash_states(recording.trace, seed=seed, disk=recording.disk())
-    examination = Examination(recording, nested=nested)
-    return examination.examine(sample(recording, states, quota, seed))
-
-
-@pytest.mark.parametrize("name", WORKLOADS)
-def test_no_state_of_a_workload_breaks_a_law(name: str) -> None:
-    report = examined(record(WORKLOADS[name]()), QUOTAS[name])
+    examination = Examination(recording, nested=2)
+    report = examination.examine(sample(recording, states, quota, seed)[::every])
     assert not report.violations, "\n".join(report.violations)
-    assert report.states - report.nested >= QUOTAS[name]
+    assert report.states - report.nested >= quota // every
+    return report
+
+
+@pytest.mark.sample(every=2)
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_no_state_of_a_workload_breaks_a_law(name: str, size) -> None:
+    report = examined(record(WORKLOADS[name]()), QUOTAS[name], every=size(5, 1))
     assert report.verdicts["starts_clean"], "no crash at all would start: the laws prove nothing"
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_state_of_a_random_workload_breaks_a_law(seed: int) -> None:
-    report = examined(record(mixed(seed)), MIXED_QUOTA, seed)
-    assert not report.violations, "\n".join(report.violations)
-    assert report.states - report.nested >= MIXED_QUOTA
+def test_no_state_of_a_random_workload_breaks_a_law(seed: int, size) -> None:
+    assert examined(record(mixed(seed)), MIXED_QUOTA, size(5, 1), seed).verdicts
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", ["produce", "topics", "truncation", "transactions"])
-def test_a_start_after_a_kill_builds_on_nothing_that_power_loss_could_take(name: str) -> None:
+def test_a_start_after_a_kill_builds_on_nothing_that_power_loss_could_take(name: str, size) -> None:
     recording = record(WORKLOADS[name]())
-    moments = random.Random(name).sample(range(1, len(recording.trace)), 6)
+    moments = random.Random(name).sample(range(1, len(recording.trace)), size(2, 6))
     report = Examination(recording).killed(sorted(moments))
     assert not report.violations, "\n".join(report.violations)
-    assert report.states > 20
+    assert report.states > size(6, 20)
 
 
 def test_workloads_do_what_their_names_say() -> None:

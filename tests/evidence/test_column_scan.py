@@ -107,6 +107,7 @@ def few_chains(monkeypatch: pytest.MonkeyPatch) -> None:
 LOG_DIRS = sorted({path.parent.parent for path in FIXTURES.rglob("*.log*") if path.is_file()})
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("tuning", TUNINGS, ids=str)
 def test_every_log_of_the_fixtures(tuning: Tuning) -> None:
     assert sum(compare_logs(log_dir, itertools.repeat(tuning)) for log_dir in LOG_DIRS) > 250
@@ -144,6 +145,7 @@ CAPTURES = [
 ]
 
 
+@pytest.mark.sample(every=4)
 @pytest.mark.parametrize("capture", CAPTURES, ids=lambda fixture: str(fixture.name))
 def test_every_capture(capture: fixtures.Fixture, tmp_path: Path) -> None:
     """Directories that brokers left behind, healthy, killed and damaged."""
@@ -161,6 +163,7 @@ JUDGED = sorted(
 )
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("part", range(4))
 def test_every_directory_is_judged_the_same(part: int) -> None:
     for log_dir in JUDGED[part::4]:
@@ -182,6 +185,7 @@ SAMPLED = [
 ]
 
 
+@pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", SAMPLED)
 def test_damaged_directories_are_judged_the_same(name: str, tmp_path: Path) -> None:
     """Mutations of logs and indexes of whole directories, as the fuzzing of hostile input has."""
@@ -208,6 +212,7 @@ def test_damaged_directories_are_judged_the_same(name: str, tmp_path: Path) -> N
 # -- mutations -------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(every=4)
 @pytest.mark.parametrize("part", range(8))
 def test_mutations_of_a_log(part: int) -> None:
     chance = random.Random(part)
@@ -230,6 +235,7 @@ def test_mutations_of_a_log(part: int) -> None:
     assert len(ends) > 1
 
 
+@pytest.mark.full_size
 def test_every_bit_and_every_length_of_a_small_log() -> None:
     chance = random.Random(1)
     data = log_of(records(3, chance, producer_id=b"p", transactional_id=b"t"))
@@ -260,6 +266,7 @@ def test_offsets_up_to_the_end_of_the_numbers(
     compare(data, ref(len(data), base=base, gaps_allowed=gaps), None, tuning)
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("tuning", TUNINGS, ids=str)
 def test_foreign_records_among_ours_in_great_number(tuning: Tuning) -> None:
     """More findings than are told one by one, of two codes, in the order of the file."""
@@ -307,6 +314,7 @@ def hostile_indexes(data: bytes, chance: random.Random) -> Iterator[list[tuple[i
         yield [(number + 1, position) for number, position in enumerate(positions)]
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("tuning", TUNINGS, ids=str)
 def test_no_entry_of_an_index_is_believed(tuning: Tuning) -> None:
     chance = random.Random(11)

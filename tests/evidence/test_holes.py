@@ -140,6 +140,7 @@ LARGE = {
 }
 
 
+@pytest.mark.sample(every=7)
 @pytest.mark.parametrize("name", LARGE)
 def test_a_terabyte_in_a_directory(name: str, tmp_path: Path) -> None:
     fixture = database_help.FIXTURES[NAME]

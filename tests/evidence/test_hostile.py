@@ -381,6 +381,7 @@ def copy_of(name: str, target: Path) -> Path:
     return Path(shutil.copytree(FIXTURES / name / "log_dir", target / "log_dir"))
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     "name",
     [
@@ -413,6 +414,7 @@ SAMPLED = [
 ]
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", SAMPLED)
 @pytest.mark.parametrize("half", [0, 1])
 def test_larger_directory_damaged_by_sample(

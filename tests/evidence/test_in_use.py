@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.warm_commands import warm_commands
 
 from cursus.evidence.walk import LogDirectory
 
@@ -95,7 +96,7 @@ def running(log_dir: Path) -> Iterator[Running]:
 
 def inspect(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "inspect_db", *words], capture_output=True, text=True, check=False
+        [warm_commands() / "inspect-db", *words], capture_output=True, text=True, check=False
     )
 
 

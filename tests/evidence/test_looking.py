@@ -246,6 +246,7 @@ def complaint(log_dir: Path, *, inventory: bool) -> str:
         return "" if plan.verdict == "starts_clean" else f"{plan.verdict} {plan.first_cause}"
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("pace", [1, 10_000])
 @pytest.mark.parametrize("name", ACTIONS)
 def test_no_step_of_a_broker_looks_like_damage(
@@ -266,6 +267,7 @@ def test_no_step_of_a_broker_looks_like_damage(
     assert not any(wrong), "\n".join(wrong)
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", ACTIONS)
 def test_a_broker_in_the_middle_of_something_is_not_broken(
     name: str, steps: Lockstep, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

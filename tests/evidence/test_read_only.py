@@ -159,11 +159,10 @@ def test_a_write_is_traced(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_nothing_is_written(part: int, tmp_path: Path, pytestconfig: pytest.Config) -> None:
+def test_nothing_is_written(part: int, tmp_path: Path, size) -> None:
     """Through read-only mounts where they are possible: then no write can even be tried."""
-    every = 1 if pytestconfig.getoption("--full-size") else 3
     log_dirs = []
-    for fixture in FIXTURES[part :: PARTS * every]:
+    for fixture in FIXTURES[part :: size(27, 1) * PARTS]:
         target = tmp_path / "evidence" / fixture.name
         target.mkdir(parents=True)
         log_dirs.append(fixtures.materialise(fixture, target))

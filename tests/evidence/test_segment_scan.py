@@ -430,6 +430,7 @@ HOSTILE = {
 }
 
 
+@pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", HOSTILE)
 def test_the_search_behind_damage_is_linear(name: str) -> None:
     unit = HOSTILE[name]

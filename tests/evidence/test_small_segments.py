@@ -103,6 +103,7 @@ def compare(log_dir: Path, index: Callable[[Entry], Prefix | None] = lambda _: N
     return [scan.end for scan, _ in found]
 
 
+@pytest.mark.sample(every=5)
 @pytest.mark.parametrize("share", [0.0, 0.02, 0.3, 1.0])
 @pytest.mark.parametrize("chunk", [1, 3000, 2 << 20])
 def test_damaged_ones_among_good_ones(
@@ -122,6 +123,7 @@ def test_damaged_ones_among_good_ones(
     assert ends.count("clean") == 250 if not share else "damaged" in ends
 
 
+@pytest.mark.full_size
 def test_every_bit_and_every_length_of_a_small_log(tmp_path: Path) -> None:
     chance = random.Random(1)
     data = log_of(records(3, chance, producer_id=b"p", transactional_id=b"t"))

@@ -48,6 +48,7 @@ def reading_shows(tmp_path: Path) -> bool:
     return os.lstat(probe).st_atime_ns != OLD
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", CAPTURES)
 def test_nothing_of_a_directory_is_touched(name: str, tmp_path: Path) -> None:
     if not reading_shows(tmp_path):

@@ -240,13 +240,14 @@ def both_ways(value: Any) -> None:
     assert cj.pretty(value) == (cj._write(value, "  ", "\n") + "\n").encode()
 
 
+@pytest.mark.full_size
 def test_every_character_is_written_as_the_definition_has_it() -> None:
     characters = [chr(code) for code in range(0x110000)]
     for start in range(0, len(characters), 4096):
         both_ways(["".join(characters[start : start + 4096]), *characters[start : start + 4096]])
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(
     st.recursive(
         st.none()

@@ -129,7 +129,7 @@ def test_a_value_outside_of_the_window_is_not_read() -> None:
         column.values()
 
 
-@settings(max_examples=300)
+@settings(max_examples=100)
 @given(records=RECORDS)
 def test_rows_from_columns_are_rows_from_records(records: list[Record]) -> None:
     scanned, columns = items(records), batch_of(records).columns()
@@ -172,7 +172,7 @@ def replayed(batches: list[RecordBatch]) -> Any:
     )
 
 
-@settings(max_examples=300)
+@settings(max_examples=100)
 @given(records=RECORDS, cuts=st.lists(st.integers(0, 40), max_size=3), base=st.integers(0, 1))
 def test_the_replay_does_not_see_how_records_were_cut_into_batches(
     records: list[Record], cuts: list[int], base: int

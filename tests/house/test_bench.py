@@ -3,29 +3,44 @@
 from __future__ import annotations
 
 import json
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 from bench import yardstick
-from bench.__main__ import all_benchmarks, main
+from bench.__main__ import GROUPS, main
 from bench.harness import Goal
 from cursus.formats.record import decode
 
 RECORDS = Path(__file__).resolve().parents[2] / "fixtures" / "golden" / "segments" / "records"
+#: These groups start many processes, even with little data.
+WHOLE_COMMANDS = {"index", "pages", "crowd", "verdict", "history", "bad_day", "fleet"}
 
 
-def test_every_benchmark_runs_and_results_can_be_compared(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    "group",
+    [pytest.param(it, marks=[pytest.mark.full_size] * (it in WHOLE_COMMANDS)) for it in GROUPS],
+)
+def test_every_benchmark_runs(
+    group: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    main(["--quick", "--json", "--in", str(tmp_path)])
-    text = capsys.readouterr().out
-    result = json.loads(text)
-    assert {*result["benchmarks"]} == {benchmark.name for benchmark in all_benchmarks()}
+    names = {benchmark.name for benchmark in import_module(f"bench.{group}").benchmarks()}
+    if not names:
+        pytest.skip(capsys.readouterr().err)
+    main(["--quick", "--json", "--in", str(tmp_path), *names])
+    result = json.loads(capsys.readouterr().out)
+    assert {*result["benchmarks"]} >= names
     for held in result["benchmarks"].values():
         assert all(isinstance(value, (int, float)) for value in held["figures"].values())
         assert {*held["goals"]} <= {*held["figures"]}
     assert result["machine"]["cores"] >= 1
+    assert not list(tmp_path.iterdir())
+
+
+def test_results_can_be_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--quick", "--json", "--in", str(tmp_path), "scan one segment"])
+    text = capsys.readouterr().out
     (tmp_path / "a.json").write_text(text)
     changed = json.loads(text)
     first = changed["benchmarks"]["scan one segment"]["figures"]
@@ -39,7 +54,6 @@ def test_every_benchmark_runs_and_results_can_be_compared(
         if line.startswith("scan one segment ") and " yardstick_records_per_s " in line
     ]
     assert line.endswith("2.00")
-    assert not [path for path in tmp_path.iterdir() if path.suffix != ".json"]
 
 
 def test_a_table_is_for_people(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,15 +13,14 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
 import pytest
 from demo import on_a_terminal
-from house.warm_commands import warm_commands
 from server.running import free_port
 from support import database_help as help_
+from support.warm_commands import warm_commands
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("docs/*.md"), ROOT / "README.md"])
@@ -56,12 +55,6 @@ def examples(page: Path) -> list[tuple[str, str | None]]:
         elif found and found[-1][1] is None:
             found[-1] = (found[-1][0], text)
     return found
-
-
-@pytest.fixture(scope="module")
-def commands(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    with warm_commands(tmp_path_factory.mktemp("bin")) as folder:
-        yield folder
 
 
 @cache
@@ -115,7 +108,7 @@ def shows(printed: str, shown: str) -> bool:
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if examples(page)], ids=lambda page: page.name
 )
-def test_examples_print_what_the_page_shows(page: Path, commands: Path) -> None:
+def test_examples_print_what_the_page_shows(page: Path) -> None:
     if page.name in ELSEWHERE:
         assert (ROOT / ELSEWHERE[page.name]).exists()
         return
@@ -129,7 +122,7 @@ def test_examples_print_what_the_page_shows(page: Path, commands: Path) -> None:
             (where / name).symlink_to(ROOT / name)
         if not any(UNPACK in block for block, _ in blocks):
             shutil.copytree(captures(), where / "captures")
-        found = outputs([block for block, _ in blocks], where, commands)
+        found = outputs([block for block, _ in blocks], where, warm_commands())
         for (block, shown), (printed, status) in zip(blocks, found, strict=True):
             printed = printed.replace(str(where), SHOWN)
             if shown is None:

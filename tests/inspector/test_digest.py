@@ -49,6 +49,7 @@ def make(log_dir: Path, target: Path, as_of: int) -> Path:
     return target
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_copy_elsewhere_on_another_day_has_the_same_digest(name: str, tmp_path: Path) -> None:
     log_dir = copy(name, tmp_path / "another place" / "deeper")
@@ -105,6 +106,7 @@ def flip_payload(path: Path, which: int) -> bool:
     return True
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("which", [0, -1])
 def test_one_byte_of_a_payload_changes_it(which: int, tmp_path: Path) -> None:
     name = "small-healthy"

@@ -73,6 +73,7 @@ def joined(ranges: Iterable[Range]) -> list[Range]:
     return found
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", FIXTURES)
 def test_every_place_says_the_same_about_damage(name: str) -> None:
     expected = truth(help_.log_dir(name))

@@ -65,6 +65,7 @@ def served() -> Site:
     return Site({name: help_.database(name) for name in sorted(names)})
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     ("name", "where"), [case for case in help_.CASES if not help_.QUESTIONS[case[0]].backup]
 )
@@ -86,6 +87,7 @@ def test_each_question_is_one_short_statement(name: str) -> None:
     assert not {word for word in query.sql.split() if word.startswith("_")}, "a hidden table"
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
 def test_the_second_opinion_is_right_too(name: str, where: str) -> None:
     question = help_.QUESTIONS[name]

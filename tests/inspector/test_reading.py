@@ -192,6 +192,7 @@ def point_at(bench: Bench, path: str | bytes, secret: Path) -> None:
     bench.positions[0] = 0
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     "path",
     [
@@ -253,6 +254,7 @@ def gone(bench: Bench, secret: Path) -> None:
     shutil.rmtree(bench.log_dir)
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     "change", [link_file, link_directory, link_evidence, pipe, directory, gone]
 )
@@ -264,6 +266,7 @@ def test_what_is_no_file_of_the_evidence_is_refused(
     bench.refusal()
 
 
+@pytest.mark.sample(every=4)
 @pytest.mark.parametrize("value", [7, 1.5, b"\xff"])
 @pytest.mark.parametrize("column", ["path", "device", "inode"])
 def test_values_that_no_build_writes_are_refused(plain: Bench, column: str, value: Any) -> None:

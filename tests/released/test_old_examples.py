@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from house.warm_commands import warm_commands
+from support.warm_commands import warm_commands
 
 from inspect_db import fixtures
 
@@ -31,7 +31,7 @@ def words(text):
 
 
 @pytest.mark.slow
-def test_each_example_gives_the_exit_code_and_the_data_that_it_gave(tmp_path, tmp_path_factory):
+def test_each_example_gives_the_exit_code_and_the_data_that_it_gave(tmp_path):
     text = (KEPT / "examples.txt").read_text("utf-8")
     for pattern, replacement in CORRECTED.items():
         text = re.sub(pattern, replacement, text)
@@ -42,18 +42,17 @@ def test_each_example_gives_the_exit_code_and_the_data_that_it_gave(tmp_path, tm
         if fixture.name in text:
             fixtures.materialise(fixture, tmp_path / "unpacked").rename(tmp_path / fixture.name)
     wrong = []
-    with warm_commands(tmp_path_factory.mktemp("bin")) as commands:
-        path = f"{commands}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        for command, code, shown in examples:
-            done = subprocess.run(
-                ["bash", "-o", "pipefail", "-c", command],
-                cwd=tmp_path,
-                env=os.environ | {"PATH": path},
-                capture_output=True,
-                text=True,
-                check=False,
-            )
-            same = done.returncode == int(code) and words(shown) in ([], words(done.stdout))
-            if not same or "Traceback" in done.stderr:
-                wrong.append(f"$ {command}\n? {done.returncode}\n{done.stdout}{done.stderr}")
+    path = f"{warm_commands()}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    for command, code, shown in examples:
+        done = subprocess.run(
+            ["bash", "-o", "pipefail", "-c", command],
+            cwd=tmp_path,
+            env=os.environ | {"PATH": path},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        same = done.returncode == int(code) and words(shown) in ([], words(done.stdout))
+        if not same or "Traceback" in done.stderr:
+            wrong.append(f"$ {command}\n? {done.returncode}\n{done.stdout}{done.stderr}")
     assert not wrong, "\n".join(wrong)

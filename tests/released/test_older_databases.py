@@ -92,6 +92,7 @@ def test_python_reads_its_verdict_and_attaches_it(schema):
     assert len(found) == offsets
 
 
+@pytest.mark.sample(every=3)
 @every_schema
 @pytest.mark.parametrize("name", [OLDER, WITHOUT_RECORDS])
 def test_datasette_serves_it(schema, name):

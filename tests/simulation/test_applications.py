@@ -11,6 +11,7 @@ from simulation.applications import simulate
 SEEDS, PARTS = 12, 3
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_what_the_client_says_is_true(part: int) -> None:
     counts: Counter[str] = Counter()

@@ -22,13 +22,13 @@ OCCURS = {
 
 
 @pytest.mark.slow
-def test_sums_and_histories_survive() -> None:
+def test_sums_and_histories_survive(size) -> None:
     counts: Counter[str] = Counter()
     for seed in range(SEEDS + PATIENCE):
         report = simulate_bank(seed)
         assert report.violation is None, told(report)
         counts += report.counts
-        if seed >= SEEDS - 1 and set(counts) >= OCCURS:
+        if seed >= size(3, SEEDS) - 1 and set(counts) >= OCCURS:
             break
     assert set(counts) >= OCCURS
 

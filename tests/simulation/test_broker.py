@@ -8,13 +8,23 @@ from simulation.broker import simulate_broker
 from simulation.planted import Planted
 from simulation.planted_server import PLANTED
 
-SEEDS, PARTS = 24, 4
+SEEDS, PARTS = 24, 6
 #: Seeds within which a planted bug has to be found.
 LIMIT = 200
 #: The seed that shows a rare bug. It is tried first, which only saves time.
-SHOWN_BY = {"shows commits too early": 4, "waits for the wrong log": 6}
+SHOWN_BY = {
+    "forgets who waits behind an answer": 2,
+    "ignores heartbeats": 1,
+    "keeps ended streams": 2,
+    "mixes groups up": 1,
+    "never makes room": 2,
+    "registers for a deleted topic": 11,
+    "shows commits too early": 4,
+    "waits for the wrong log": 10,
+}
 
 
+@pytest.mark.sample(every=6)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_every_answer_is_true(part: int) -> None:
     for seed in range(part * SEEDS // PARTS, (part + 1) * SEEDS // PARTS):

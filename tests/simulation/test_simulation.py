@@ -16,16 +16,17 @@ from simulation.run import REQUESTS, simulate
 
 #: Fixed seeds, in blocks, so that several processes share them. ``test_broker`` has more, with the
 #: same engine under a whole broker.
-BLOCKS, EACH = 1, 15
+BLOCKS, EACH = 5, 3
 #: A planted bug has to be found within so many seeds.
 PATIENCE = 200
 #: Seeds that show a rare bug. They are tried first, which only saves time.
 SHOWN_BY = {
-    "close-drops-writes": 22,
-    "queue-goes-on": 6,
-    "repeat-answered-early": 3,
-    "tentative-shown": 3,
+    "close-drops-writes": 15,
+    "repeat-answered-early": 1,
+    "snapshot-not-synced": 1,
+    "tentative-shown": 1,
     "topic-gone-under-commit": 5,
+    "waiter-lost-at-a-roll": 2,
 }
 #: What has to occur, or the seeds prove nothing about it.
 OCCURS = {
@@ -58,6 +59,7 @@ OCCURS = {
 }
 
 
+@pytest.mark.sample(every=5)
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_no_seed_breaks_a_law(block: int) -> None:
     counts = Counter[str]()

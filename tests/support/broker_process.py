@@ -21,6 +21,7 @@ from server.running import Client, free_port
 
 from cursus.client import sync
 from cursus.layout import INTERNAL_TOPIC
+from cursus.settings.table import SETTINGS
 from support.transports import TCP, Transport
 
 
@@ -41,8 +42,10 @@ class BrokerProcess:
             "EXPORTER_PORT": str(self.metrics_port),
             "STORAGE_MIN_FREE_BYTES": "0",
             "STORAGE_MIN_FREE_PERCENT": "0",
-            **{name.upper(): str(value) for name, value in (transport.settings | settings).items()},
         }
+        for name, value in (transport.settings | settings).items():
+            assert SETTINGS[name].variable, f"{name} has no environment variable"
+            self._environment[SETTINGS[name].variable] = str(value)
         self.process: subprocess.Popen[bytes] | None = None
         #: Arguments of Python that take the place of ``cursus``.
         self.program = ["-m", "cursus.cli.main"]

@@ -53,6 +53,7 @@ def refusal(path):
     return str(caught.value)
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", EACH_CAPTURE)
 def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, capsys):
     folder = help_.log_dir(name)

@@ -95,6 +95,7 @@ def same_answers(part, whole, wanted=lambda row: True):
 # -- reports -------------------------------------------------------------------------
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", [it for it in EACH_CAPTURE if "legacy" not in it.values[0]])
 def test_the_reports_of_a_capture_give_the_tables_of_its_directory(name):
     part, whole = built(*reports(name)), help_.built(name)
@@ -273,6 +274,7 @@ def test_nothing_is_written_beside_a_topic_of_a_log_directory(capsys):
 # -- pages ---------------------------------------------------------------------------
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["inventory", "records", "orphans", "topic"])
 def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):

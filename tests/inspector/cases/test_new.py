@@ -164,6 +164,7 @@ def test_a_hole_of_many_gigabytes_is_not_read(logs):
     assert check(reviewed(folder)).differences == ()
 
 
+@pytest.mark.sample(every=1)
 @pytest.mark.parametrize("name", ["shop-killed", "case-colliding-topics", "fifo-as-journal"])
 def test_a_draft_passes_after_the_review(name, tmp_path):
     original = database_help.FIXTURES[name]
@@ -204,6 +205,7 @@ def test_nothing_is_written_into_the_log_directory(logs, capsys):
 # -- --reduce ----------------------------------------------------------------------------
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_a_reduced_case_has_the_same_fault(kind, logs):
     verdict, before = damaged(logs, kind)
@@ -253,6 +255,7 @@ def test_the_search_of_these_tests_finds_the_canary(logs, capsys):
     assert len(traces(everything(folder, capsys))) >= 5
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_no_canary_survives_and_the_fault_is_the_same(kind, logs, capsys):
     damaged(logs, kind)

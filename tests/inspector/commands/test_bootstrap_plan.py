@@ -7,11 +7,11 @@ import os
 import shlex
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from support.database_help import log_dir
+from support.warm_commands import warm_commands
 
 from cursus import layout
 from cursus.evidence import listing
@@ -27,7 +27,7 @@ SEGMENT = layout.segment_log(0, 0)
 def logs(tmp_path, monkeypatch):
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
-    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{Path(sys.executable).parent}", prepend=":")
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{warm_commands()}", prepend=":")
     found = shutil.copytree(log_dir("small-healthy"), tmp_path / "volume/logs")
     (found / layout.LOG_DIR_LOCK).touch()
     yield found

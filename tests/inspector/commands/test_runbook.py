@@ -8,7 +8,6 @@ import shlex
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
@@ -18,6 +17,7 @@ from urllib.request import urlopen
 import pytest
 from client.help import BrokerProcess
 from support.database_help import log_dir
+from support.warm_commands import warm_commands
 
 from inspect_db.bootstrap import plan
 from inspect_db.failure import Failure
@@ -25,9 +25,8 @@ from inspect_db.failure import Failure
 
 def run(program: str, *words: str, status: int = 0, **options: object) -> str:
     """Run a command as an operator does; its stdout."""
-    module = {"cursus": "cursus.cli.main", "inspect-db": "inspect_db"}[program]
     found = subprocess.run(
-        [sys.executable, "-m", module, *words],
+        [warm_commands() / program, *words],
         capture_output=True,
         text=True,
         check=False,
@@ -80,7 +79,7 @@ def test_the_eight_steps(
         f"log_dir: {old}\nhost: 127.0.0.1\nbroker_port: {broker.port}\n"
         f"health_check_port: {broker.health_port}\nexporter_port: {broker.metrics_port}\n"
     )
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    monkeypatch.setenv("PATH", str(warm_commands()), prepend=":")
     options = ("--config", "broker.yaml", "--expect", "my topics.json", "--json")
     steps = json.loads(run("inspect-db", "bootstrap-plan", str(old), *options))["steps"]
 

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from screen import shown
 from support.fixture_cases import as_ordinary_user, open_directory
+from support.warm_commands import warm_commands
 
 from cursus.catalogue import FINDINGS
 from cursus.findings import STEP_NAMES
@@ -35,13 +36,11 @@ LOST = ["bytes", "records", "first_offset", "last_offset"]
 
 
 def inspect(*words: object, **more: Any) -> subprocess.CompletedProcess[str]:
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
     return subprocess.run(
-        [sys.executable, "-m", "inspect_db", *map(os.fspath, words)],  # type: ignore[call-overload]
+        [warm_commands() / "inspect-db", *map(os.fspath, words)],  # type: ignore[call-overload]
         capture_output=True,
         text=True,
         encoding="utf-8",
-        env=environment,
         timeout=60,
         check=False,
         **more,

@@ -216,6 +216,7 @@ def replace(path: Path) -> None:
     other.rename(path)
 
 
+@pytest.mark.sample(every=4)
 @pytest.mark.parametrize("change", [grow, shrink, replace, Path.unlink])
 def test_evidence_that_changes_is_told(
     evidence: Path, tmp_path: Path, change: Callable[[Path], None]

@@ -363,6 +363,7 @@ def shared(target: Path) -> tuple[subprocess.Popen[str], list[int]]:
     return child, workers_of(child.pid)
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("to", ["all", "the first"])
 def test_interrupted_with_workers(number: signal.Signals, to: str, tmp_path: Path) -> None:
@@ -464,6 +465,7 @@ def chosen(log_dir: Path, which: str) -> Path:
     return logs[0 if which == "first segment" else -1]
 
 
+@pytest.mark.sample(every=7)
 @pytest.mark.parametrize("which", FILES)
 @pytest.mark.parametrize("change", CHANGES)
 def test_evidence_that_changes_is_said_to(

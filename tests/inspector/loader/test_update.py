@@ -116,6 +116,7 @@ CHANGES: tuple[Callable[[Path], None], ...] = (
 )
 
 
+@pytest.mark.sample(every=5)
 @pytest.mark.parametrize("which", [0, -1])
 @pytest.mark.parametrize("change", CHANGES)
 def test_after_one_change(change: Callable[[Path], None], which: int, tmp_path: Path) -> None:
@@ -153,6 +154,7 @@ def append_large(path: Path, size: int) -> None:
         log.write(codec.encode_frame(large))
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("size", [100, 1_200_000])
 def test_of_a_segment_that_grows_only_the_end_is_scanned(size: int, tmp_path: Path) -> None:
     """Again and again, over blocks of digests, with torn tails between, until it is closed."""
@@ -276,6 +278,7 @@ def an_internal_log(bench: Bench, chance: random.Random) -> None:
 EVENTS = (a_log, a_log, a_log, an_internal_log, another_file, a_new_topic, a_foreign_file)
 
 
+@pytest.mark.sample(every=5)
 @pytest.mark.parametrize(
     ("name", "seed"),
     [(NAME, 0), (NAME, 1), ("shop-killed", 0), *(("values-at-the-edge", n) for n in range(3))],
@@ -305,6 +308,7 @@ def test_without_a_database_it_is_a_full_build(tmp_path: Path) -> None:
     bench.agrees()
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
@@ -370,6 +374,7 @@ def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
     bench.agrees()
 
 
+@pytest.mark.sample(every=4)
 @pytest.mark.parametrize(
     "damage",
     [

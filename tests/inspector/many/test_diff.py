@@ -57,11 +57,10 @@ def change_last_payload_byte(log):
     return item.offset
 
 
+@pytest.mark.sample(every=5)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", help_.FIXTURES)
-def test_every_fixture_equals_its_copy(name, tmp_path, pytestconfig):
-    if name.startswith(("shop", "manifest-ten")) and not pytestconfig.getoption("--full-size"):
-        pytest.skip("a large fixture; --full-size includes it")
+def test_every_fixture_equals_its_copy(name, tmp_path):
     other = fixtures.materialise(help_.FIXTURES[name], tmp_path)
     for path in other.rglob("*"):
         os.utime(path, (1, 1), follow_symlinks=False)
@@ -72,6 +71,7 @@ def test_every_fixture_equals_its_copy(name, tmp_path, pytestconfig):
         assert (found.result, found.changes, found.not_compared) == ("equal", (), ())
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     ("name", "first", "line"),
     [
@@ -238,6 +238,7 @@ def test_other_files_count_and_links_are_not_followed(copy, tmp_path):
     assert not messages(diff(copy, other), "records", "topic")
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("path", [CLOSED, "orders", layout.JOURNAL, layout.INTERNAL_TOPIC])
 def test_what_cannot_be_read_is_neither_equal_nor_lost(path, open_directory):  # noqa: F811
     a, b = (shutil.copytree(help_.log_dir(HEALTHY), open_directory / name) for name in "ab")

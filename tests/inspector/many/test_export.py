@@ -60,10 +60,14 @@ def exact(columns, values):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*CAPTURES, *ODD])
-def test_duckdb_and_pandas_read_the_values_of_sqlite(name, tmp_path, capsys, pytestconfig):
-    if name not in SAMPLE and not pytestconfig.getoption("--full-size"):
-        pytest.skip("--full-size includes all captures")
+@pytest.mark.parametrize(
+    "name",
+    [
+        it if it in SAMPLE else pytest.param(it, marks=pytest.mark.full_size)
+        for it in (*CAPTURES, *ODD)
+    ],
+)
+def test_duckdb_and_pandas_read_the_values_of_sqlite(name, tmp_path, capsys):
     database, folder = tmp_path / "a.db", tmp_path / "exports"
     inspect_db.build(help_.log_dir(name), database, payload_bytes=40)
     assert said(capsys, "export", database, "-o", folder, "--broker", "007")[0] == 0

@@ -54,6 +54,7 @@ def link(path):
     path.symlink_to(path.rename(path.parents[1] / "moved"))
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     ("harm", "path", "table", "whole"),
     [
@@ -75,6 +76,7 @@ def test_damage_is_exported_with_a_note(harm, path, table, whole, log, tmp_path,
     assert f"the table {table} is incomplete for 1 broker" in query(capsys, folder, table)[2]
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     ("pattern", "table"),
     [
@@ -113,6 +115,7 @@ def test_unreadable_files_do_not_replace_an_export(pattern, table, open_director
     assert "Permission denied" in lacking(folder)[table]
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("path", ["orders", OFFSETS, CLOSED])
 def test_a_link_is_unreadable(path, log, tmp_path, capsys):
     folder, first = tmp_path / "out", tmp_path / "first"

@@ -190,7 +190,9 @@ ERRANDS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("packages", [None, NEXT], ids=["installed", "next"])
+@pytest.mark.parametrize(
+    "packages", [None, pytest.param(NEXT, marks=pytest.mark.full_size)], ids=["installed", "next"]
+)
 def test_three_clicks_lead_to_what_an_investigator_seeks(
     chromium: Browser, packages: Path | None
 ) -> None:

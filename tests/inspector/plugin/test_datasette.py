@@ -46,6 +46,7 @@ def test_the_plugin_is_found_by_its_entry_point(small: Site) -> None:
     assert found["cursus-storage"]["templates"]
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("table", sorted(schema_objects()))
 def test_every_table_is_shown_with_its_descriptions(small: Site, table: str) -> None:
     item = schema_objects()[table]
@@ -212,6 +213,7 @@ def test_a_replaced_database_is_noticed_without_threads(tmp_path: Path) -> None:
     assert "REFUSES" in own.page(home)
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("what", ["pipe", "directory", "nothing", "empty file"])
 def test_what_is_no_file_takes_the_place_of_a_database(what: str, tmp_path: Path) -> None:
     """Nobody waits for the other end of a pipe, and other databases are served on."""

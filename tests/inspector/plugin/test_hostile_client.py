@@ -337,6 +337,7 @@ def test_documents_keep_hostile_names_whole(forged: Site) -> None:
     assert len(groups & wanted) >= 5
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     "statement",
     [

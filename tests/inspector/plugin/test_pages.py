@@ -48,7 +48,7 @@ def case(name: str) -> dict[str, Any]:
 
 
 def home(name: str) -> str:
-    return f"/-/cursus/{name}"
+    return f"/-/cursus/{part(name)}"
 
 
 def part(value: str | bytes) -> str:
@@ -67,6 +67,7 @@ def own_links(page: str, name: str) -> set[str]:
 # -- every page of every fixture ------------------------------------------------------------
 
 
+@pytest.mark.sample(every=9)
 @pytest.mark.parametrize("name", list(help_.FIXTURES))
 def test_every_fixture(name: str) -> None:
     """Every page and query answers; the first page says what the case and the directory say."""
@@ -74,6 +75,15 @@ def test_every_fixture(name: str) -> None:
     every_query_answers(name)
     the_first_page_says_what_the_case_expects(name)
     verdict_and_counts_are_those_of_the_directory(name)
+
+
+def test_the_name_of_a_database_can_have_a_dot_that_is_not_encoded() -> None:
+    name = "written-by-0.2.0"
+    for page, twin in (("", "overview"), ("inventory", "inventory/page")):
+        text = site(name).page(f"/-/cursus/{name}/{page}")
+        assert f"/-/cursus/written-by-0~2E2~2E0/{twin}.json" in own_links(text, name)
+    every_page_answers(name)
+    every_query_answers(name)
 
 
 def every_page_answers(name: str) -> None:
@@ -104,7 +114,7 @@ def every_query_answers(name: str) -> None:
         if query.databases or "payloads" in query.needs:
             continue
         given = {p.name: GIVEN[p.name] for p in query.parameters if p.required}
-        response = own.get(f"/{name}/query-{query.name}.json", params=given)
+        response = own.get(f"/{part(name)}/query-{query.name}.json", params=given)
         assert response.status_code == 200, (query.name, response.text)
         direct = connection.execute(query.sql, query.bind(given))
         # JSON appends the deprecated columns of a query.
@@ -153,6 +163,7 @@ def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
     assert (cause and cause["code"]) == (plan.first_cause and plan.first_cause.code)
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", CAPTURES)
 def test_the_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
     reference = help_.ROOT / name / "inventory.json"

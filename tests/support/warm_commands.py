@@ -7,6 +7,7 @@ server forks a process that runs the command in the same way as the installed sc
 
 from __future__ import annotations
 
+import atexit
 import importlib
 import io
 import json
@@ -15,9 +16,10 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from threading import Thread
 
 #: The function ``main`` of each module is an installed script (``pyproject.toml``).
@@ -40,9 +42,12 @@ sys.exit(int(link.recv(3) or 1))
 """
 
 
-@contextmanager
-def warm_commands(folder: Path) -> Iterator[Path]:
-    """A folder with one script for each command, inside the block."""
+@cache
+def warm_commands() -> Path:
+    """A folder with one script for each command, until this process ends."""
+    stack = ExitStack()
+    atexit.register(stack.close)
+    folder = Path(stack.enter_context(TemporaryDirectory(prefix="cursus-bin-")))
     address = folder / "socket"
     for name, module in COMMANDS.items():
         script = folder / name
@@ -53,10 +58,10 @@ def warm_commands(folder: Path) -> Iterator[Path]:
     server = subprocess.Popen(
         [sys.executable, __file__, address], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
-    with server:
-        assert server.stdout is not None
-        assert server.stdout.readline() == b"ready\n"
-        yield folder
+    stack.enter_context(server)
+    assert server.stdout is not None
+    assert server.stdout.readline() == b"ready\n"
+    return folder
 
 
 def serve(address: str) -> None:

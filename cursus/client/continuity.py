@@ -15,12 +15,19 @@ Source: docs/spec/broker.md, section 8.4; docs/spec/README.md, decisions 71 and 
 
 from __future__ import annotations
 
+import asyncio
+from typing import Final
+
 from cursus.client import answers
 from cursus.client.batches import Fetched, Mark
 from cursus.client.client import Client
 from cursus.client.errors import Conflict, NotFound
 from cursus.client.subscription import Reading
 from cursus.wire.frame import Command
+
+#: The answer to every request while the topic is being deleted or truncated.
+PENDING: Final = "topic_lifecycle_pending"
+_PENDING_SECONDS: Final = 0.05
 
 
 def replaced(client: Client, topic: str) -> NotFound:
@@ -51,11 +58,21 @@ class Continuity:
         await self.check_topic()
 
     async def check_topic(self) -> None:
-        """Check only that the topic exists and has not been truncated."""
-        try:
-            epoch = (await self._client.topic(self._topic)).lifecycle_epoch
-        except NotFound as error:
-            raise replaced(self._client, self._topic) from error
+        """Check only that the topic exists and has not been truncated.
+
+        Waits for a deletion or truncation that has begun, because it can still fail.
+        """
+        loop, epoch = asyncio.get_running_loop(), None
+        deadline = loop.time() + self._client.timeout
+        while epoch is None:
+            try:
+                epoch = (await self._client.topic(self._topic)).lifecycle_epoch
+            except NotFound as error:
+                raise replaced(self._client, self._topic) from error
+            except Conflict as error:
+                if error.code != PENDING or loop.time() > deadline:
+                    raise
+                await asyncio.sleep(_PENDING_SECONDS)
         if self.epoch not in {None, epoch}:
             raise replaced(self._client, self._topic)
 

@@ -24,7 +24,7 @@ from cursus.client import answers
 from cursus.client.batches import Fetched
 from cursus.client.calls import Shared, sendable
 from cursus.client.client import Client
-from cursus.client.continuity import Continuity, replaced
+from cursus.client.continuity import PENDING, Continuity, replaced
 from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailable
 from cursus.client.link import Link
 from cursus.client.subscription import Reading
@@ -177,9 +177,12 @@ class Fetcher:
                 try:
                     found = await self._page(source, reading, offset)
                 except Conflict as error:
-                    if error.code != "OFFSET_OUT_OF_RANGE" or self._reset == "error":
+                    if error.code == PENDING:
+                        await self.continuity.check_topic()
+                    elif error.code != "OFFSET_OUT_OF_RANGE" or self._reset == "error":
                         raise
-                    self._reset_to(reading, error)
+                    else:
+                        self._reset_to(reading, error)
                     continue
                 except BrokerFailed:  # the broker has no error code for a log that is gone
                     await self.continuity.check_topic()

@@ -238,3 +238,19 @@ def test_a_member_warns_once_of_partitions_that_its_group_does_not_read(broker, 
     (warning,) = ours()
     assert "group g does not read partitions 1 to 2 of t" in warning
     assert "--from-group g" in warning
+
+
+@pytest.mark.parametrize("how", ["truncate", "delete"])
+@pytest.mark.parametrize("count", [0, 1])
+def test_a_poll_that_waits_during_the_removal_raises_the_same_error(served, how, count):
+    async def main():
+        async with connected(served, tls=served.tls) as client:
+            await fill(client, count, "old")
+            async with Consumer(client, "t") as consumer:
+                await until(lambda: consumer._readings[0].fetched == count)
+                await asyncio.sleep(0.1)  # usually, the next poll has now reached the broker
+                async with Client(served.address, tls=served.tls) as other:
+                    await (replace(other, how) if how == "truncate" else other.delete_topic("t"))
+                assert await values_before_error(consumer) in ([], [b"old"] * count)
+
+    run(main())

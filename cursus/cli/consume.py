@@ -12,6 +12,7 @@ import click
 
 from cursus.cli.completion import topic_names
 from cursus.cli.output import for_terminal, json_for_terminal, say, write
+from cursus.cli.signals import blocking, cancelled_by_signals
 from cursus.cli.target import Target, partitions_option, run, target_options
 from cursus.cli.typed import unescaped
 
@@ -170,7 +171,8 @@ def consume(
     """Print the records of a topic.
 
     Without --group, the broker stores no offsets for this command. On a terminal, long values are
-    shortened and control characters are escaped. A pipe or a file gets the exact bytes.
+    shortened and control characters are escaped. A pipe or a file gets the exact bytes. After
+    Ctrl-C, SIGTERM or SIGHUP, the command leaves its group, and with --commit commits first.
 
     \b
         cursus consume bills --until end
@@ -186,7 +188,7 @@ def consume(
         raise click.UsageError(text)
     shown = formatter(jsonl, template)
 
-    async def work(client: Client) -> None:
+    async def work(client: Client) -> int:
         from cursus.client import Consumer
 
         consumer = Consumer(
@@ -205,8 +207,10 @@ def consume(
         async with consumer:
             while left and (page := await consumer.page()) is not None:
                 records = page.records[:left]
-                write(b"".join(map(shown, records)))
+                with blocking():
+                    write(b"".join(map(shown, records)))
                 # Only records that were printed count as processed, and can be committed.
                 left -= sum(1 for _ in islice(page, len(records)))
+        return 0
 
-    run(target, work)
+    run(target, lambda client: cancelled_by_signals(work(client)))

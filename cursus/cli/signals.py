@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -10,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Final
 
 ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_GRACE_SECONDS: Final = 2.0
 
 
 def _handled(number: signal.Signals) -> bool:
@@ -57,6 +59,25 @@ async def cancelled_by_signals(work: Awaitable[int]) -> int:
             if task is None or not received or task.uncancel():
                 raise
             return exit_code(received[0])
+
+
+@contextmanager
+def blocking() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP end the process if the block keeps the event loop from handling them.
+
+    A write to a pipe that nobody reads never returns.
+    """
+    with ExitStack() as stack:
+
+        def end_soon(number: int, _frame: object) -> None:
+            signal.signal(number, signal.SIG_DFL)
+            timer = threading.Timer(_GRACE_SECONDS, os.kill, (os.getpid(), number))
+            stack.callback(timer.cancel)
+            timer.start()
+
+        for number in filter(_handled, (signal.SIGTERM, signal.SIGHUP)):
+            stack.callback(signal.signal, number, signal.signal(number, end_soon))
+        yield
 
 
 @contextmanager

@@ -255,7 +255,9 @@ def _write(data: bytes) -> None:
     if sys.stdout is None:
         raise BrokenPipeError("stdout is closed")
     sys.stdout.flush()
-    sys.stdout.buffer.write(data)
+    rest = memoryview(data)
+    while rest:  # with PYTHONUNBUFFERED, a signal can end a write after a part
+        rest = rest[sys.stdout.buffer.write(rest) :]
     sys.stdout.buffer.flush()
 
 

@@ -197,3 +197,25 @@ def test_a_closed_input_is_no_traceback(client):
     closing = ["sh", "-c", 'exec "$@" <&-', "sh", sys.executable, "-m", "cursus.cli.main"]
     done = subprocess.run([*closing, "produce", "t"], capture_output=True, check=False)
     assert (done.returncode, b"standard input is closed" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_after_a_signal_a_member_commits_and_leaves(client, cursus, number):
+    cursus("produce", "t", stdin=b"1\n2\n3\n")
+    with program("consume", "t", "--group", "g", "--commit") as process:
+        assert [process.stdout.readline() for _ in range(3)] == [b"1\n", b"2\n", b"3\n"]
+        process.send_signal(number)
+        assert process.wait(60) == 128 + number
+    assert client.committed("g", "t", 0) == 3
+    assert not client.group("g").members
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_sigterm_ends_a_member_whose_reader_has_stopped(client, cursus, unbuffered, monkeypatch):
+    monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
+    cursus("produce", "t", stdin=b"x" * (1 << 20) + b"\n")
+    with program("consume", "t", "--group", "g", "--commit") as process:
+        assert process.stdout.read(1) == b"x"
+        process.terminate()
+        assert process.wait(60) == -signal.SIGTERM
+    assert not client.committed("g", "t", 0)

@@ -5,6 +5,8 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 JOBS ?= 2
+# One more than the cores, because many tests wait for a process or a time-out.
+WORKERS ?= $(shell expr $(JOBS) + 1)
 
 .PHONY: setup demo browse test test-full quick test-deps lint docs fuzz incidents crash simulate soak survive bench dependencies clean
 
@@ -29,7 +31,7 @@ test: setup
 	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --target $(VENV)/next \
 		--disable-pip-version-check datasette==1.0a41 || rm -rf $(VENV)/next
 	@$(MAKE) --no-print-directory lint
-	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools) $(SIZE)
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools) $(SIZE)
 
 # Every case of the tests of which `make test` runs a sample.
 test-full:
@@ -37,7 +39,7 @@ test-full:
 
 # The tests that are not marked as slow; one to two minutes.
 quick: setup
-	@$(BIN)/python -m pytest -n $(JOBS) --dist worksteal -m 'not slow'
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m 'not slow'
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
 # Chromium walks through the pages, and promtool checks the alert rules. Without them, `make test`

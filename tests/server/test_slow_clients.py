@@ -120,7 +120,7 @@ def test_consumers_that_never_read_stay_within_the_limit(
         assert budget.bytes < 30 * MIB
         (record,) = decode_batch(client.ask("CONSUME", **FETCH)).records
         assert len(record.payload) == 9 * MIB
-        assert tally.too_slow["answer"]
+        wait_for(lambda: tally.too_slow["answer"])  # our fetch may have overtaken the last of them
         stack.close()
         wait_for(lambda: not budget.bytes)
 

@@ -37,7 +37,7 @@ test: setup
 test-full:
 	@$(MAKE) --no-print-directory test SIZE=--full-size
 
-# The tests that are not marked as slow; one to two minutes.
+# The tests that are not marked as slow; about a minute.
 quick: setup
 	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m 'not slow'
 

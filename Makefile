@@ -66,7 +66,8 @@ docs: setup
 fuzz: setup
 	@$(BIN)/python -m pytest tests/contradictions/test_contradictions.py -n $(JOBS) \
 		--contradictions $(or $(CONTRADICTIONS),100000)
-	@$(BIN)/python -m pytest tests/evidence/test_hostile.py -n $(JOBS) --fuzz-mutations 1000000
+	@$(BIN)/python -m pytest tests/evidence/test_hostile.py -n $(JOBS) --full-size \
+		--fuzz-mutations 1000000
 	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspector/test_questions.py \
 		tests/inspector/many -n $(JOBS) --full-size --accidents 500
 

@@ -9,10 +9,11 @@ import tempfile
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from inspect_db import fixtures
+from inspect_db import fixtures, sql_scripts
 
 ROOT = Path(__file__).resolve().parents[2] / "fixtures"
 FIXTURES = fixtures.find(ROOT)
@@ -50,6 +51,9 @@ def as_ordinary_user(check: Callable[[], list[str]]) -> list[str]:
     child = os.fork()
     if child == 0:
         try:
+            # A folder above the checkout may be closed to others. A relative path avoids it.
+            os.chdir(Path(sql_scripts.__file__).parents[1])
+            sql_scripts.resources = SimpleNamespace(files=Path)
             os.setgroups([])
             os.setgid(NOBODY)
             os.setuid(NOBODY)

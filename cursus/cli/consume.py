@@ -138,7 +138,11 @@ async def _group_start(
     help="First offset: earliest (the default), latest, a number, or -N for the last N records. "
     "A new group can start at earliest or latest, and commits this position.",
 )
-@click.option("--until", type=click.Choice(["end"]), help="Stop at the current end of the log.")
+@click.option(
+    "--until",
+    type=click.Choice(["end"]),
+    help="Stop at the current end of the log. With --group: of this member's partitions.",
+)
 @click.option("--count", type=click.IntRange(0), help="Stop after this number of records.")
 @partitions_option
 @click.option("--group", help="Join this group and start at its committed offsets.")

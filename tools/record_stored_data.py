@@ -2,15 +2,17 @@
 
     python tools/record_stored_data.py VERSION
 
-The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage and
-the expectations go to ``tests/released/VERSION``, and the databases of a new schema to
-``tests/released/databases``. Then replace the three texts in ``case.json`` that begin with DRAFT.
+The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage,
+the expectations and an export go to ``tests/released/VERSION``, and the databases of a new schema
+to ``tests/released/databases``. Then replace the three texts in ``case.json`` that begin with
+DRAFT.
 """
 
 from __future__ import annotations
 
 import json
 import lzma
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -95,8 +97,10 @@ def main(version: str) -> None:
             ["fixture", "new", "logs", f"written-by-{version}", "--into", ROOT / "fixtures"],
             ["salvage", "logs", "--topic", "parcels", "-o", kept / "salvage"],
             ["bootstrap-plan", "logs", "--expect", kept / "expectations.json"],
+            ["export", "logs", "-o", "exports", "--broker", "node1", "--payload-bytes", "16"],
         ):
             subprocess.run([sys.executable, "-m", "inspect_db", *words], cwd=scratch, check=True)
+        shutil.make_archive(str(kept / "exports"), "xztar", scratch, "exports")
     databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"
     if not databases.exists():
         databases.mkdir()

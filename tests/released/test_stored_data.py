@@ -3,8 +3,10 @@
 The tests of all fixtures hold each ``fixtures/written-by-*`` to its ``case.json``.
 """
 
+import json
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -100,6 +102,22 @@ def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path
         assert parcels(runtime.storage) == PARCELS
         assert ("readers" in runtime.storage.groups) == (expect or not only_records)
         assert ("carts" in runtime.storage.topics) == expect
+
+
+@releases_with("exports.tar.xz")
+def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
+    with tarfile.open(HERE / release / "exports.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    program, exports = Path(sys.executable).with_name("inspect-db"), tmp_path / "exports"
+    log_dir = fixtures.materialise(written_by(release), tmp_path / "again")
+    subprocess.run([program, "export", log_dir, "-o", exports, "--broker", "node2"], check=True)
+    sql = """select broker, count(*) as records, max(unread) as unread
+        from records join committed_offsets using (broker, topic, partition)
+        group by 1 order by 1"""
+    command = [program, "fleet", "query", exports, "--json", "--sql", sql]
+    assert json.loads(subprocess.run(command, capture_output=True, check=True).stdout) == [
+        {"broker": broker, "records": 4, "unread": 1} for broker in ("node1", "node2")
+    ]
 
 
 @releases_with("profiles.yaml")

@@ -1,0 +1,19 @@
+"""The log directories that older releases wrote, and their ground truth (fixtures/older)."""
+
+import json
+import subprocess
+from pathlib import Path
+
+OLDER = Path(__file__).parents[2] / "fixtures" / "older"
+NAMES = sorted(path.parent.name for path in OLDER.glob("*/truth.json"))
+
+
+def truth(name):
+    return json.loads((OLDER / name / "truth.json").read_text("utf-8"))
+
+
+def unpacked(name, into):
+    """Return the path of a new copy. `tar` keeps the holes of the index files."""
+    into.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-xf", OLDER / name / "logs.tar.xz", "-C", into], check=True)
+    return into / "logs"

@@ -18,6 +18,7 @@ docs/spec/README.md, decisions 35, 41, 50, 54, 59 and 72.
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
@@ -31,7 +32,9 @@ from cursus.broker.topics import Topics
 from cursus.broker.transactions import Transactions
 from cursus.formats import control_marker
 from cursus.formats import transaction_journal as tj
+from cursus.formats.display import safe_text
 from cursus.formats.record import MAX_TEXT
+from cursus.formats.terminal import counted
 from cursus.formats.timestamps import MomentClock
 from cursus.formats.transaction_journal import Message, StagedOffset, StagedRecord, Transaction
 from cursus.replay.changes.storage_state import raised
@@ -47,6 +50,7 @@ PRODUCER_PREFIX: Final = "txn-"
 #: Bytes of a frame that are kept free of records and offsets. They are enough for the other members
 #: in every later state, so a full transaction can still be committed or aborted.
 _FRAME_RESERVE: Final = 6 * MAX_ID_BYTES + 1024
+_logger = logging.getLogger(__name__)
 
 
 class Owner(NamedTuple):
@@ -112,6 +116,9 @@ class Coordinator:
         self._groups = groups
         self._clock = clock
         self._staged: dict[str, _Staged] = {}
+        #: The epoch and the time-out of IDs that were aborted after it. The journal has no member
+        #: for the reason of an abort, so a restart forgets it.
+        self._timeouts: dict[str, tuple[int, int]] = {}
 
     # -- current state ---------------------------------------------------------------------
 
@@ -140,10 +147,23 @@ class Coordinator:
             )
         return state
 
+    def exceeded_timeout_ms(self, transactional_id: str) -> int | None:
+        """Return the time-out if the latest state of an ID is an abort because of it.
+
+        The result is ``None`` for any other state, and for aborts before the broker started.
+        """
+        state = self._journal.latest(transactional_id)
+        epoch, timeout_ms = self._timeouts.get(transactional_id, (None, None))
+        aborted = state is not None and state.state == "aborted" and not state.expired
+        return timeout_ms if state is not None and aborted and state.epoch == epoch else None
+
     def _open(self, owner: Owner) -> Transaction:
         state = self.owned(owner)
         if state.state != "open":
-            raise StoreError("transaction_not_open", f"transaction {owner.id} is {state.state}")
+            text = f"transaction {owner.id} is {state.state}"
+            if timeout_ms := self.exceeded_timeout_ms(owner.id):
+                text += f", because {timeout_reason(timeout_ms)}"
+            raise StoreError("transaction_not_open", text)
         return state
 
     def _next(self, state: Transaction, /, **values: Any) -> Transaction:
@@ -285,6 +305,7 @@ class Coordinator:
         """Abort an open transaction. The logs have none of its records, so they need no marker."""
         self._journal.add(self._next(self._open(owner), state="aborted"))
         self._staged.pop(owner.id, None)
+        self._timeouts.pop(owner.id, None)  # the write of an earlier abort has failed
 
     def decide(self, owner: Owner) -> None:
         """Decide to commit an open transaction. After a refusal, the transaction is still open.
@@ -304,12 +325,27 @@ class Coordinator:
             for state in self._journal.unfinished()
             if state.state == "open" and state.created_at < begun_before
         ]
+        self._timeouts = {n: t for n, t in self._timeouts.items() if self.exceeded_timeout_ms(n)}
         for state in overdue:
             self.abort(Owner(state.id, state.producer, state.epoch))
+            self._timeouts[state.id] = (state.epoch, timeout_ms)
         if overdue:
             await self._journal.decided(overdue[-1].id)
+        for state in overdue:
+            _logger.warning(
+                'aborted transaction "%s" (epoch %d, %s), because %s',
+                safe_text(state.id),
+                state.epoch,
+                counted(len(state.messages), "record"),
+                timeout_reason(timeout_ms),
+            )
         self.timed_out += len(overdue)
         return len(overdue)
+
+
+def timeout_reason(timeout_ms: int) -> str:
+    """Say why the broker aborted a transaction. The text continues a sentence after "because"."""
+    return f"it was open for longer than its time-out of {timeout_ms} ms (transaction_timeout_ms)"
 
 
 def _require_room(records: int, record_bytes: int, offsets: Sequence[StagedOffset]) -> None:

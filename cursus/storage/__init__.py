@@ -1,1 +1,1 @@
-"""The storage engine."""
+"""The files of a log directory as the storage engine writes them: logs, journal and manifest."""

@@ -1,0 +1,46 @@
+"""The English phrases by which clients recognise some refusals.
+
+The protocol has one error code for most failures of a command, and the cause is only in the text.
+So the broker builds these texts here, and the client recognises them here. Released clients search
+for the same phrases, so they must never change.
+
+Source: docs/spec/README.md, decision 78.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+# -- the message of a refused PUBLISH --------------------------------------------------------
+
+STALE_EPOCH: Final = "stale_producer_epoch"
+SEQUENCE_GAP: Final = "idempotency gap"
+SEQUENCE_ERROR: Final = "idempotency error"
+#: The broker does not know the producer, or has forgotten it.
+FIRST_SEQUENCE: Final = "must have seqNum 1"
+
+
+def wants_new_epoch(message: str) -> bool:
+    """Does the broker have no state for the producer, or another epoch or sequence number?"""
+    return any(phrase in message for phrase in (STALE_EPOCH, SEQUENCE_GAP, SEQUENCE_ERROR))
+
+
+# -- the field ``reason`` of a refused request about a transaction ---------------------------
+
+PRODUCER_FENCED: Final = "producer fenced"
+STILL_COMMITTING: Final = "is committing, and the commit is not finished"
+TRANSACTION_LIMIT: Final = "a transaction can have at most"
+NOT_UTF8: Final = "is not valid UTF-8"
+TOO_LONG: Final = "has more than"
+_INVALID: Final = re.compile(rf"{TRANSACTION_LIMIT}|the [\w ]+ ({NOT_UTF8}|{TOO_LONG} \d+ bytes)")
+
+
+def not_open(transactional_id: str, state: str) -> str:
+    """Return the reason for a request that needs an open transaction."""
+    return f"transaction {transactional_id} is {state}"
+
+
+def is_invalid(reason: str) -> bool:
+    """Is the request wrong, although the error code blames the broker?"""
+    return _INVALID.match(reason) is not None

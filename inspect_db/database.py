@@ -33,9 +33,9 @@ from inspect_db.values import from_name
 #: ``pragma application_id`` of every database ("CURS").
 APPLICATION_ID: Final = 0x43555253
 #: ``pragma user_version``: the version of the whole schema.
-SCHEMA_VERSION: Final = 5
+SCHEMA_VERSION: Final = 6
 #: The schema versions of all releases.
-READABLE_VERSIONS: Final = (2, 4, SCHEMA_VERSION)
+READABLE_VERSIONS: Final = (2, 4, 5, SCHEMA_VERSION)
 NO_TEMPORARY_SPACE: Final = (
     "no space left for temporary files; set TMPDIR to a directory with more space"
 )
@@ -187,7 +187,7 @@ def _checked_version(path: str) -> int:
         ) from None
     if version not in READABLE_VERSIONS:
         where = built_from(path) or "LOG_DIR"
-        older = " and ".join(map(str, READABLE_VERSIONS[:-1]))
+        older = ", ".join(map(str, READABLE_VERSIONS[:-1]))
         raise DatabaseFileError(
             f"{path} has schema version {version}, this release reads {SCHEMA_VERSION} "
             f"(and the older {older}); use the release that made it, or "

@@ -30,7 +30,8 @@ def _from_4(copy: apsw.Connection) -> None:
     copy.execute(script("compat", "from_4.sql"))
 
 
-#: The step that leaves each released schema. Schemas 1 and 3 were never released.
+#: The step that leaves each released schema. Schemas 1 and 3 were never released, and schema 5
+#: needs no step, because schema 6 only adds to it.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {2: _from_2, 4: _from_4}
 
 
@@ -46,7 +47,11 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     copy.pragma("legacy_alter_table", True)
     copy.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     copy.execute("begin")
-    for name in _objects(copy, "view").keys() & {*tables, *views}:
+    ours = _objects(copy, "view").keys() & {*tables, *views}
+    for name in ours:
+        # A table that a user has dropped is an error. Below, it would come back empty.
+        copy.execute(f"select * from {name} limit 0")
+    for name in ours:
         copy.execute(f"drop view {name}")
     for older, step in _STEPS.items():
         if older >= version:

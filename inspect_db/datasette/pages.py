@@ -154,7 +154,7 @@ def _orphan_report(page: Page) -> Any:
 def _groups(page: Page) -> Any:
     found = groups.GROUPS.read(page.rows, page.choice)
     more = {"recovered": recovered(page.rows), "later_records": later.count(page.rows)}
-    return page.answer("groups.html", found | more)
+    return page.answer("groups.html", found | more | {"historical": groups.historical(page.rows)})
 
 
 def _group(page: Page) -> Any:

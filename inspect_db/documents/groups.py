@@ -96,16 +96,16 @@ def group(rows: Rows, name: SqlName) -> Object | None:
     )
     lives = _lives(rows, name)
     snapshots = total(rows, "select count(*) from snapshots where group_name = ?", (name,))
-    historical = if_known(
+    old = if_known(
         lambda: objects(
             rows,
-            "select topic, partition, committed_offset from historical_offsets "
+            "select topic, partition, committed_offset, unread from historical_offsets "
             f"where group_name = ? order by topic, partition limit {LINES}",
             (name,),
         )
     )
     newer = later.of_group(rows, name)
-    if state is None and not lives and not snapshots and not historical and not newer:
+    if state is None and not lives and not snapshots and not old and not newer:
         return None
     unknown = dict.fromkeys(("topic", "partition_count", "epoch", "next_epoch"))
     lost = losses(rows, name)
@@ -124,10 +124,22 @@ def group(rows: Rows, name: SqlName) -> Object | None:
         "timeline": timeline(rows, name, lost["losses"]),
         "epochs": _epochs(rows, name, lives),
         "revisions_total": snapshots,
-        "historical_offsets": historical,
+        "historical_offsets": old,
         "later_records": newer,
         **findings_where(rows, _OF_GROUP, (name, name)),
     }
+
+
+def historical(rows: Rows) -> list[Object] | None:
+    """The groups that only an older release knew, with the lag that they had."""
+    return if_known(
+        lambda: objects(
+            rows,
+            "select group_name, topic, sum(unread) as unread from historical_offsets "
+            "where group_name not in (select group_name from consumer_groups) "
+            f"group by group_name, topic order by unread desc, group_name limit {LINES}",
+        )
+    )
 
 
 _OF_GROUP: Final = (

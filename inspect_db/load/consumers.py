@@ -81,12 +81,7 @@ def load_consumers(
     writer.insert(
         "historical_offsets",
         (
-            {
-                "group_name": group,
-                "topic": topic,
-                "partition": partition,
-                "committed_offset": offset,
-            }
+            {"group_name": group, **_compared(topic, partition, offset, logs.offsets)}
             for (group, topic, partition), offset in sorted(result.historical.items())
         ),
     )
@@ -260,22 +255,30 @@ def _committed(
     """Compare the committed offsets of live groups with the logs."""
     written = result.snapshots.committed_at
     for group, topic, partition, offset in _offsets(result.groups.values()):
-        log = offsets.get((topic, partition), NO_LOG)
         yield {
             "group_name": group.name,
-            "topic": topic,
-            "partition": partition,
-            "committed_offset": offset,
+            **_compared(topic, partition, offset, offsets),
             "epoch": group.epoch,
             "revision": group.revisions[topic],
             "committed_at": written.get((group.name, topic)),
             "disputed": (group.name, topic) in two_histories,
-            "place": log.place(offset),
-            "unread": log.unread(offset),
-            "unreachable": log.unreachable(offset),
-            "log_start": log.base,
-            "log_end": None if log.base is None else log.log_end,
+            "log_start": offsets.get((topic, partition), NO_LOG).base,
         }
+
+
+def _compared(
+    topic: str, partition: int, offset: int, offsets: Mapping[PartitionKey, PartitionOffsets]
+) -> Row:
+    log = offsets.get((topic, partition), NO_LOG)
+    return {
+        "topic": topic,
+        "partition": partition,
+        "committed_offset": offset,
+        "place": log.place(offset),
+        "unread": log.unread(offset),
+        "unreachable": log.unreachable(offset),
+        "log_end": None if log.base is None else log.log_end,
+    }
 
 
 def _offsets(groups: Iterable[GroupState]) -> Iterator[tuple[GroupState, str, int, int]]:

@@ -6,7 +6,32 @@
 --   file. If `place` is `beyond_end`, the committed offset is after the end of the log. The group
 --   will then miss all new records until the log reaches the committed offset. A partition
 --   for which the group has never committed has no `committed_offset`, and all its records count.
+--   If `historical` is 1, the row is the lag under an older release. No current broker uses that
+--   offset.
 -- parameter group: Name of the group; all groups if omitted.
+with old as (
+    select *
+    from historical_offsets
+    where group_name not in (select group_name from consumer_groups)
+),
+lags as (
+    select group_name, topic, partition, committed_offset, place, unread, unreachable, log_end,
+        committed_at, disputed, 0 as historical
+    from group_partitions
+    union all
+    select group_name, topic, partition, committed_offset, place, unread, unreachable, log_end,
+        null, 0, 1
+    from old
+    union all
+    select g.group_name, p.topic, p.partition, null, 'in_log', p.data_records,
+        p.unreachable_data_records, p.log_end, null, 0, 1
+    from (select distinct group_name, topic from old) as g
+    cross join partitions as p on p.topic = g.topic and p.base_offset is not null
+    where not exists (
+        select 1 from historical_offsets as h
+        where (h.group_name, h.topic, h.partition) = (g.group_name, p.topic, p.partition)
+    )
+)
 select
     group_name,
     topic,
@@ -17,8 +42,9 @@ select
     unreachable,
     log_end,
     committed_at,
-    disputed
-from group_partitions
+    disputed,
+    historical
+from lags
 where :group is null
    or group_name = :group
 order by unread desc, group_name, topic, partition

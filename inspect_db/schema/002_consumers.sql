@@ -250,6 +250,10 @@ create table historical_offsets ( -- Highest committed offsets in records that o
     partition any not null, -- Number of the partition.
     committed_offset any not null, -- Highest committed offset that was found.
     item_offset any as (committed_offset), -- Deprecated: use `committed_offset`.
+    place text, -- Where the offset is: `in_log`, `below_start`, `beyond_end`, or `no_log` (the partition has no live segment). This and the next columns are null in a database of 0.2.0 or earlier.
+    unread integer, -- Number of reachable records that the group had not read yet. Control records are not counted.
+    unreachable integer, -- Number of unreachable records that the group had not read yet. Control records are not counted.
+    log_end any, -- Offset after the last reachable record; null if there is no live segment.
     primary key (group_name, topic, partition)
 ) strict, without rowid;
 

@@ -265,6 +265,8 @@ def _in_topic(topic: str, name: str, *, directory: bool) -> Name:
         match = pattern.fullmatch(name)
         if match:
             numbers = [int(group) for group in match.groups()]
+            if kind is FileKind.NONCANONICAL_LOG and (numbered := numbered_segment(name)):
+                numbers = [numbered[0]]
             return Name(kind, topic, *numbers)
     return Name(FileKind.UNKNOWN, topic)
 
@@ -326,6 +328,30 @@ def persisted_partition(name: str) -> str | None:
     """
     match = _PERSISTED_LOG.fullmatch(name)
     return match[1] if match else None
+
+
+_NUMBERED_LOG: Final = re.compile(rf"partition_{_N}_segment_(0|[1-9][0-9]{{0,17}})\.log")
+_EARLIEST_LOG: Final = re.compile(rf"partition_{_N}_[0-9]{{5}}\.log")
+
+
+def numbered_segment(path: str) -> tuple[int, int] | None:
+    """Return the partition and the number in the name of a log from before 20 January 2026.
+
+    The number counts segments from 0. It is not an offset. For any other name, the result is
+    ``None``. Source: docs/spec/older-generations.md.
+    """
+    match = _NUMBERED_LOG.fullmatch(path.rpartition("/")[2])
+    return (int(match[1]), int(match[2])) if match and int(match[1]) <= MAX_PARTITION else None
+
+
+def is_earliest_log(path: str) -> bool:
+    """Check whether a log has a name from before 12 November 2025. Such logs are not decoded."""
+    return _EARLIEST_LOG.fullmatch(path.rpartition("/")[2]) is not None
+
+
+def numbered_log(partition: int, number: int) -> str:
+    """Return the name that :func:`numbered_segment` parses."""
+    return f"partition_{partition}_segment_{number}.log"
 
 
 def marker_size(name: str, log_name: str) -> int | None:

@@ -363,7 +363,7 @@ class Scan:
         end = self.after_damage.walk_other_generations(position, self.topic, self.ref.partition)
         self.after_damage.search(end)
         lost = self._place(None).lost
-        old = generation == "unversioned"
+        old = generation in {"unversioned", "A"}
         self._later_formats.add((generation, decoded))
         self.findings.add(
             "unsupported_record_format",

@@ -62,6 +62,7 @@ FORMS: Final = {
     "payload_digest": _TEXT,
     "append_time_ms": _U64_FORM,
     "checksum": _U32_FORM,
+    "envelope_length": _U32_FORM,
 }
 #: Names of the fields with values of variable length.
 VALUES: Final = tuple(name for name, form in FIELDS.items() if form.value)

@@ -2,9 +2,9 @@
 
 ::
 
-    unversioned   no magic, fields 2 to 8 of ``CDM2``, then optional groups of fields
-    CDM3 to CDM6  see ``later_records``
-    CDM7 to CDM9  recognised, but not decoded
+    A, unversioned  see ``record_older``; layout B is reported as unversioned
+    CDM3 to CDM6    see ``later_records``
+    CDM7 to CDM9    recognised, but not decoded
 
 The inspector shows these records, but they never change the state of a broker.
 
@@ -17,25 +17,19 @@ from dataclasses import dataclass
 from typing import Final, Literal, cast
 
 from cursus.findings import FormatError
-from cursus.formats import later_records
+from cursus.formats import later_records, record_older
 from cursus.formats.later_records import IDS, ExtendedRecord, crc32c
 from cursus.formats.record import MAGIC, Record, decode, unsupported
 from cursus.formats.record_fields import FIELDS, FieldReader
 
 __all__ = ["ForeignRecord", "Generation", "crc32c", "decode_any"]
 
-Generation = Literal["CDM2", "CDM3", "CDM4", "CDM5", "CDM6", "CDM7", "CDM8", "CDM9", "unversioned"]
+Generation = Literal[
+    "CDM2", "CDM3", "CDM4", "CDM5", "CDM6", "CDM7", "CDM8", "CDM9", "unversioned", "A"
+]
 
-#: The fields that every unversioned record has, and the optional groups of fields after them.
+#: The fields that every unversioned record has.
 _HEAD: Final = tuple(FIELDS)[:7]
-_TAILS: Final = (
-    ("event_type", "schema_version", "aggregate_version", "metadata"),
-    ("key",),
-    ("transactional_id", "transaction_state", "transaction_marker"),
-    ("control_type", "control_version", "control_coordinator_epoch"),
-    ("control_key", "control_value"),
-    IDS,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +55,14 @@ def decode_any(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
     ``topic`` and ``partition`` are from the path of the file. An unversioned record is recognised
     only if it contains the same topic and partition. Raises :class:`FormatError`. The code is
     ``record_checksum_mismatch`` for a wrong checksum, ``unsupported_record_format`` for an unknown
-    format, or one of the codes of :func:`decode`.
+    format, or one of the codes of :func:`decode`. A record in layout A gets the offset 0.
     """
     magic = data[:4]
     reader = _GENERATIONS.get(magic)
     if reader is not None:
         return reader(data)
+    if found := record_older.decode(data, topic, partition, (record_older.A,)):
+        return ForeignRecord("A", found[1])
     return _decode_unversioned(data, topic, partition)
 
 
@@ -121,7 +117,7 @@ def _decode_unversioned(data: bytes, topic: bytes, partition: int) -> ForeignRec
         values = reader.read(_HEAD)
         # A group exists only if all earlier groups exist. Old builds ignored bytes after the last
         # group.
-        for tail in _TAILS:
+        for tail in record_older.GROUPS:
             if reader.left >= (2 if tail == ("key",) else 1):
                 values |= reader.read(tail)
     except FormatError:

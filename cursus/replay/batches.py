@@ -23,11 +23,17 @@ from cursus.replay.replay_rows import (
 class Batch:
     """Consecutive decoded records of one segment. Implements ``RecordBatch``."""
 
-    __slots__ = ("_records", "reachable", "segment")
+    __slots__ = ("_records", "estimated", "reachable", "segment")
 
     def __init__(
-        self, segment: SegmentRef, records: Sequence[ScannedRecord], *, reachable: bool
+        self,
+        segment: SegmentRef,
+        records: Sequence[ScannedRecord],
+        *,
+        reachable: bool,
+        estimated: bool = False,
     ) -> None:
+        self.estimated = estimated
         self.segment = segment
         self.reachable = reachable
         self._records = records
@@ -71,9 +77,17 @@ class Batch:
 class ColumnBatch:
     """Consecutive records of one segment as columns. Implements ``RecordBatch``."""
 
-    __slots__ = ("_columns", "reachable", "segment")
+    __slots__ = ("_columns", "estimated", "reachable", "segment")
 
-    def __init__(self, segment: SegmentRef, columns: RecordColumns, *, reachable: bool) -> None:
+    def __init__(
+        self,
+        segment: SegmentRef,
+        columns: RecordColumns,
+        *,
+        reachable: bool,
+        estimated: bool = False,
+    ) -> None:
+        self.estimated = estimated
         self.segment = segment
         self.reachable = reachable
         self._columns = columns

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import ClassVar, Literal, Protocol
 
 from cursus.findings import Finding
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record_columns import RecordColumns
+from cursus.formats.record_older import OlderLayout
 from cursus.layout import FileKind
 from cursus.replay.replay_rows import (
     NO_EVENTS,
@@ -146,7 +147,11 @@ class SegmentRef:
     ``gaps_allowed`` is True if the segment is not active and has a valid compaction marker for its
     current size. ``internal`` is True for the segments of ``__consumer_offsets``. ``following`` is
     the base offset of the next segment, or ``None``. With ``later_formats``, a scan continues
-    through the valid records of later releases. Otherwise it ends there, as this broker does.
+    through the valid records of other releases. Otherwise it ends there, as this broker does.
+
+    ``number`` is set if the name has a segment number, as in older releases. The survey then counts
+    the earlier records to get ``base``. ``estimated`` means that some of them are lost, so that
+    ``base`` is only a lower bound.
     """
 
     path: str
@@ -161,6 +166,8 @@ class SegmentRef:
     in_use: bool | None = None
     following: int | None = None
     later_formats: bool = False
+    number: int | None = None
+    estimated: bool = False
 
 
 class RecordBatch(Protocol):
@@ -176,6 +183,10 @@ class RecordBatch(Protocol):
 
     @property
     def reachable(self) -> bool: ...
+
+    @property
+    def estimated(self) -> bool:
+        """Are the offsets only lower bounds? This is so in layout A after a loss."""
 
     def __len__(self) -> int: ...
 
@@ -208,6 +219,7 @@ class RowBatch:
     transactions: tuple[TransactionRow, ...] = ()
     producers: ProducerRuns = NO_PRODUCERS
     aggregates: AggregateEvents = NO_EVENTS
+    estimated: ClassVar[bool] = False
 
     def __len__(self) -> int:
         return self.count
@@ -283,6 +295,11 @@ class SegmentScan:
 
     ``expected_next`` is the offset of the next record. For an empty segment, it is the base offset.
     ``index`` is the result of comparing the index with the log, or ``None`` if there is no index.
+
+    ``layouts`` lists the older record layouts in the file. Older brokers wrote records out of
+    order. So in such a file, ``first_offset`` and ``last_offset`` are the lowest and the highest
+    offset, and ``ranges`` has the first and last offset of each run of offsets, in ascending order.
+    Ranges overlap if an offset is repeated. Only the check of the partition judges them.
     """
 
     segment: SegmentRef
@@ -295,3 +312,5 @@ class SegmentScan:
     findings: tuple[Finding, ...]
     unreachable: tuple[UnreachableRun, ...] = ()
     index: IndexMatch | None = None
+    layouts: tuple[OlderLayout, ...] = ()
+    ranges: tuple[tuple[int, int], ...] = ()

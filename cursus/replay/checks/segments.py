@@ -18,6 +18,7 @@ from itertools import pairwise
 from cursus import layout
 from cursus.findings import Finding, Lost, Step, finding
 from cursus.formats.compaction_marker import follows
+from cursus.formats.record_older import OlderLayout
 from cursus.formats.terminal import spanned
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.scan import SegmentReport
@@ -55,6 +56,12 @@ class CheckedLog:
     def active(self) -> SegmentScan | None:
         """The active segment, or ``None`` if the partition has no segments."""
         return self.segments[-1] if self.segments else None
+
+    @property
+    def layouts(self) -> tuple[OlderLayout, ...]:
+        """The record layouts of older releases in all segments, from old to new."""
+        scans = (*self.segments, *self.deleted)
+        return tuple(sorted({item for scan in scans for item in scan.layouts}))
 
     @property
     def gap(self) -> Finding | None:

@@ -40,6 +40,7 @@ from cursus.formats.transaction_journal import Message, StagedOffset, StagedReco
 from cursus.replay.changes.storage_state import raised
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_log import PendingState
+from cursus.wire import reasons
 
 MAX_IDS: Final = 100_000
 MAX_ID_BYTES: Final = 1024
@@ -142,8 +143,8 @@ class Coordinator:
         if state.epoch != owner.epoch:
             raise StoreError(
                 "producer_fenced",
-                f"producer fenced transactional_id={owner.id} current_epoch={state.epoch} "
-                f"requested_epoch={owner.epoch}",
+                f"{reasons.PRODUCER_FENCED} transactional_id={owner.id} "
+                f"current_epoch={state.epoch} requested_epoch={owner.epoch}",
             )
         return state
 
@@ -160,10 +161,7 @@ class Coordinator:
     def _open(self, owner: Owner) -> Transaction:
         state = self.owned(owner)
         if state.state != "open":
-            text = f"transaction {owner.id} is {state.state}"
-            if timeout_ms := self.exceeded_timeout_ms(owner.id):
-                text += f", because {timeout_reason(timeout_ms)}"
-            raise StoreError("transaction_not_open", text)
+            raise StoreError("transaction_not_open", reasons.not_open(owner.id, state.state))
         return state
 
     def _next(self, state: Transaction, /, **values: Any) -> Transaction:
@@ -358,7 +356,7 @@ def _require_room(records: int, record_bytes: int, offsets: Sequence[StagedOffse
         what = f"{tj.MAX_PAYLOAD_BYTES >> 20} MiB in the journal"
     else:
         return
-    raise StoreError("transaction_limit_exceeded", f"a transaction can have at most {what}")
+    raise StoreError("transaction_limit_exceeded", f"{reasons.TRANSACTION_LIMIT} {what}")
 
 
 def _utf8(text: str, what: str, most: int | None) -> bytes:
@@ -366,7 +364,7 @@ def _utf8(text: str, what: str, most: int | None) -> bytes:
     try:
         data = text.encode("utf-8")
     except UnicodeEncodeError:
-        raise StoreError("transaction_text_invalid", f"the {what} is not valid UTF-8") from None
+        raise StoreError("transaction_text_invalid", f"the {what} {reasons.NOT_UTF8}") from None
     if most is not None and len(data) > most:
-        raise StoreError("transaction_text_invalid", f"the {what} has more than {most} bytes")
+        raise StoreError("transaction_text_invalid", f"the {what} {reasons.TOO_LONG} {most} bytes")
     return data

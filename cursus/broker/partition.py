@@ -160,6 +160,7 @@ class Partition:
         with self.log.using_reserve():
             end = self.log.add(records)
         self.producers.added(records, first, active=True)
+        self.visibility.forget_markers(self.log.log_start)
         self.visibility.added(records, first)
         return self._added(records, first, end)
 

@@ -21,6 +21,7 @@ from cursus.formats.record import Record
 from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.checks.idempotence import Idempotence, rejected
 from cursus.storage.errors import WriteRefusedError
+from cursus.wire import reasons
 from cursus.wire.even_batch import Sent
 
 #: How many runs of consecutive sequence numbers are stored for each producer.
@@ -103,16 +104,16 @@ class Producers(Idempotence):
         Source: docs/spec/README.md, decision 78.
         """
         if code == "stale_producer_epoch" and held is not None:
-            text = f"stale_producer_epoch producer={name} current={held.epoch} got={epoch}"
+            text = f"{reasons.STALE_EPOCH} producer={name} current={held.epoch} got={epoch}"
         elif code == "sequence_gap" and held is not None:
             wanted = held.sequence + 1
-            text = f"idempotency gap for producer {name}: expected {wanted}, got {sequence}"
+            text = f"{reasons.SEQUENCE_GAP} for producer {name}: expected {wanted}, got {sequence}"
         elif code == "sequence_required":
-            text = f"idempotency error: a record of producer {name} has no seqNum"
+            text = f"{reasons.SEQUENCE_ERROR}: a record of producer {name} has no seqNum"
         else:
             text = (
-                f"idempotency error: first message for producer {name} must have seqNum 1, "
-                f"got {sequence}"
+                f"{reasons.SEQUENCE_ERROR}: first message for producer {name} "
+                f"{reasons.FIRST_SEQUENCE}, got {sequence}"
             )
         return WriteRefusedError(code, text, path=self._topic, producer=name)
 

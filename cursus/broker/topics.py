@@ -132,6 +132,12 @@ class Topics:
             return 0, 0, 0
         return found.bases[0], found.next_offset, found.next_offset
 
+    def markers_between(self, key: Key, first: int, end: int) -> int:
+        """Count the transaction markers in a range of offsets, without opening any files."""
+        used = self._partitions.get(key)
+        visibility = self._visibility.get(key) if used is None else used.visibility
+        return 0 if visibility is None else visibility.markers_between(first, end)
+
     def sizes(self, key: Key) -> tuple[int, int]:
         """Return the number of closed segments and the size of the active segment.
 

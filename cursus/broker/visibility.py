@@ -5,14 +5,16 @@ consumers get these records when the journal contains the state ``committed`` an
 the records in the partition. A partition without transactions needs no extra work.
 
 This broker never writes a record that it aborts later. So it forgets a transaction as soon as the
-commit is complete, and its memory does not grow with each commit. Only the records that were in the
-log at startup are looked up, because another broker may have written them.
+commit is complete, and keeps only the offset of its marker, in 8 bytes. Only the records that were
+in the log at startup are looked up, because another broker may have written them.
 
 Source: docs/spec/journal.md, section 5.
 """
 
 from __future__ import annotations
 
+from array import array
+from bisect import bisect_left
 from collections.abc import Iterable
 
 from cursus.formats.record import Record
@@ -42,6 +44,7 @@ class Visibility:
         self._waiting.markers = {k: m for k, m in index.markers.items() if k in index.open}
         #: The offset of the first record that a commit has added since startup.
         self._added_from: int | None = None
+        self._marker_offsets = array("Q", sorted(item.offset for item in index.markers.values()))
 
     def added(self, records: Iterable[Record], first: int) -> None:
         """Record that a commit has added records to the log from offset ``first`` onwards."""
@@ -53,6 +56,7 @@ class Visibility:
                 kind = record.transaction_marker.decode("ascii")
                 marker = Marker(kind, offset, record.control_coordinator_epoch)
                 self._waiting.markers[key] = marker
+                self._marker_offsets.append(offset)
                 if key in self._index.open:  # the previous process wrote some of the records
                     self._index.markers[key] = marker
             elif key not in self._waiting.open:
@@ -62,6 +66,14 @@ class Visibility:
         """Forget a transaction whose records, marker and state ``committed`` are on disk."""
         self._waiting.open.pop((transactional_id, epoch), None)
         self._waiting.markers.pop((transactional_id, epoch), None)
+
+    def markers_between(self, first: int, end: int) -> int:
+        """Count the markers from offset ``first`` up to, but not including, ``end``."""
+        return bisect_left(self._marker_offsets, end) - bisect_left(self._marker_offsets, first)
+
+    def forget_markers(self, log_start: int) -> None:
+        """Forget the offsets of the markers that retention has removed."""
+        del self._marker_offsets[: bisect_left(self._marker_offsets, log_start)]
 
     def stable(self, decide: Decide, log_start: int, high: int) -> int:
         """Return the first offset that read-committed consumers cannot read yet."""

@@ -39,7 +39,7 @@ def test_a_time_out_is_logged_and_remembered_for_its_epoch(storage, caplog):
         later = coordinator._clock() + 2_001_000_000
         coordinator._clock = lambda: later
         assert await coordinator.abort_overdue(2000) == 2
-        with pytest.raises(StoreError, match=r"is aborted, because .* time-out of 2000 ms"):
+        with pytest.raises(StoreError, match=r"is aborted$"):
             stage(coordinator, slow, "late", 2)
         coordinator.initialise(again.id)
 

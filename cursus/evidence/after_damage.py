@@ -17,11 +17,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from cursus.evidence.older_records import OlderRecords
 from cursus.evidence.window import Window
 from cursus.findings import FormatError
 from cursus.formats import later_records
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES, Record, decode
 from cursus.formats.record_generations import decode_any
+from cursus.formats.record_older import MIN_OLDER_BYTES, A, OlderLayout
+from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import UnreachableRun
 from cursus.replay.replay_rows import ScannedRecord
 
@@ -49,18 +52,21 @@ class FramesAfterDamage:
     """Finds frames, delivers them in batches, and groups them into consecutive runs.
 
     ``record_prefix`` contains the first bytes of every record of the partition. ``deliver``
-    receives each batch of records, or is ``None``.
+    receives each batch of records, and whether its offsets are estimated. It can be ``None``.
     """
 
     def __init__(
         self,
         window: Window,
         record_prefix: bytes,
-        deliver: Callable[[Sequence[ScannedRecord]], None] | None,
+        deliver: Callable[[Sequence[ScannedRecord], bool], None] | None,
     ) -> None:
         self.runs: list[UnreachableRun] = []
         #: The first frame of each later format that was found, by its magic and layout.
         self.later: dict[tuple[str, bool], LaterFrame] = {}
+        #: False if older records were found whose offsets are unknown or out of order.
+        self.ordered = True
+        self._estimated = False
         self._window = window
         # Each byte is read in vain only about twice, so that false matches do not take long.
         # Frames whose fields fit their length have their own budget, because they are likely.
@@ -89,6 +95,63 @@ class FramesAfterDamage:
             self._take(position, frame.length, frame.record)
             position += frame.length
         self._close()
+
+    def search_older(
+        self, position: int, older: OlderRecords, expected: int
+    ) -> dict[OlderLayout, int]:
+        """Like :meth:`search`, but also find the records of older releases.
+
+        ``expected`` is the offset of the damaged record. In layout A, each damaged part counts as
+        one record. Returns the position of the first record of each layout.
+        """
+        layouts: dict[OlderLayout, int] = {}
+        address = self._record_prefix[4:].lstrip(b"\0")
+        before = len(self._record_prefix) - len(address)
+        start, counted = position, expected + 1
+        while position + 4 + MIN_OLDER_BYTES <= self._window.size:
+            layout, frame = self._older_at(position, older, counted)
+            if frame is None and self._run is None and position - len(MAGIC) >= start:
+                frame = self._frame_at(position - len(MAGIC))  # the address follows a magic
+            if frame is None:
+                counted += self._run is not None
+                self._end_run()
+                found = self._window.find(address, position + before + 1)
+                if found is None:
+                    break
+                position = found - before
+                continue
+            if (layout == A) != self._estimated:
+                self._deliver()
+                self._estimated = layout == A
+            if layout is not None:
+                layouts.setdefault(layout, frame.position)
+            offset = frame.record.offset
+            self.ordered &= layout != A and (
+                offset == counted or (offset > counted and not self._run)
+            )
+            self._take(frame.position, frame.length, frame.record)
+            start = position = frame.position + frame.length
+            counted = min(offset + 1, MAX_OFFSET - 1)
+        self._close()
+        return layouts
+
+    def _older_at(
+        self, position: int, older: OlderRecords, counted: int
+    ) -> tuple[OlderLayout | None, ScannedRecord | None]:
+        """Return the frame at ``position``, with its layout if it is an older one."""
+        head = self._window.probe(
+            position, min(len(self._record_prefix), self._window.size - position)
+        )
+        (length,) = _U32.unpack_from(head, 0)
+        if head[4:] != self._record_prefix[4:]:
+            return None, self._frame_at(position)
+        if length > min(MAX_RECORD_BYTES, self._window.size - position - 4, self._budgets[False]):
+            return None, None
+        found = older.decode(self._window.probe(position + 4, length), counted)
+        if found is None:
+            self._budgets[False] -= length
+            return None, None
+        return found[0], ScannedRecord(position, 4 + length, found[1])
 
     def walk_other_generations(self, position: int, topic: bytes, partition: int) -> int:
         """Read consecutive frames that were written by older or newer builds.
@@ -181,5 +244,5 @@ class FramesAfterDamage:
 
     def _deliver(self) -> None:
         if self._batch and self._send is not None:
-            self._send(self._batch)
+            self._send(self._batch, self._estimated)
         self._batch, self._bytes = [], 0

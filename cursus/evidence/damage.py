@@ -56,7 +56,7 @@ class Place:
     contains the bytes from the start of the disk sector up to this part. ``expected`` is the offset
     of the record that should begin here. ``runs`` contains the complete frames after this part.
     ``length`` is the length of the record according to its own fields, or ``None`` if they are
-    invalid.
+    invalid. ``ordered`` is False if older records do not show which offsets are damaged.
     """
 
     ref: SegmentRef
@@ -66,6 +66,7 @@ class Place:
     runs: Sequence[UnreachableRun] = ()
     length: int | None = None
     before: bytes = b""
+    ordered: bool = True
 
     @property
     def end(self) -> int | None:
@@ -82,7 +83,7 @@ class Place:
         The result is empty if the offsets are unknown. This happens if compaction may have removed
         records, or if the offsets are out of order.
         """
-        if self.ref.gaps_allowed or self.end is None:
+        if self.ref.gaps_allowed or self.end is None or not self.ordered:
             return ()
         found, at = [], self.expected
         for run in self.runs:
@@ -99,6 +100,8 @@ class Place:
     def lost(self) -> Lost:
         """Describe what would be lost if the file were truncated here."""
         records = sum(run.records for run in self.runs) or None
+        if not self.ordered:
+            return Lost(self.ref.size - self.position, records)
         if self.damaged:
             records = (records or 0) + sum(last - first + 1 for first, last in self.damaged)
         last = None if self.end is None else max(self.end - 1, self.expected)
@@ -138,7 +141,8 @@ def explain(place: Place, found: str) -> Damage:
         what = "disk sector" if at % SECTOR == count % SECTOR == 0 else "write"
         found = f"a {what} was lost: the {count:,} bytes from byte {at} on are zeros"
         if at < place.position:
-            found += f". The end of record {place.expected - 1} is among them"
+            record = f"record {place.expected - 1}" if place.ordered else "the record before it"
+            found += f". The end of {record} is among them"
     elif (foreign := _foreign(place.data)) is not None:
         found = f"another program wrote {foreign} into the file"
     sentences = (_subject(place), found, _readable(place))
@@ -189,7 +193,7 @@ def _readable(place: Place) -> str:
     count = sum(run.records for run in place.runs)
     first, last = place.runs[0].first_offset, place.runs[-1].last_offset
     what = counted(count, "complete record") + " after it"
-    if last - first + 1 == count:
+    if last - first + 1 == count and place.ordered:
         what = spanned("record", first, last)
     return f"{what} can still be read, but no broker will read {'it' if count == 1 else 'them'}"
 

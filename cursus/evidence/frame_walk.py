@@ -35,9 +35,6 @@ _FRAMES_A_LANE: Final = 8
 #: When only this many chains remain, a plain loop follows each of them to its end.
 _FEW: Final = 8
 _U32 = struct.Struct(">I")
-#: Replaces all shorter lengths, so that a chain does not crawl through a stretch of zeros.
-_TOO_SHORT: Final = np.int64(MIN_RECORD_BYTES - 1)
-_RANGE: Final = np.uint64(MAX_RECORD_BYTES - MIN_RECORD_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,39 +60,40 @@ def walk(
     guesses: Int64s | None = None,
     frame_bytes: int = 0,
     lanes: int = LANES,
+    least: int = MIN_RECORD_BYTES,
 ) -> Walked:
     """Follow the frames of ``buffer[:filled]`` from its first byte onwards.
 
     ``data`` is the same buffer as an array, with SLACK bytes after ``filled``. ``guesses`` contains
     the positions from the index where frames may begin, in ascending order. If ``guesses`` is
     ``None``, this function searches for ``record_prefix`` instead. ``frame_bytes`` is the
-    approximate length of a frame, or 0 if it is unknown.
+    approximate length of a frame, or 0 if it is unknown. ``least`` is the smallest valid length.
     """
     if len(data) < filled + SLACK:
         raise ValueError("too few bytes after the window")
     wanted = min(lanes, filled // max(frame_bytes * _FRAMES_A_LANE, 4 * MIN_RECORD_BYTES))
     if wanted < 2 * _FEW:
-        return _plain(buffer, 0, filled)
+        return _plain(buffer, 0, filled, least)
     while True:
         places = _places(buffer, filled, record_prefix, guesses, wanted)
         if len(places) < 2 * _FEW:
-            return _plain(buffer, 0, filled)
-        starts, proven, stop, invalid = _lockstep(buffer, data, filled, places)
+            return _plain(buffer, 0, filled, least)
+        starts, proven, stop, invalid = _lockstep(buffer, data, filled, places, least)
         if proven:
             return Walked(starts, stop, invalid)
         if guesses is None:
             break
         guesses = None  # the index does not match this file, so search instead
-    rest = _plain(buffer, stop, filled)
+    rest = _plain(buffer, stop, filled, least)
     return Walked(np.concatenate((starts, rest.starts)), rest.stop, rest.invalid)
 
 
-def _plain(buffer: bytearray, begin: int, end: int) -> Walked:
+def _plain(buffer: bytearray, begin: int, end: int, least: int) -> Walked:
     """Follow one frame after another.
 
     Stop at the first frame that is invalid or extends past ``end``.
     """
-    walked = _chain(buffer, begin, end - 3)  # an incomplete length field is not a frame
+    walked = _chain(buffer, begin, end - 3, least)  # an incomplete length field is not a frame
     if walked.stop > end:
         return Walked(walked.starts[:-1], int(walked.starts[-1]), False)
     return walked
@@ -128,17 +126,17 @@ def _places(
 
 
 def _lockstep(
-    buffer: bytearray, data: Bytes, filled: int, places: Int64s
+    buffer: bytearray, data: Bytes, filled: int, places: Int64s, least: int
 ) -> tuple[Int64s, bool, int, bool]:
     """Follow all chains at once.
 
     Returns the proven starts of frames, whether these frames cover the window, the position after
     the last frame, and whether an invalid length follows.
     """
-    starts, ends = _chains(buffer, data, places, np.append(places[1:], filled - 3))
+    starts, ends = _chains(buffer, data, places, np.append(places[1:], filled - 3), least)
     # The numbers are unsigned. So if a length is too short, the subtraction wraps around to a very
     # large number, which is outside the valid range.
-    invalid = (ends - starts - (4 + MIN_RECORD_BYTES)).view(np.uint64) > _RANGE
+    invalid = (ends - starts - (4 + least)).view(np.uint64) > np.uint64(MAX_RECORD_BYTES - least)
     stops = invalid.copy()
     stops[:-1] |= ends[:-1] != starts[1:]
     stops[-1] = True
@@ -148,7 +146,9 @@ def _lockstep(
     return starts[: last + 1], last == len(starts) - 1, int(ends[last]), False
 
 
-def _chains(buffer: bytearray, data: Bytes, at: Int64s, goal: Int64s) -> tuple[Int64s, Int64s]:
+def _chains(
+    buffer: bytearray, data: Bytes, at: Int64s, goal: Int64s, least: int
+) -> tuple[Int64s, Int64s]:
     """Follow each chain from ``at`` to the last frame that begins before its ``goal``.
 
     Returns the starts and the ends of all frames, in ascending order. Lengths are not checked here,
@@ -157,10 +157,12 @@ def _chains(buffer: bytearray, data: Bytes, at: Int64s, goal: Int64s) -> tuple[I
     prefixes: NDArray[np.uint32] = np.ndarray((len(data) - 3,), ">u4", data, strides=(1,))
     lane = np.arange(len(at), dtype=np.min_scalar_type(len(at)))
     steps: list[tuple[NDArray[Any], Int64s, Int64s]] = []
+    # Replaces all shorter lengths, so that a chain does not crawl through a stretch of zeros.
+    too_short = np.int64(least - 1)
     while len(at) > _FEW:
         # Every chain is inside the window here, so its next length field is inside the buffer.
         following = prefixes[at].astype(np.int64)
-        np.maximum(following, _TOO_SHORT, out=following)
+        np.maximum(following, too_short, out=following)
         following += at
         following += 4
         steps.append((lane, at, following))
@@ -169,7 +171,7 @@ def _chains(buffer: bytearray, data: Bytes, at: Int64s, goal: Int64s) -> tuple[I
         if np.count_nonzero(going) < len(at):
             lane, at, goal = lane[going], at[going], goal[going]
     for number, begin, end in zip(lane.tolist(), at.tolist(), goal.tolist(), strict=True):
-        walked = _chain(buffer, begin, end)
+        walked = _chain(buffer, begin, end, least)
         # An invalid length field is listed as a frame without bytes.
         bounds = np.append(walked.starts, [walked.stop] * (1 + walked.invalid))
         steps.append((np.full(len(bounds) - 1, number, lane.dtype), bounds[:-1], bounds[1:]))
@@ -179,14 +181,14 @@ def _chains(buffer: bytearray, data: Bytes, at: Int64s, goal: Int64s) -> tuple[I
     return starts[order], ends[order]
 
 
-def _chain(buffer: bytearray, begin: int, goal: int) -> Walked:
+def _chain(buffer: bytearray, begin: int, goal: int, least: int) -> Walked:
     """Follow one frame after another, up to the first frame that begins at ``goal`` or later."""
     starts: list[int] = []
     at, invalid = begin, False
     unpack = _U32.unpack_from
     while at < goal:
         (length,) = unpack(buffer, at)
-        if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES:
+        if not least <= length <= MAX_RECORD_BYTES:
             invalid = True
             break
         starts.append(at)

@@ -12,8 +12,10 @@ A tail counts as torn only if both of these rules apply:
 * Rule B: no complete frame of this partition with a higher offset follows. If one follows, the code
   is ``corrupt_non_tail``.
 
-A broker of this release refuses the records of later releases, but they are not damage. With
+A broker of this release refuses the records of other releases, but they are not damage. With
 ``SegmentRef.later_formats``, the scan reports the first record of each such format and continues.
+Older records count only before the first record with a magic, because upgrades lead to newer
+formats. ``older_records`` collects their offsets.
 
 ``after_damage`` finds the frames after a damaged part of the segment. ``damage`` finds the cause of
 the damage.
@@ -33,6 +35,7 @@ import numpy as np
 from cursus.evidence.after_damage import BATCH_BYTES, BATCH_RECORDS, FramesAfterDamage
 from cursus.evidence.damage import LOOKED_AT, SECTOR, Place, explain, unreadable_record
 from cursus.evidence.index_comparison import IndexComparison
+from cursus.evidence.older_records import OlderRecords
 from cursus.evidence.scan_findings import ScanFindings
 from cursus.evidence.window import ShortReadError, Window
 from cursus.findings import FormatError, Lost
@@ -41,7 +44,9 @@ from cursus.formats.offset_index import Prefix
 from cursus.formats.record import MAX_RECORD_BYTES, Record, decode
 from cursus.formats.record_columns import record_prefix
 from cursus.formats.record_generations import decode_any
+from cursus.formats.record_older import A, OlderLayout
 from cursus.formats.terminal import counted
+from cursus.formats.text_column import UInt64s
 from cursus.replay.batches import Batch
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.replay_rows import ScannedRecord
@@ -75,8 +80,8 @@ def _guarded(visit: Visit) -> Visit:
     return call
 
 
-def _evidence_for(visit: Visit, ref: SegmentRef) -> Callable[[Sequence[ScannedRecord]], None]:
-    return lambda items: visit(Batch(ref, items, reachable=False))
+def _evidence_for(visit: Visit, ref: SegmentRef) -> Callable[[Sequence[ScannedRecord], bool], None]:
+    return lambda items, estimated: visit(Batch(ref, items, reachable=False, estimated=estimated))
 
 
 def _own_length(data: bytes) -> int | None:
@@ -109,6 +114,7 @@ class Scan:
         self.first: int | None = None
         self.last: int | None = None
         self._later_formats: set[tuple[str, bool]] = set()
+        self.older = OlderRecords(ref, self.topic)
         deliver = _evidence_for(visit, ref) if visit is not None else None
         self.after_damage = FramesAfterDamage(self.window, self.record_prefix, deliver)
         if resume_from is not None:
@@ -154,12 +160,16 @@ class Scan:
             findings=self.findings.close(),
             unreachable=tuple(self.after_damage.runs),
             index=self.index.result() if self.index is not None else None,
+            layouts=tuple(sorted(self.older.layouts)),
+            ranges=self.older.ranges,
+            older_records=self.older.count,
         )
 
     # -- valid frames --------------------------------------------------------
 
     def walk(self) -> None:
         """Read valid frames from ``position`` onwards, up to the first invalid frame."""
+        self._walk_older()
         size = self.ref.size
         window = self.window
         unpack = _U32.unpack_from
@@ -197,7 +207,7 @@ class Scan:
                 if record.topic != topic or record.partition != partition:
                     found = record.topic[:KEPT_TOPIC]
                     self.findings.identity(position, 4 + length, found, record.partition, offset)
-                if offset != last + 1 or last < 0:
+                if (offset != last + 1 or last < 0) and not self.older.count:
                     self.findings.contiguity(position, 4 + length, last, offset)
                 if last < 0:
                     self.first = offset
@@ -210,6 +220,70 @@ class Scan:
                     batch, batch_bytes = [], 0
         finally:
             self._deliver(batch, position, last)
+
+    @property
+    def accepts_older(self) -> bool:
+        """Can the next record have the layout of an older release?"""
+        return self.ref.later_formats and self.count == self.older.count
+
+    def older_at(self, position: int, counted: int) -> tuple[OlderLayout, ScannedRecord] | None:
+        """Return the older record at ``position``. ``counted`` is its offset in layout A."""
+        if position + 8 > self.ref.size:
+            return None
+        head = self.window.get(position, 8)
+        length = 4 + _U32.unpack_from(head)[0]
+        if head[4:7] == b"CDM" or length > min(4 + MAX_RECORD_BYTES, self.ref.size - position):
+            return None
+        found = self.older.decode(self.window.get(position + 4, length - 4), counted)
+        return found and (found[0], ScannedRecord(position, length, found[1]))
+
+    def _walk_older(self) -> None:
+        """Read the records of older releases. Each batch has only one layout."""
+        batch: list[ScannedRecord] = []
+        position, layout = self.position, A
+        if not self.accepts_older:
+            return
+        try:
+            while found := self.older_at(position, self.expected + len(batch)):
+                full = len(batch) >= BATCH_RECORDS or position - self.position >= BATCH_BYTES
+                if batch and (full or found[0] != layout):
+                    batch, ready = [], batch
+                    self._deliver_older(ready, layout)
+                    continue  # the count for layout A may have changed
+                layout = found[0]
+                batch.append(found[1])
+                position += found[1].length
+        finally:
+            if batch:
+                self._deliver_older(batch, layout)
+
+    def _deliver_older(self, batch: list[ScannedRecord], layout: OlderLayout) -> None:
+        self.report_layout(layout, batch[0].position)
+        self.older.count += len(batch)
+        end = batch[-1].position + batch[-1].length
+        self._deliver(batch, end, -1, estimated=layout == A and self.ref.estimated)
+
+    def report_layout(self, layout: OlderLayout, position: int) -> None:
+        """Report the first record of each older layout."""
+        if self.older.note(layout, position):
+            name = layout.name if layout.name == "unversioned" else f"layout {layout.name}"
+            self.findings.add(
+                "unsupported_record_format",
+                position,
+                f"an older release wrote {name} records from byte {position} on",
+                detail={
+                    "record_format": layout.name,
+                    "groups": layout.groups,
+                    "reason": "unversioned_record",
+                    "decoded": True,
+                    "older_format": f"{name} records",
+                },
+            )
+
+    def take_unordered(self, offsets: UInt64s) -> None:
+        """Add the offsets of a batch to a segment that has older records."""
+        self.older.add_offsets(offsets)
+        self.first, self.last = self.older.bounds
 
     def _later_record(self, position: int, data: bytes) -> Record | None:
         """Return the valid record of a later release, if the scan accepts such records."""
@@ -233,10 +307,15 @@ class Scan:
                 detail={"record_format": generation, "reason": generation, "decoded": decoded},
             )
 
-    def _deliver(self, batch: list[ScannedRecord], position: int, last: int) -> None:
+    def _deliver(
+        self, batch: list[ScannedRecord], position: int, last: int, *, estimated: bool = False
+    ) -> None:
         self.position = position
         self.count += len(batch)
-        if last >= 0:
+        if self.older.count:
+            if batch:
+                self.take_unordered(np.array([item.record.offset for item in batch], np.uint64))
+        elif last >= 0:
             self.last = last
         if self.index is not None and self.index.wants(position):
             self.index.records(
@@ -245,7 +324,7 @@ class Scan:
                 position,
             )
         if batch and self.visit is not None:
-            self.visit(Batch(self.ref, batch, reachable=True))
+            self.visit(Batch(self.ref, batch, reachable=True, estimated=estimated))
 
     # -- the end of the valid frames -----------------------------------------------
 
@@ -258,7 +337,7 @@ class Scan:
             )
         (length,) = _U32.unpack_from(self.window.get(position, 4), 0)
         if not 0 < length <= MAX_RECORD_BYTES:
-            self.after_damage.search(position + 1)
+            self._search(position + 1)
             return self._damaged(
                 "record_length_invalid",
                 f"the length field says {counted(length, 'byte')}, which no record can have",
@@ -273,6 +352,20 @@ class Scan:
             return self._undecodable(error, data)
         raise AssertionError("the walk stopped at a good frame")
 
+    def _search(self, position: int) -> None:
+        """Find the frames from ``position`` onwards, which follow a damaged part.
+
+        A value can contain anything. So if the file has no sign of an older release, older frames
+        count only if there are no others.
+        """
+        after = self.after_damage
+        if not (self.older.count or self.ref.number is not None):
+            after.search(position)
+            if after.runs or after.later or not self.accepts_older:
+                return
+        for layout, first in after.search_older(position, self.older, self.expected).items():
+            self.report_layout(layout, first)
+
     def _past_the_end(self, length: int, left: int) -> End:
         """Report a frame that extends past the end of the file.
 
@@ -280,12 +373,15 @@ class Scan:
         """
         position = self.position
         own = later_records.record_length(self.window.get, position + 4, self.ref.size)
-        self.after_damage.search(position + 1)
+        self._search(position + 1)
+        if own is None and self.older.layouts and left - 4 <= MAX_RECORD_BYTES:
+            whole = self.older.decode(self.window.get(position + 4, left - 4), 0)
+            own = left - 4 if whole and whole[0] in self.older.layouts else None
         says = f"its length field says {length:,} bytes"
         facts = {"expected": self.expected, "found_length": length}
         offsets = [run.last_offset for run in self.after_damage.runs]
         offsets += (frame.offset for frame in self.after_damage.later.values())
-        if max(offsets, default=0) > self.expected:
+        if max(offsets, default=0) > self.expected or (offsets and self.older.layouts):
             message = f"{says}, but only {left - 4:,} remain in the file"
             return self._damaged("corrupt_non_tail", message, facts)
         if own is not None:
@@ -305,7 +401,7 @@ class Scan:
         """
         ref = self.ref
         position, left = self.position, ref.size - self.position
-        lost = Lost(bytes=left, records=None, first_offset=self.expected)
+        lost = Lost(left, None, self.expected if self._is_ordered else None)
         if ref.active and ref.in_use and not ref.deleted:
             message += ". A broker is using the directory and may be writing this record"
             self.findings.add("write_in_progress", position, message, length=left)
@@ -326,7 +422,10 @@ class Scan:
         """Report the first record that cannot be decoded, with its record format."""
         detail: dict[str, object] = dict(error.detail)
         message = unreadable_record(error)
-        if error.code == "unsupported_record_format":
+        if (self.older.count or self.ref.number is not None) and data[:3] != b"CDM":
+            message, detail = "its fields do not fit its length or its partition", {}
+            error = FormatError("record_field_truncated", message)
+        elif error.code == "unsupported_record_format":
             try:
                 foreign = decode_any(data, self.topic, self.ref.partition)
             except FormatError as other:
@@ -338,7 +437,9 @@ class Scan:
                     detail |= {"record_format": magic, "reason": other.code}
             else:
                 return self._of_another_build(foreign.generation, foreign.record is not None)
-        self.after_damage.search(self.position + 1)
+        self._search(self.position + 1)
+        if self.older.layouts and error.code == "unsupported_record_format":
+            return self._damaged("record_field_truncated", message, {})
         return self._damaged(error.code, message, detail)
 
     def _is_later(self, error: FormatError, data: bytes) -> bool:
@@ -411,4 +512,12 @@ class Scan:
         data = self.window.probe(self.position, length)
         in_sector = self.position % SECTOR if self.count else 0
         before = self.window.probe(self.position - in_sector, in_sector)
-        return Place(self.ref, self.position, data, self.expected, runs, own, before)
+        ordered = self._is_ordered and self.after_damage.ordered
+        return Place(self.ref, self.position, data, self.expected, runs, own, before, ordered)
+
+    @property
+    def _is_ordered(self) -> bool:
+        """Is ``expected`` the offset of the record at ``position``?"""
+        ranges = self.older.ranges
+        whole = not ranges or (len(ranges) == 1 and ranges[0][0] == self.ref.base)
+        return whole and not self.ref.estimated

@@ -25,7 +25,8 @@ from cursus.evidence.window import FrameWindow, OnBytes, OnHole
 from cursus.formats.compaction_marker import follows
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES
-from cursus.formats.record_columns import MAGICS, RecordColumns, decode_frames
+from cursus.formats.record_columns import MAGICS, RecordColumns, decode_frames, decode_older
+from cursus.formats.record_older import MIN_OLDER_BYTES, A, OlderLayout
 from cursus.formats.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
@@ -99,6 +100,7 @@ class _ColumnScan(Scan):
         self.on_bytes = on_bytes
         self.on_hole = on_hole
         self.tuning = tuning
+        self.layout: OlderLayout | None = None  # of the next records, if they are older ones
         self.frame_bytes = 0  # approximate frame length in the last window
 
     def run(self) -> SegmentScan:
@@ -140,6 +142,8 @@ class _ColumnScan(Scan):
         frames = self.frames
         used = need = 0
         while frames.advance(used, need):
+            if not used and self.accepts_older:
+                self.layout = self._layout_at(0)
             walked = self._walk_window()
             taken = self._take_window(walked)
             if taken < walked.stop or walked.invalid or frames.at_end:
@@ -148,11 +152,27 @@ class _ColumnScan(Scan):
             left = frames.filled - used
             if left >= 4:
                 length = int.from_bytes(frames.buffer.raw[used : used + 4], "big")
-                if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES:
+                if not self._least <= length <= MAX_RECORD_BYTES:
                     return
                 need = 4 + length
                 if frames.start + used + need > self.ref.size:
                     return
+
+    @property
+    def _least(self) -> int:
+        return MIN_OLDER_BYTES if self.layout else MIN_RECORD_BYTES
+
+    def _layout_at(self, at: int) -> OlderLayout | None:
+        """Return the layout of the frame at this place in the buffer, if it is an older one."""
+        raw = self.frames.buffer.raw
+        if raw[at + 4 : at + 7] == MAGIC[:3]:
+            return None
+        end = at + 4 + int.from_bytes(raw[at : at + 4], "big")
+        if end > self.frames.filled:
+            found = self.older_at(self.frames.start + at, 0)
+            return found and found[0]
+        decoded = self.older.decode(bytes(raw[at + 4 : end]), 0)
+        return decoded and decoded[0]
 
     def _walk_window(self) -> Walked:
         frames = self.frames
@@ -164,7 +184,8 @@ class _ColumnScan(Scan):
             frames.buffer.raw,
             frames.buffer.data,
             frames.filled,
-            record_prefix=self.record_prefix,
+            record_prefix=self.record_prefix[4:] if self.layout else self.record_prefix,
+            least=self._least,
             guesses=guesses,
             frame_bytes=self.frame_bytes,
             lanes=self.tuning.lanes,
@@ -182,9 +203,12 @@ class _ColumnScan(Scan):
             part = slice(begin, begin + self.tuning.records)
             start, length = starts[part], lengths[part]
             data = self.frames.buffer.data
-            columns, alike = decode_frames(
-                data, start, length, start + self.frames.start, self.record_prefix
-            )
+            place = (data, start, length, start + self.frames.start)
+            if self.layout is None:
+                columns, alike = decode_frames(*place, self.record_prefix)
+            else:
+                columns = decode_older(*place, self.record_prefix[4:], self.layout, self.expected)
+                alike = True
             count = len(columns)
             if count:
                 self._deliver_columns(columns, alike=alike)
@@ -199,6 +223,12 @@ class _ColumnScan(Scan):
         Upgrades only lead to newer formats. The plain scan reads any other mixture.
         """
         magic = bytes(self.frames.buffer.raw[at + 4 : at + 8])
+        if self.layout is not None:
+            before, self.layout = self.layout, self._layout_at(at)
+            if self.layout is not None:
+                return self.layout > before
+            if magic == MAGIC:
+                return True
         if not (self.ref.later_formats and magic in MAGICS and magic > self.record_prefix[:4]):
             return False
         self.record_prefix = magic + self.record_prefix[4:]
@@ -207,7 +237,10 @@ class _ColumnScan(Scan):
     # -- the checks of a chunk -------------------------------------------------------------
 
     def _deliver_columns(self, columns: RecordColumns, *, alike: bool) -> None:
-        if self.record_prefix[:4] != MAGIC:
+        if self.layout is not None:
+            self.report_layout(self.layout, int(columns.position[0]))
+            self.older.count += len(columns)
+        elif self.record_prefix[:4] != MAGIC:
             self.report_format(int(columns.position[0]), self.record_prefix[:4].decode())
         self._judge(columns, alike=alike)
         end = int(columns.position[-1]) + int(columns.length[-1])
@@ -216,15 +249,18 @@ class _ColumnScan(Scan):
         self.position = end
         self.count += len(columns)
         self.last = int(columns.offset[-1])
+        if self.older.count:
+            self.take_unordered(columns.offset)
         if self.index is not None and self.index.wants(end):
             self.index.records(columns.position, columns.offset, end)
         if self.visit is not None:
-            self.visit(ColumnBatch(self.ref, columns, reachable=True))
+            estimated = self.layout == A and self.ref.estimated
+            self.visit(ColumnBatch(self.ref, columns, reachable=True, estimated=estimated))
 
     def _judge(self, columns: RecordColumns, *, alike: bool) -> None:
         """Create findings about records that decode correctly, in the order of the file."""
         strange = self._strangers(columns, alike=alike)
-        jumps = self._jumps(columns.offset)
+        jumps = NO_ROWS if self.older.count else self._jumps(columns.offset)
         if not strange.size and not jumps.size:
             return
         # The offset of the first record is compared with the file name. A mismatch has its own

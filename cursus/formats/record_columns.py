@@ -29,9 +29,9 @@ Source: docs/spec/segments.md, section 4; docs/design.md, principle 10.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 import numpy as np
 from msgspec.structs import astuple
@@ -39,7 +39,8 @@ from numpy.typing import NDArray
 
 from cursus.formats.later_records import IDS, ExtendedRecord, checksum_matches
 from cursus.formats.record import MAGIC, MAX_TEXT, MIN_RECORD_BYTES, Record
-from cursus.formats.record_fields import VALUES
+from cursus.formats.record_fields import FORMS, VALUES
+from cursus.formats.record_older import OlderLayout
 from cursus.formats.text_column import ROOM, Bytes, Int64s, Mask, TextColumn, UInt64s
 from cursus.layout import MAX_PARTITION
 
@@ -210,6 +211,7 @@ _BLOCK: Final = 64
 _PLAIN_TAIL: Final = bytes(4 * 2 + 2 + 8 + 2 * 2)
 #: The formats that can be decoded by columns.
 MAGICS: Final = (MAGIC, b"CDM5", b"CDM6")
+_T = TypeVar("_T")
 
 
 def record_prefix(topic: bytes, partition: int) -> bytes:
@@ -233,9 +235,34 @@ def decode_frames(
     If there are more frames, the frame after the last row is invalid. Decode it with
     ``record.decode`` to get the error.
     """
+    return _valid_rows(data, start, length, position, lambda decoder: decoder.decode(begins))
+
+
+def decode_older(
+    data: Bytes,
+    start: Int64s,
+    length: Int64s,
+    position: Int64s,
+    begins: bytes,
+    layout: OlderLayout,
+    counted: int,
+) -> RecordColumns:
+    """Like :func:`decode_frames`, for frames that have an older ``layout``.
+
+    ``begins`` is the ``record_older.address`` of the partition. In layout A, the offsets are
+    counted from ``counted``.
+    """
+    return _valid_rows(
+        data, start, length, position, lambda decoder: decoder.older(begins, layout, counted)
+    )
+
+
+def _valid_rows(
+    data: Bytes, start: Int64s, length: Int64s, position: Int64s, read: Callable[[_Decoder], _T]
+) -> _T:
     while True:
         try:
-            return _Decoder(data, start, length, position).decode(begins)
+            return read(_Decoder(data, start, length, position))
         except _NotGoodError as stop:
             # All earlier rows passed the check that failed for this row. The next iteration
             # can therefore fail only at a later check, so this loop runs only a few times.
@@ -305,6 +332,45 @@ class _Decoder:
             return self._extended(columns, int(begins[3:4]), leader_epoch), alike
         self._demand(self._at() == self.end)
         return columns, alike
+
+    def older(self, begins: bytes, layout: OlderLayout, counted: int) -> RecordColumns:
+        """Read the fields that ``layout`` lists. All other fields are empty."""
+        count = len(self.start)
+        if len(begins) < 8 or not self._skip_over(begins):
+            for at, byte in enumerate(begins):
+                self._demand(self._look("u1", at) == byte)
+            self.skip += len(begins)
+        found: dict[str, Any] = {}
+        for name in layout.fields:
+            size, has_length, signed = FORMS[name]
+            if has_length:
+                found[name] = self._text(f">u{size}")
+            else:
+                stored = f">{'i' if signed else 'u'}{size}"
+                found[name] = self._number(stored, NUMBER_FIELDS.get(name, np.int64))
+            if name == "payload":
+                self._demand(self._at() <= self.end)
+        self._demand((self._at() == self.end) & (found["epoch"] >= 0))
+        envelope = self.length - (_PREFIX_AT + len(begins) + 12)
+        if layout.name == "A":
+            self._demand(found.pop("envelope_length") == envelope)
+            found["offset"] = np.arange(count, dtype=np.uint64) + np.uint64(counted)
+        elif layout.name == "B":
+            # The plain decoder decides about a record that may also fit layout A.
+            begun = found["producer_id"].length << 16
+            self._demand((envelope < begun) | (envelope - begun > MAX_TEXT) | (begun == 0))
+            self._demand((begun > 0) | ((found["sequence"] >> 48).astype(np.int64) != envelope))
+        elif "event_id" in found:
+            self._demand(found.pop("event_id").present | found.pop("payload_digest").present)
+        zeros = np.zeros(count, np.int64)
+        size = np.full(count, len(begins) - 6, np.int64)
+        found["topic"] = TextColumn(self.data, self.start + (_PREFIX_AT + 2), size)
+        found["partition"] = np.full(count, int.from_bytes(begins[-4:], "big"), np.int64)
+        absent: dict[str, Any] = dict.fromkeys(VALUES, self.empty)
+        absent |= {
+            name: zeros.astype(kind) for name, kind in NUMBER_FIELDS.items() if name not in found
+        }
+        return RecordColumns(self.data, self.position, self.length, **(absent | found))
 
     def _extended(self, columns: RecordColumns, digit: int, leader_epoch: Int64s) -> RecordColumns:
         """Read the last fields of ``CDM5`` or ``CDM6`` records, and check their checksums."""

@@ -300,6 +300,7 @@ class SegmentScan:
     order. So in such a file, ``first_offset`` and ``last_offset`` are the lowest and the highest
     offset, and ``ranges`` has the first and last offset of each run of offsets, in ascending order.
     Ranges overlap if an offset is repeated. Only the check of the partition judges them.
+    ``older_records`` is the part of ``record_count`` that has these layouts.
     """
 
     segment: SegmentRef
@@ -314,3 +315,4 @@ class SegmentScan:
     index: IndexMatch | None = None
     layouts: tuple[OlderLayout, ...] = ()
     ranges: tuple[tuple[int, int], ...] = ()
+    older_records: int = 0

@@ -81,7 +81,7 @@ def scan_segment(
     then continues where the earlier scan ended.
     """
     ref = files.ref
-    if ref.deleted:
+    if ref.deleted or ref.number is not None:  # neither has an index
         return SegmentReport(evidence.scan(ref, visit))
     step: Step = 3 if ref.internal else 2
     index = load_index(evidence, files.index, active=ref.active, step=step, log_bytes=ref.size)

@@ -261,6 +261,8 @@ def _seam(
         return "empty"
     if before is None or before.last_offset is None:
         return "unknown" if unknown else "first"
-    if scan.first_offset == before.last_offset + 1:
+    # The records of older releases are not in order, so only a finding shows a gap.
+    unordered = scan.layouts and before.end == "clean" and not before.segment.gaps_allowed
+    if scan.first_offset == before.last_offset + 1 or (unordered and not scan.segment.gaps_allowed):
         return "contiguous"
     return "damaged" if before.end == "damaged" else "compacted"

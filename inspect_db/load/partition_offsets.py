@@ -58,6 +58,8 @@ def _first_error(scan: SegmentScan, runs: OffsetRuns) -> int:
     gaps = scan.segment.gaps_allowed
     if not len(runs):
         return 0
+    if scan.layouts:  # older brokers wrote records out of order
+        return int(np.argmax(runs.after_damage)) if runs.after_damage.any() else len(runs)
     if runs.after_damage[0] or (not gaps and int(runs.first[0]) != scan.segment.base):
         return 0
     if len(runs) == 1:
@@ -152,6 +154,8 @@ def partition_offsets(
     places = Intervals.from_pairs(_damaged_places(segments))
     damaged = places.without(Intervals.union(reachable, behind))
     base, last_base = segments[0].scan.segment.base, segments[-1].scan.segment.base
+    if segments[0].scan.layouts and len(reachable):
+        base = min(base, int(reachable.first[0]))
     log_end = min(max(_after(reachable), last_base), MAX_OFFSET)
     ends = [hwm or 0, _after(reachable), _after(behind), _after(damaged)]
     if not segments[-1].scan.segment.size:

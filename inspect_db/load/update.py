@@ -401,6 +401,7 @@ def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
         and scan.end in {"clean", "torn", "in_progress"}
         and tail_only
         and not scan.unreachable
+        and not scan.layouts
         and not cached.report.index
         and cached.indexed == (files.index is not None)
         and (cached.aggregates or not files.aggregates)

@@ -20,6 +20,7 @@ from cursus.findings import Finding, Lost, Step, finding
 from cursus.formats.compaction_marker import follows
 from cursus.formats.record_older import OlderLayout
 from cursus.formats.terminal import spanned
+from cursus.replay.checks.older_offsets import is_older, judge_offsets
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.scan import SegmentReport
 from cursus.replay.survey.partition_files import SurveyedPartition
@@ -64,6 +65,14 @@ class CheckedLog:
         return tuple(sorted({item for scan in scans for item in scan.layouts}))
 
     @property
+    def has_versioned_records(self) -> bool:
+        """Does a segment have a valid record of this release or of a later one?"""
+        return any(
+            scan.record_count > scan.older_records or (scan.unreachable and not scan.layouts)
+            for scan in (*self.segments, *self.deleted)
+        )
+
+    @property
     def gap(self) -> Finding | None:
         """The first finding about missing offsets between two segments, or ``None``."""
         return next((item for item in self.findings if item.code == "segment_offsets_gap"), None)
@@ -98,9 +107,11 @@ def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) 
         for base, entry in sorted(files.files.indexes.items())
         if base not in bases
     )
-    seams = list(_seams(scans, files.internal))
-    found.extend(seams or _short_segments(scans, step))
     gone = [item.scan for item in reports[len(live) :]]
+    if is_older(scans):
+        found.extend(judge_offsets(scans, gone))
+    else:
+        found.extend(list(_seams(scans, files.internal)) or _short_segments(scans, step))
     for scan in gone:
         found.extend(scan.findings)
     return _together(files, scans, gone, found)
@@ -279,16 +290,22 @@ def _together(
 ) -> CheckedLog:
     first: int | None = None
     end = start = scans[0].segment.base if scans else 0
+    older = is_older(scans)
     for scan in scans:
         if scan.first_offset is not None and scan.last_offset is not None:
             if first is None:
                 first = scan.first_offset
-            end = scan.last_offset + 1
+            if older:  # a late record can be in the next segment
+                first, end = min(first, scan.first_offset), max(end, scan.last_offset + 1)
+            else:
+                end = scan.last_offset + 1
+    if older and first is not None:
+        start = min(start, first)
     cut = None
     following = end
     if scans:
         active = scans[-1]
-        following = active.expected_next
+        following = max(active.expected_next, end if older else 0)
         if active.end == "torn":
             left = active.segment.size - active.end_position
             cut = (active.segment.path, active.end_position, left)

@@ -19,13 +19,17 @@ from cursus.formats.terminal import counted
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, SegmentRef, UnreadableError
 from cursus.replay.limited import not_a_file
+from cursus.replay.survey.numbered import segment_number, with_bases
 
 _TEMP: Final = FileKind.COMPACTION_TEMP
 
 
 @dataclass(slots=True)
 class PartitionListing:
-    """The files of one partition by kind. Every list is sorted by base offset."""
+    """The files of one partition by kind. Every list is sorted by base offset.
+
+    ``logs`` begins with the numbered segments of older releases, whose ``base`` is ``None``.
+    """
 
     logs: list[Entry] = field(default_factory=list)
     deleted: list[Entry] = field(default_factory=list)
@@ -78,15 +82,21 @@ def survey_partition(
     found = list(_leftovers(files, internal))
     proven, about_markers = _markers(evidence, files, 3 if internal else 2)
     found.extend(about_markers)
-    segments = []
+    refs = []
     for number, entry in enumerate(files.logs):
         active = number == len(files.logs) - 1
-        following = None if active else files.logs[number + 1].base
+        following = None if active or entry.base is None else files.logs[number + 1].base
         gaps = entry.path in proven and not active
         ref = segment_ref(
             evidence, entry, active=active, gaps=gaps, following=following, later_formats=True
         )
-        segments.append(SegmentFiles(ref, files.indexes.get(entry.base or 0), aggregates))
+        refs.append(ref)
+    if refs and refs[0].number is not None:
+        refs = list(with_bases(evidence, refs))
+    segments = [
+        SegmentFiles(ref, None if entry.base is None else files.indexes.get(entry.base), aggregates)
+        for ref, entry in zip(refs, files.logs, strict=True)
+    ]
     for entry in files.deleted:
         ref = segment_ref(evidence, entry, active=False, gaps=False, later_formats=True)
         segments.append(SegmentFiles(ref, None, aggregates))
@@ -118,6 +128,7 @@ def segment_ref(
         in_use=evidence.in_use,
         following=following,
         later_formats=later_formats,
+        number=segment_number(entry),
     )
 
 
@@ -143,14 +154,14 @@ def _markers(
     evidence: Evidence, files: PartitionListing, step: Step
 ) -> tuple[set[str], list[Finding]]:
     """Return the paths of the logs that can have gaps, and findings about invalid markers."""
-    logs = {entry.base: entry for entry in files.logs}
+    logs = {entry.base: entry for entry in files.logs if entry.base is not None}
     proven: set[str] = set()
     found: list[Finding] = []
     for marker in files.markers:
         if layout.is_misspelt_marker(marker.path):
             found.append(_misspelt(evidence, files, marker, step))
             continue
-        log = logs.get(marker.base)
+        log = None if marker.base is None else logs.get(marker.base)
         if log is None or log.size != marker.number:
             if marker.type == "directory":
                 found.append(_not_ours(marker))

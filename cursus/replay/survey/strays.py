@@ -86,4 +86,5 @@ def _is_nested_log(entry: Entry) -> bool:
     if entry.type != "file" or entry.path.count("/") < 2:
         return False
     name = entry.path.rpartition("/")[2]
-    return layout.classify(("topic", name), directory=False).kind is FileKind.SEGMENT_LOG
+    kind = layout.classify(("topic", name), directory=False).kind
+    return kind is FileKind.SEGMENT_LOG or layout.numbered_segment(name) is not None

@@ -12,7 +12,7 @@ Source: docs/spec/manifest.md, sections 3.2, 4 and 5.4; docs/spec/README.md, dec
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Final
@@ -27,6 +27,7 @@ from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.limited import not_a_file
 from cursus.replay.survey.manifest import ManifestReplay, persisted_topics
+from cursus.replay.survey.numbered import older_names, segment_number
 from cursus.replay.survey.partition_files import PartitionListing
 from cursus.replay.survey.strays import nested_logs, vanished_log
 
@@ -70,6 +71,8 @@ class TopicStorage:
     state: str
     partitions: dict[int, PartitionListing] = field(default_factory=dict)
     marker_epoch: int | None = None
+    #: The logs that an older release has named. See :func:`older_names`.
+    older_names: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +117,7 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
                 topic=name,
             )
         )
+    older = older_names(evidence)
     for entry in evidence.children(""):
         if entry.type == "symlink" and layout.is_topic_name(entry.path):
             if entry.path not in declared and entry.kind is FileKind.UNKNOWN:
@@ -124,8 +128,8 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
         name = entry.path
         state = "undeclared" if known and name not in declared else "live"
         topic = TopicStorage(name, declared.get(name), True, state)
-        _collect(evidence, topic)
-        if name in declared or topic.partitions:
+        _collect(evidence, topic, older)
+        if name in declared or topic.partitions or topic.older_names:
             topics[name] = topic
     unlisted = unreadable_entries(evidence)
     for name in sorted(declared):
@@ -227,7 +231,12 @@ def downgrade(item: Finding, reason: str) -> Finding:
     return item
 
 
-def _collect(evidence: Evidence, topic: TopicStorage) -> None:
+def _collect(evidence: Evidence, topic: TopicStorage, older: Mapping[str, str]) -> None:
+    named = [entry for entry in evidence.children(topic.name) if entry.path in older]
+    for entry in sorted(named, key=lambda item: segment_number(item) or 0):
+        topic.older_names[entry.path] = older[entry.path]
+        if older[entry.path] == "numbered":
+            topic.partitions.setdefault(entry.partition or 0, PartitionListing()).logs.append(entry)
     for entry in evidence.children(topic.name):
         kind = entry.kind
         if entry.partition is None or entry.partition > layout.MAX_PARTITION:
@@ -333,7 +342,18 @@ def _judge_names(evidence: Evidence, topic: TopicStorage) -> Iterable[Finding]:
     # the broker checks these numbers later, when it opens the partition.
     at_open = []
     for entry in evidence.children(topic.name):
-        if entry.kind is FileKind.NONCANONICAL_LOG:
+        if entry.path in topic.older_names:
+            form = topic.older_names[entry.path]
+            yield finding(
+                "segment_name_not_canonical",
+                entry.path,
+                message="an older release named this log"
+                + ("" if form == "numbered" else ", and its records cannot be decoded"),
+                topic=topic.name,
+                older_name=form,
+                older_format=f"{form} segments",
+            )
+        elif entry.kind is FileKind.NONCANONICAL_LOG:
             deleted = layout.is_deleted_name(entry.path)
             yield finding(
                 "segment_name_not_canonical",

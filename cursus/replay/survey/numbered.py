@@ -1,0 +1,124 @@
+"""Recognise the logs of the first releases, and find the offset at which each of them begins.
+
+Their names have a segment number instead of a base offset, and layout A does not store offsets. So
+the survey counts the records of each file. After that, the segments can be scanned in any order,
+like all others.
+
+Source: docs/spec/older-generations.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from typing import Final
+
+from cursus import layout
+from cursus.formats import record_older
+from cursus.formats.record import MAGIC
+from cursus.layout import FileKind
+from cursus.replay.interfaces import Entry, Evidence, SegmentRef
+
+#: The size at which those releases began a new segment.
+_ROLL_BYTES: Final = 1 << 20
+
+
+def segment_number(entry: Entry) -> int | None:
+    """Return the segment number in the name of a regular file, or ``None``."""
+    if entry.kind is not FileKind.NONCANONICAL_LOG or entry.type != "file":
+        return None
+    found = layout.numbered_segment(entry.path)
+    return found[1] if found else None
+
+
+def older_names(evidence: Evidence) -> dict[str, str]:
+    """Return the logs that an older release has named, each as ``numbered`` or ``undecoded``.
+
+    Only ``numbered`` logs are segments. Builds before layout A used the same names, so a record of
+    layout A or B must prove the format, unless all files are empty. A file that begins with a
+    record of this release was only renamed, and is not in the result.
+    """
+    logs = [
+        entry
+        for entry in evidence.entries
+        if entry.kind is FileKind.NONCANONICAL_LOG and entry.type == "file"
+    ]
+    earliest = [entry for entry in logs if layout.is_earliest_log(entry.path)]
+    numbered = [entry for entry in logs if segment_number(entry) is not None]
+    heads = {entry.path: _head(evidence, entry) for entry in (*earliest, *numbered)}
+    renamed = {path for path, head in heads.items() if head[4:7] == MAGIC[:3]}
+    kept = [entry for entry in numbered if entry.path not in renamed]
+    proven = any(evidence.scan(_alone(entry)).layouts for entry in kept if entry.size)
+    if not proven and (renamed or evidence.get(layout.MANIFEST) is not None):
+        return {}
+    readable = proven or not any(entry.size for entry in kept)
+    found = {entry.path: "undecoded" for entry in earliest if entry.path not in renamed}
+    return found | {entry.path: "numbered" if readable else "undecoded" for entry in kept}
+
+
+def _head(evidence: Evidence, entry: Entry) -> bytes:
+    try:
+        return evidence.read(entry.path, 8)
+    except OSError:  # the scan reports this
+        return b""
+
+
+def _alone(entry: Entry) -> SegmentRef:
+    return SegmentRef(
+        entry.path,
+        entry.topic or "",
+        entry.partition or 0,
+        base=0,
+        size=entry.size,
+        active=False,
+        deleted=False,
+        gaps_allowed=False,
+        internal=False,
+        later_formats=True,
+        number=segment_number(entry),
+    )
+
+
+def ends_early(refs: Sequence[SegmentRef]) -> set[str]:
+    """Return the numbered segments that must have been longer.
+
+    A broker began a new segment only if the old one was full. That cannot have been so if the
+    whole next segment would have fitted into it.
+    """
+    numbered = [ref for ref in refs if ref.number is not None]
+    full = min(max((ref.size for ref in numbered), default=0), _ROLL_BYTES)
+    return {
+        ref.path
+        for ref, after in pairwise(numbered)
+        if after.size and ref.size + after.size <= full
+    }
+
+
+def with_bases(evidence: Evidence, refs: Sequence[SegmentRef]) -> Iterator[SegmentRef]:
+    """Give each of the live segments of a partition the offset at which it begins.
+
+    After an upgrade in place, the first file with a base offset has the name 0, but continues the
+    numbered files. After a loss, the count continues as if one record were lost.
+    """
+    short = ends_early(refs)
+    base, estimated, expected = 0, False, 0
+    for at, ref in enumerate(refs):
+        if ref.number is None:
+            yield replace(ref, base=base, estimated=estimated) if not ref.base else ref
+            yield from refs[at + 1 :]
+            return
+        if ref.number != expected:
+            base, estimated = base + 1, True
+        ref = replace(ref, base=base, estimated=estimated)
+        if ref.active and not estimated:
+            yield ref
+            return
+        scan = evidence.scan(ref)
+        if scan.layouts == (record_older.B,) and scan.first_offset is not None:
+            estimated = False  # this layout stores its offsets
+            ref = replace(ref, base=scan.first_offset if ref.estimated else base, estimated=False)
+        yield ref
+        base = max([scan.expected_next, *(run.last_offset + 1 for run in scan.unreachable)])
+        estimated |= scan.end != "clean" or ref.path in short
+        expected = (ref.number or 0) + 1

@@ -12,18 +12,14 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from cursus.evidence.collector import collect_rarely
+from cursus.evidence.collector import collect_rarely, keep_freed_memory
 
 #: Seconds after which a waiting thread demands the interpreter lock. This wait starts again after
 #: each system call of the event loop. It must therefore be shorter than one request, or a busy loop
 #: delays the threads that write to the disk.
 _SWITCH_SECONDS: Final = 0.00002
-#: Options of malloc.h, in bytes. Without them, the C library returns the memory of each large
-#: request to the system, and the next request causes hundreds of page faults.
-_M_TRIM_THRESHOLD: Final = -1, 128 << 20
-_M_MMAP_THRESHOLD: Final = -3, 32 << 20
-#: Otherwise, each of the threads would keep that much freed memory for itself.
-_M_ARENA_MAX: Final = -8, 1
+#: An option of malloc.h. With several arenas, each thread would keep freed memory for itself.
+_M_ARENA_MAX: Final = -8
 #: Seconds for which freed memory is kept for the next requests.
 _TRIM_SECONDS: Final = 10
 #: Share of the time that our own full collections may take. They stop all clients.
@@ -65,10 +61,9 @@ def _prepare() -> None:
     sys.setswitchinterval(_SWITCH_SECONDS)
     collect_rarely()
     _raise_descriptor_limit()
+    keep_freed_memory(total=128 << 20, largest=32 << 20)
     with suppress(AttributeError, OSError):  # only glibc has ``mallopt``
-        allocator = ctypes.CDLL(None)
-        for option in (_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX):
-            allocator.mallopt(*option)
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def _raise_descriptor_limit() -> None:

@@ -21,7 +21,11 @@ USER 10001
 VOLUME /var/lib/cursus
 EXPOSE 9000 9080 9100
 # Use /ready, because /live returns status 200 even if the broker refuses its log directory.
+# Unlike urllib, http.client ignores http_proxy, which Docker can set in every container.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=60s CMD ["python", "-c", \
-    "import urllib.request as r; r.urlopen('http://127.0.0.1:9080/ready', timeout=2)"]
+    "import http.client, os, sys; \
+    port = int(os.environ.get('HEALTH_CHECK_PORT') or 9080); \
+    health = http.client.HTTPConnection('127.0.0.1', port, timeout=2); \
+    health.request('GET', '/ready'); sys.exit(health.getresponse().status != 200)"]
 ENTRYPOINT ["cursus"]
 CMD ["serve"]

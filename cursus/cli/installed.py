@@ -9,6 +9,7 @@ Source: docs/coming-from-cursus-client.md.
 
 from __future__ import annotations
 
+import signal
 import sys
 from pathlib import Path
 from typing import Final
@@ -50,6 +51,9 @@ def require_own_files() -> None:
 
 def main() -> int:
     """Run ``cursus`` and return its exit code. Ctrl-C exits quietly, even during the imports."""
+    if sys.argv[1:2] == ["serve"]:
+        # SIGHUP asks for a reload. It stays pending until the broker can handle it.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     try:
         require_own_files()
         found = shared()

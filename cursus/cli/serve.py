@@ -11,7 +11,7 @@ import click
 
 from cursus.cli import typed
 from cursus.server import logs, process, tls
-from cursus.settings.load import load
+from cursus.settings.load import Loaded, load
 from cursus.settings.table import SETTINGS, ConfigError
 
 
@@ -61,4 +61,9 @@ def serve(file: str | None, **options: str | None) -> None:
     except ConfigError as error:
         process.log.critical("Failed to load config: %s", error)
         sys.exit(1)
-    sys.exit(process.run(loaded, certificate, lambda: load(given, os.environ, file)))
+
+    def load_again() -> Loaded:
+        tls.require_regular(os.path.expanduser(file or os.environ.get("CONFIG_PATH", "")))
+        return load(given, os.environ, file)
+
+    sys.exit(process.run(loaded, certificate, load_again))

@@ -85,11 +85,14 @@ class Process:
         loop.add_signal_handler(signal.SIGHUP, lambda: self._reloader.reload(self._clients()))
         self._say_configuration()
         self.config = within_descriptors(self.config)
+        # The command blocks SIGHUP, which would end the process while no handler exists.
+        blocked = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
         try:
             await self._start(loop)
             self.settled.set()
             await self._stop.wait()
         finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             await self._shut_down()
 
     def _say_configuration(self) -> None:

@@ -3,31 +3,60 @@
 New connections use the newest context, and existing connections keep their context. If the
 certificate and the key do not match, the old context remains in use.
 
+The pass phrase of an encrypted key is read only at startup. A reload runs on the event loop, so it
+must never wait for input.
+
 Source: docs/spec/broker.md, section 6.4.
 """
 
 from __future__ import annotations
 
+import getpass
 import logging
+import os
+import select
+from contextlib import suppress
+from typing import Final
 
 from cursus.settings.certificate import context as context
 from cursus.settings.table import Config, ConfigError
 
 log = logging.getLogger(__name__)
 
+#: Seconds to wait for a pass phrase from a pipe, which may never send one.
+_PIPE_SECONDS: Final = 2.0
+
+
+def require_regular(*paths: str) -> None:
+    """Raise :class:`ConfigError` for a pipe or a terminal, which a reload would wait for."""
+    for path in paths:
+        if os.path.exists(path) and not os.path.isfile(path):
+            raise ConfigError(f"{path} is not a regular file, so it is read only at startup")
+
 
 class Certificate:
     """The TLS context for new connections, or ``None`` without TLS."""
 
     def __init__(self, config: Config) -> None:
-        self.context = context(config) if config.use_tls else None
+        self._pass_phrase = b""
+        self.context = context(config, self._ask) if config.use_tls else None
+
+    def _ask(self) -> bytes:
+        """Read the pass phrase from the terminal or from standard input, and keep it."""
+        with suppress(EOFError, OSError):
+            if os.isatty(0):
+                self._pass_phrase = os.fsencode(getpass.getpass("Pass phrase of the TLS key: "))
+            elif select.select([0], [], [], _PIPE_SECONDS)[0]:
+                self._pass_phrase = os.read(0, 1024).partition(b"\n")[0]
+        return self._pass_phrase
 
     def reload(self, config: Config) -> None:
         """Read the certificate and the key again."""
         if self.context is None:
             return
         try:
-            self.context = context(config)
+            require_regular(config.tls_cert_path, config.tls_key_path)
+            self.context = context(config, lambda: self._pass_phrase)
         except ConfigError as error:
             log.error("the old certificate stays in use: %s", error)
         else:

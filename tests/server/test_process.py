@@ -9,6 +9,8 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -155,6 +157,31 @@ def test_a_renewed_certificate_is_served_after_a_hangup(tmp_path: Path) -> None:
     run_process(tmp_path / "logs", look, **files)
 
 
+def encrypt(key: Path, phrase: str) -> None:
+    words = ["openssl", "pkey", "-aes256", "-passout", f"pass:{phrase}"]
+    done = subprocess.run(words, input=key.read_bytes(), check=True, capture_output=True)
+    key.write_bytes(done.stdout)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "said"),
+    [
+        (lambda key: encrypt(key, "secret"), "is encrypted"),
+        (lambda key: (key.unlink(), os.mkfifo(key)), "is not a regular file"),
+    ],
+)
+def test_a_reload_never_waits_for_input(tmp_path, caplog, spoil, said) -> None:
+    certificate, key = make_certificate(tmp_path, "x")
+    files = {"use_tls": "true", "tls_cert_path": str(certificate), "tls_key_path": str(key)}
+    config = load(files).config
+    served = Certificate(config)
+    old = served.context
+    spoil(key)
+    served.reload(config)
+    assert served.context is old
+    assert f"{key} {said}" in caplog.text
+
+
 def test_a_tls_client_leaves_without_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -179,6 +206,54 @@ def test_a_bad_certificate_ends_the_process_before_anything_opens(tmp_path: Path
 
 
 # -- as a command ----------------------------------------------------------------------------
+
+
+@contextmanager
+def command(tmp_path: Path, *words: str):
+    """The installed command with an open standard input, and a function that reads its log."""
+    ports = [f"--{name}={free_port()}" for name in ("port", "health-port", "exporter-port")]
+    program = [Path(sys.executable).with_name("cursus"), "serve", "--host", "127.0.0.1", *ports]
+    with subprocess.Popen(
+        [*program, "--log-dir", tmp_path / "logs", *words],
+        stdin=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as child:
+        try:
+            yield child, lambda text: any(text in line for line in child.stderr)
+        finally:
+            child.kill()
+
+
+def test_hangups_from_the_imports_to_the_exit_only_reload(tmp_path: Path) -> None:
+    with command(tmp_path) as (child, logs):
+        while "/_asyncio." not in (maps := Path(f"/proc/{child.pid}/maps").read_text()):
+            if "msgspec" in maps:  # asyncio is a part of the interpreter
+                break
+            time.sleep(0.002)
+        child.send_signal(signal.SIGHUP)
+        assert logs("the configuration was read again")
+        child.terminate()
+        assert logs("] stopped")
+        while child.poll() is None:
+            child.send_signal(signal.SIGHUP)
+            time.sleep(0.002)
+        assert child.returncode == 0
+
+
+def test_the_pass_phrase_of_a_key_is_read_only_at_startup(tmp_path: Path) -> None:
+    certificate, key = make_certificate(tmp_path, "x")
+    encrypt(key, "secret")
+    files = ("--tls", "--tls-cert", str(certificate), "--tls-key", str(key))
+    with command(tmp_path, *files) as (child, logs):
+        print("secret", file=child.stdin, flush=True)
+        assert logs("ready after")
+        child.send_signal(signal.SIGHUP)
+        assert logs("the certificate was read again")
+    with command(tmp_path, *files) as (child, logs):
+        assert logs("is encrypted, and its pass phrase is missing or wrong")
+        assert child.wait() == 1
 
 
 def test_the_command_ends_with_1_for_a_bad_configuration(tmp_path: Path) -> None:

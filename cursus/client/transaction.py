@@ -19,7 +19,6 @@ Source: docs/spec/wire-v2.md, section 8.6; docs/spec/journal.md, section 3.1.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -42,6 +41,7 @@ from cursus.client.errors import (
     recast,
 )
 from cursus.client.link import Link
+from cursus.wire import reasons
 from cursus.wire.arguments import MAX_OFFSET_PAIRS, format_offsets
 from cursus.wire.command import CommandPayload
 from cursus.wire.frame import Command
@@ -52,10 +52,6 @@ _WINDOW: Final = 1024
 #: Time limit in seconds for an abort that the application has not asked for. If the abort fails,
 #: the transaction still never commits, and the broker aborts it later.
 _CLOSE_SECONDS: Final = 2.0
-#: Reasons of refusals that the broker reports as its own failure, although the request is wrong.
-_INVALID: Final = re.compile(
-    r"a transaction can have at most|the [\w ]+ (is not valid UTF-8|has more than \d+ bytes)"
-)
 
 
 class Progress(NamedTuple):
@@ -166,9 +162,10 @@ class Transaction:
                     Command.INIT_PRODUCER_ID, payload, attempts.deadline
                 )
             except CursusError as error:
-                found = recast(error, InvalidRequest) if _INVALID.match(_reason(error)) else error
+                reason = _reason(error)
+                found = recast(error, InvalidRequest) if reasons.is_invalid(reason) else error
                 # A new epoch without a transaction has no effect on records or offsets.
-                if isinstance(error, OutcomeUnknown) or "committing" in _reason(error):
+                if isinstance(error, OutcomeUnknown) or reasons.STILL_COMMITTING in reason:
                     found = recast(error, Unavailable)
                 if not await attempts.again(found):
                     raise found from found.__cause__
@@ -500,16 +497,24 @@ class Transaction:
         It names them in the field ``reason``.
         """
         reason = _reason(error)
-        if error.code in {"producer_fenced", "stale_producer_epoch"} or "producer fenced" in reason:
+        fenced = error.code in {"producer_fenced", "stale_producer_epoch"}
+        if fenced or reasons.PRODUCER_FENCED in reason:
             text = f"another producer or an operator has taken over the ID {self.transactional_id}"
             return recast(error, Fenced, text)
-        if _INVALID.match(reason):
+        if reasons.is_invalid(reason):
             return recast(error, InvalidRequest)
+        if timeout_ms := error.fields.get(reasons.TIMEOUT_FIELD):
+            why = reasons.timed_out(timeout_ms)
+            text = f"transaction {self.transactional_id} was aborted, because {why}"
+            found = TransactionAborted(text, code=error.code, fields=error.fields, host=error.host)
+            found.__cause__ = error
+            return found
         regrouped = isinstance(error, Fenced) or error.fields.get("state") == "open"
         if regrouped and self._consumer is not None:
             self._consumer.rejoin()
-        ended = error.code == "transaction_aborted" or reason.endswith(" is aborted")
-        if regrouped or ended or isinstance(error, OutcomeUnknown | Unavailable):
+        ended = error.code == "transaction_aborted" or reasons.is_aborted(reason)
+        crowded = reason.startswith(reasons.OPEN_LIMIT)
+        if regrouped or ended or crowded or isinstance(error, OutcomeUnknown | Unavailable):
             text = f"transaction {self.transactional_id} was aborted"
             return recast(error, TransactionAborted, text)
         return error

@@ -31,14 +31,28 @@ def wants_new_epoch(message: str) -> bool:
 PRODUCER_FENCED: Final = "producer fenced"
 STILL_COMMITTING: Final = "is committing, and the commit is not finished"
 TRANSACTION_LIMIT: Final = "a transaction can have at most"
+#: Unlike the limit of one transaction, this one passes when other transactions end.
+OPEN_LIMIT: Final = "the open transactions of this broker can have at most"
 NOT_UTF8: Final = "is not valid UTF-8"
 TOO_LONG: Final = "has more than"
+#: Answers about a transaction have this field if the broker has aborted it after its time-out.
+TIMEOUT_FIELD: Final = "exceeded_timeout_ms"
 _INVALID: Final = re.compile(rf"{TRANSACTION_LIMIT}|the [\w ]+ ({NOT_UTF8}|{TOO_LONG} \d+ bytes)")
 
 
 def not_open(transactional_id: str, state: str) -> str:
     """Return the reason for a request that needs an open transaction."""
     return f"transaction {transactional_id} is {state}"
+
+
+def is_aborted(reason: str) -> bool:
+    """Is this the result of :func:`not_open` for an aborted transaction?"""
+    return reason.endswith(" is aborted")
+
+
+def timed_out(timeout_ms: int | str) -> str:
+    """Say why the broker aborted a transaction. The text continues a sentence after "because"."""
+    return f"it was open for longer than its time-out of {timeout_ms} ms (transaction_timeout_ms)"
 
 
 def is_invalid(reason: str) -> bool:

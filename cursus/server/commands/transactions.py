@@ -7,7 +7,7 @@ Source: docs/spec/wire-v2.md, section 8.6; docs/spec/README.md, decisions 37, 50
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from cursus import layout
 from cursus.broker.coordinator import Owner, Published
@@ -20,6 +20,7 @@ from cursus.server.commands.groups import offset_list, topic_of
 from cursus.server.commands.publish import choose_partition, partition_number
 from cursus.server.services import require_access
 from cursus.storage.errors import StoreError
+from cursus.wire import reasons
 from cursus.wire.arguments import parse_offsets, signed, unsigned
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.errors import WireError
@@ -56,7 +57,14 @@ def _refused(call: Call, name: str, code: str, error: StoreError | FormatError) 
     """Refuse a request with the error code of its command."""
     if error.code == "transaction_limit_exceeded":
         code = error.code
-    return _durably(call, name, refusal(code, reason=error.message))
+    why = _timeout(call, name) if error.code == "transaction_not_open" else {}
+    return _durably(call, name, refusal(code, reason=error.message, **why))
+
+
+def _timeout(call: Call, name: str) -> dict[str, Any]:
+    """Return the field that names the time-out, if the broker has aborted the ID because of it."""
+    timeout_ms = call.services.storage.coordinator.exceeded_timeout_ms(name)
+    return {} if timeout_ms is None else {reasons.TIMEOUT_FIELD: timeout_ms}
 
 
 # -- beginning -----------------------------------------------------------------------------
@@ -76,7 +84,7 @@ async def _initialise_after_commit(call: Call, name: str) -> Answer | AfterDisk:
     try:
         await call.services.storage.transactions.finish_all([name])
     except _REFUSALS as error:
-        text = f"transaction {name} is committing, and the commit is not finished: {error.message}"
+        text = f"transaction {name} {reasons.STILL_COMMITTING}: {error.message}"
         return refusal("init_producer_failed", reason=text)
     return _initialise(call, name)
 
@@ -187,7 +195,8 @@ def _abort(call: Call, owner: Owner, state: Transaction) -> Answer:
 async def _commit(call: Call, owner: Owner, state: Transaction) -> Answer | AfterDisk:
     storage, name = call.services.storage, owner.id
     if state.state == "aborted":
-        return _durably(call, name, refusal("transaction_aborted", transactional_id=name))
+        aborted = refusal("transaction_aborted", transactional_id=name, **_timeout(call, name))
+        return _durably(call, name, aborted)
     if state.state == "committed":
         return _durably(call, name, _shown(state))
     if state.state == "open" and (why := _decide(call, owner, state)):
@@ -233,11 +242,12 @@ def status(call: Call) -> Outcome:
     """Return the state of a transactional ID, and how many records and offsets it has."""
     name = _id(call)
     try:
-        return _durably(call, name, _shown(call.services.storage.coordinator.state(name)))
+        state = call.services.storage.coordinator.state(name)
+        return _durably(call, name, _shown(state, **_timeout(call, name)))
     except StoreError as error:
         return _refused(call, name, "transaction_not_found", error)
 
 
-def _shown(state: Transaction) -> bytes:
-    messages, offsets = len(state.messages), len(state.offsets)
-    return ok(transactional_id=state.id, state=state.state, messages=messages, offsets=offsets)
+def _shown(state: Transaction, **more: object) -> bytes:
+    counts = {"messages": len(state.messages), "offsets": len(state.offsets)}
+    return ok(transactional_id=state.id, state=state.state, **counts, **more)

@@ -117,14 +117,14 @@ groups:
 
       - alert: CursusConsumerStuck
         expr: >-
-          cursus_consumer_group_lag > 0
+          cursus_consumer_group_record_lag > 0
           and changes(cursus_consumer_group_committed_offset[10m]) == 0
           and on (instance, group) cursus_consumer_group_members > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: >-
-            Group {{ $labels.group }} has members and a lag, but commits nothing.
+            Group {{ $labels.group }} has members and unread records, but commits nothing.
           description: >-
             Check the consumer of topic {{ $labels.topic }}, partition {{ $labels.partition }}.
 

@@ -63,7 +63,7 @@ class Rows:
     partitions: list[Row] = field(default_factory=list)
     groups: list[Row] = field(default_factory=list)
     states: list[Row] = field(default_factory=list)
-    #: The committed offset, the lag, and whether the offset is outside the log.
+    #: The committed offset, the lag with and without markers, and 1 if it is outside the log.
     offsets: list[Row] = field(default_factory=list)
     #: Committed offsets for partitions that do not exist.
     strays: list[Row] = field(default_factory=list)
@@ -79,7 +79,8 @@ class Rows:
         yield "cursus_consumer_group_state", self.states, 1
         yield "cursus_consumer_group_committed_offset", self.offsets + self.strays, 1
         yield "cursus_consumer_group_lag", self.offsets, 2
-        yield "cursus_consumer_group_offset_out_of_range", self.offsets, 3
+        yield "cursus_consumer_group_record_lag", self.offsets, 3
+        yield "cursus_consumer_group_offset_out_of_range", self.offsets, 4
 
     async def text(self, meanings: Mapping[str, str]) -> AsyncIterator[bytes]:
         """Yield the lines in pieces."""
@@ -129,12 +130,13 @@ def _add_offsets(rows: Rows, storage: Storage, group: GroupState) -> None:
                 rows.strays.append((labels, offset))
 
 
-def _lag(storage: Storage, key: Key, offset: int) -> tuple[int, int]:
-    """Return how many offsets a group can still read, and 1 if its offset is outside the log."""
+def _lag(storage: Storage, key: Key, offset: int) -> tuple[int, int, int]:
+    """Return the lag with and without markers, and 1 if the offset is outside the log."""
     first, durable, _ = storage.topics.offsets(key)
-    if offset < first:
-        return durable - first, 1
-    return (durable - offset, 0) if offset <= durable else (0, 1)
+    start = min(max(offset, first), durable)
+    lag = durable - start
+    markers = lag and storage.topics.markers_between(key, start, durable)
+    return lag, lag - markers, int(start != offset)
 
 
 def _add_members(rows: Rows, services: Services, group: GroupState) -> None:

@@ -202,7 +202,7 @@ _ENTRIES: Final = (
         topics.list_offsets,
         "Ask for the first and last offsets of partitions.",
         _READ,
-        "topic [partition]",
+        "topic [partition] [count_from] [count_to]",
         "optional",
     ),
     Entry(

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 import yaml
+from server.process_help import run_process
+from server.running import free_port
 
 import cursus
 from cursus.server.metrics import METRICS
+from cursus.server.readiness import Phase
 from cursus.settings.load import load
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -41,6 +48,21 @@ def test_the_unit_is_accepted(tmp_path: Path) -> None:
     assert (found.returncode, found.stderr) == (0, "")
 
 
+def test_the_health_check_of_the_image_asks_the_broker_itself(tmp_path: Path) -> None:
+    text = (ROOT / "deploy" / "Dockerfile").read_text("utf-8").replace("\\\n", "")
+    _, *words = json.loads(re.findall(r"^HEALTHCHECK .*? CMD (.*)", text, re.MULTILINE)[0])
+
+    async def look(process) -> None:
+        port, proxy = str(process.config.health_check_port), f"http://127.0.0.1:{free_port()}"
+        env = os.environ | {"HEALTH_CHECK_PORT": port, "http_proxy": proxy, "no_proxy": ""}
+        for phase, status in ((Phase.SERVING, 0), (Phase.STOPPING, 1)):
+            process.readiness.phase = phase
+            check = await asyncio.create_subprocess_exec(sys.executable, *words, env=env)
+            assert await check.wait() == status
+
+    run_process(tmp_path / "logs", look)
+
+
 ALERTS = ROOT / "deploy" / "alerts.yml"
 #: For each metric its labels, its values on a good day, and its values on a bad day.
 SERIES = {
@@ -57,7 +79,7 @@ SERIES = {
     "cursus_broker_slow_client_disconnects_total": ('during="answer"', "3x30", "0+1x30"),
     "cursus_consumer_group_offset_out_of_range": ('group="g",partition="0"', "0x30", "1x30"),
     "cursus_consumer_group_committed_offset": ('group="g",partition="0"', "1+1x30", "5x30"),
-    "cursus_consumer_group_lag": ('group="g",partition="0"', "9x30", "9x30"),
+    "cursus_consumer_group_record_lag": ('group="g",partition="0"', "9x30", "9x30"),
     "cursus_consumer_group_members": ('group="g"', "1x30", "1x30"),
     "cursus_consumer_group_unread_partitions": ('group="g"', "0x30", "2x30"),
     "cursus_transaction_oldest_active_seconds": ("", "20x30", "0+60x30"),

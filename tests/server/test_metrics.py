@@ -11,6 +11,7 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as open_metrics
 from prometheus_client.parser import text_string_to_metric_families
 
+from cursus.client import sync
 from cursus.server.metrics import METRICS
 from cursus.server.process import Process
 from server.process_help import fetch, get, run_process
@@ -167,3 +168,34 @@ def test_metrics_tell_sizes_sequences_and_lag_outside_the_log(tmp_path: Path) ->
         assert {family.name for family in open_metrics(page.body.decode())} == set(METRICS)
 
     run_process(tmp_path / "logs", look, log_segment_bytes=1024)
+
+
+def test_the_record_lag_leaves_out_markers(tmp_path: Path) -> None:
+    def work(port: int) -> None:
+        with sync.Client(f"127.0.0.1:{port}") as client:
+            client.create_topic("orders", 1)
+            for _ in range(3):  # markers at the offsets 2, 5 and 8
+                with client.transaction("t") as transaction:
+                    transaction.put("orders", "a")
+                    transaction.put("orders", "b")
+        with Client(port) as client:
+            for group, offset in (("first", 1), ("marker", 5), ("all", 8)):
+                me = {"topic": "orders", "group": group}
+                words = client.values("JOIN_GROUP", **me, member="m")
+                me |= {"member": words["member"], "generation": words["generation"]}
+                client.ask("COMMIT_OFFSET", **me, partition=0, offset=offset)
+
+    async def look(process: Process) -> None:
+        _, found = await samples(process)
+        lags = [
+            [of_group(found, name, group, partition="0") for name in ("lag", "record_lag")]
+            for group in ("first", "marker", "all")
+        ]
+        assert lags == [[8, 5], [4, 2], [1, 0]]
+
+    async def first(process: Process) -> None:
+        await asyncio.to_thread(work, process.config.broker_port)
+        await look(process)
+
+    run_process(tmp_path / "logs", first)
+    run_process(tmp_path / "logs", look)

@@ -6,7 +6,7 @@ decisions 45, 52 and 53.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -334,7 +334,11 @@ def metadata(call: Call) -> bytes:
 
 
 def list_offsets(call: Call) -> bytes:
-    """Return the first offset, high watermark and log end offset of each partition of a topic."""
+    """Return the first offset, high watermark and log end offset of each partition of a topic.
+
+    With ``count_from``, also count the offsets from there on that are not transaction markers, up
+    to ``count_to`` or the high watermark. The original broker ignores these two fields.
+    """
     name = call.need("topic")
     definition = call.services.readable(name, call.session)
     logs = dict(enumerate(call.services.logs(definition)))
@@ -350,7 +354,22 @@ def list_offsets(call: Call) -> bytes:
         f"P{n}:earliest={log.log_start}:latest={log.hwm}:leo={log.next}:hwm={log.hwm}"
         for n, log in logs.items()
     ]
-    return ok(topic=name, partitions=len(logs), offsets=",".join(entries))
+    counted = {"records": _records(call, name, logs)} if call.get("count_from") else {}
+    return ok(topic=name, partitions=len(logs), offsets=",".join(entries), **counted)
+
+
+def _records(call: Call, topic: str, partitions: Iterable[int]) -> int:
+    first, end = unsigned(call.get("count_from")), unsigned(call.get("count_to") or str(2**64 - 1))
+    if first is None or end is None:
+        raise refuse("invalid_offset", command=call.command.name)
+    topics, found = call.services.storage.topics, 0
+    for partition in partitions:
+        log_start, high, _ = topics.offsets((topic, partition))
+        span = range(max(first, log_start), min(end, high))
+        if span:
+            markers = topics.markers_between((topic, partition), span.start, span.stop)
+            found += span.stop - span.start - markers
+    return found
 
 
 def _shown_policy(definition: TopicDefinition) -> dict[str, object]:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal
 
 import click
 
 from cursus.cli.completion import topic_names
-from cursus.cli.output import for_terminal, json_for_terminal, say, write
+from cursus.cli.output import for_terminal, json_for_terminal, say, without_effect, write
+from cursus.cli.records import last_records
 from cursus.cli.signals import blocking, cancelled_by_signals
 from cursus.cli.target import Target, partitions_option, run, target_options
 from cursus.cli.typed import unescaped
@@ -32,6 +33,7 @@ _FIELDS: Final = (
 )
 #: An escaped character, or something that looks like a field. Braces of JSON do not.
 _FIELD: Final = re.compile(r"\\[\\{]|\{( *[A-Za-z_][\w.]* *(?:[:!][^{}\"]*)?)\}")
+_START: Final = re.compile(r"earliest|latest|-?\d{1,4000}")
 
 
 def formatter(jsonl: bool, template: str | None) -> Callable[[Record], bytes]:
@@ -64,10 +66,11 @@ def _parsed(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
         if found[1] is None:
             continue
         if found[1] not in _FIELDS:
-            raise click.UsageError(
-                f"--format has no field {found[0]}; the fields are {', '.join(_FIELDS)}; "
-                r"write \{ for a brace"
+            say(
+                f"warning: --format has no field {found[0]}, so it is printed as text; "
+                f"the fields are {', '.join(_FIELDS)}"
             )
+            continue
         fields.append((unescaped(template[at : found.start()]), found[1]))
         at = found.end()
     return fields, unescaped(template[at:])
@@ -91,26 +94,27 @@ def _json_line(record: Record) -> bytes:
     )
 
 
-async def start_offsets(client: Client, topic: str, start: str) -> Mapping[int, int]:
+async def start_offsets(
+    client: Client, topic: str, start: str, partitions: Sequence[int], committed_only: bool
+) -> Mapping[int, int]:
     """Return the offset at which to start reading each partition.
 
     ``start`` is ``earliest``, ``latest``, an offset, or ``-N`` for the last N records.
     """
-    found = {}
-    for item in await client.offsets(topic):
-        if start in {"earliest", "latest"}:
-            found[item.partition] = getattr(item, start)
-        elif start.startswith("-"):
-            found[item.partition] = max(item.earliest, item.latest + int(start))
-        else:
-            found[item.partition] = int(start)
-    return found
+    logs = [
+        log for log in await client.offsets(topic) if log.partition in partitions or not partitions
+    ]
+    if start in {"earliest", "latest"}:
+        return {log.partition: getattr(log, start) for log in logs}
+    if start.startswith("-"):
+        return await last_records(client, topic, logs, -int(start), committed_only)
+    return {log.partition: int(start) for log in logs}
 
 
 async def _group_start(
     client: Client, topic: str, group: str, start: str | None
 ) -> Literal["earliest", "latest"]:
-    """Return where a new group starts. Refuse ``start`` if the group would start elsewhere."""
+    """Return where a new group starts. Warn of ``start`` if the group would start elsewhere."""
     if start is None:
         return "earliest"
     if start in {"earliest", "latest"}:
@@ -121,13 +125,12 @@ async def _group_start(
         pairs = zip(commits, logs, strict=True)
         if all(max(offset, item.earliest) == getattr(item, start) for offset, item in pairs):
             return "earliest"
-    if start == "earliest":  # released as the default, so scripts pass it on every run
-        say(f"note: group {group} continues at its committed offsets, not at the earliest ones")
-        return "earliest"
-    raise click.UsageError(
-        f"group {group} starts at its committed offsets, not at {start}; leave out --from, "
-        "or move the group forward with `cursus offset reset`"
+    without_effect(
+        f"--from {start}",
+        f"because group {group} continues at its committed offsets, or at the first record if it "
+        "has none; `cursus offset reset` moves a group forward",
     )
+    return "earliest"
 
 
 @click.command()
@@ -135,15 +138,15 @@ async def _group_start(
 @click.option(
     "--from",
     "start",
-    help="First offset: earliest (the default), latest, a number, or -N for the last N records. "
-    "A new group can start at earliest or latest, and commits this position.",
+    help="First offset: earliest (the default), latest, a number, or -N for the last N records "
+    "of each partition. A new group can start at earliest or latest, and commits this position.",
 )
 @click.option(
     "--until",
     type=click.Choice(["end"]),
     help="Stop at the current end of the log. With --group: of this member's partitions.",
 )
-@click.option("--count", type=click.IntRange(0), help="Stop after this number of records.")
+@click.option("--count", type=int, help="Stop after this number of records.")
 @partitions_option
 @click.option("--group", help="Join this group and start at its committed offsets.")
 @click.option(
@@ -186,8 +189,11 @@ def consume(
     if commit and group is None:
         raise click.UsageError("--commit needs --group")
     if jsonl and template is not None:
-        raise click.UsageError("--jsonl and --format cannot be used together")
-    if start is not None and re.fullmatch(r"earliest|latest|-?\d{1,20}", start) is None:
+        without_effect("--format", "with --jsonl")
+    if count is not None and count < 0:
+        without_effect("--count", "if it is negative")
+        count = None
+    if group is None and start is not None and not _START.fullmatch(start):
         text = f"--from is earliest, latest, an offset or -N, not {start!r}; records have no time"
         raise click.UsageError(text)
     shown = formatter(jsonl, template)
@@ -202,7 +208,9 @@ def consume(
             partitions=partitions or None,
             start=await _group_start(client, topic, group, start)
             if group is not None
-            else await start_offsets(client, topic, start or "earliest"),
+            else await start_offsets(
+                client, topic, start or "earliest", partitions, not uncommitted
+            ),
             until="end" if until else None,
             committed_only=not uncommitted,
             commit=5.0 if commit else None,

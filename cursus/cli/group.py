@@ -8,7 +8,8 @@ import click
 
 from cursus.cli.completion import group_names
 from cursus.cli.files import read_file
-from cursus.cli.output import json_option, say, show
+from cursus.cli.output import json_option, say, show, without_effect
+from cursus.cli.records import records_from
 from cursus.cli.target import REFUSED, Target, run, target_options
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
@@ -63,8 +64,10 @@ def register(
         cursus group register watch 'bills-*'
         cursus group register --from expected.json
     """
-    if (topic is None) == (file is None) or (name is None) != (topic is None):
+    if (topic is None) == (file is None):
         raise click.UsageError("give a name and a topic, or --from FILE")
+    if name is not None and file is not None:
+        without_effect(f"the name {name}", "with --from, which registers all groups of the file")
     if partitions and not is_pattern(topic or ""):
         raise click.UsageError("--partitions needs a pattern; other groups read all partitions")
 
@@ -110,8 +113,9 @@ async def matching(client: Client, pattern: str) -> list[str]:
 async def lags(client: Client, name: str) -> list[dict[str, Any]]:
     """Return the committed offset and the lag of each partition.
 
-    The lag counts only offsets that are still in the log. It includes the partitions that were
-    added after the group was created, whose rows have ``"assignable": False``.
+    The lag counts the offsets that are still in the log, and ``record_lag`` leaves out those of
+    transaction markers. Partitions that were added after the group was created have rows with
+    ``"assignable": False``.
 
     The committed offsets are read before the ends of the logs, so that no lag is negative. If a
     committed offset is still beyond the end of its log, this function prints a message, and the lag
@@ -143,6 +147,8 @@ async def _topic_lags(client: Client, found: GroupStatus, topic: str) -> list[di
                 f"warning: retention has deleted offsets {offset} to {item.earliest - 1} of "
                 f"{topic} partition {item.partition} before group {name} committed them"
             )
+        lag = None if ahead else item.latest - max(offset, item.earliest)
+        record_lag = lag and await records_from(client, topic, item.partition, offset, item.latest)
         rows.append(
             {
                 "topic": topic,
@@ -152,9 +158,10 @@ async def _topic_lags(client: Client, found: GroupStatus, topic: str) -> list[di
                 # 8.4).
                 "committed": "yes" if offset else "unknown",
                 "end": item.latest,
-                "lag": None if ahead else item.latest - max(offset, item.earliest),
+                "lag": lag,
                 "member": owners.get(item.partition),
                 "assignable": assignable,
+                "record_lag": record_lag,
             }
         )
     return rows
@@ -175,7 +182,11 @@ def show_lags(rows: list[dict[str, Any]]) -> None:
 @target_options
 @json_option
 def describe(name: str, target: Target, as_json: bool) -> None:
-    """Print the members of a group and the lag of each partition."""
+    """Print the members of a group and the lag of each partition.
+
+    The column lag counts offsets. The column record_lag leaves out the markers that end
+    transactions, which no consumer receives.
+    """
 
     async def work(client: Client) -> None:
         found = await client.group(name)

@@ -10,7 +10,7 @@ import click
 from cursus.cli.completion import group_names, topic_names
 from cursus.cli.files import read_file
 from cursus.cli.group import lags, matching, show_lags
-from cursus.cli.output import json_option, say, show
+from cursus.cli.output import json_option, say, show, without_effect
 from cursus.cli.target import REFUSED, Target, partitions_option, run, target_options
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
@@ -107,7 +107,7 @@ def reset(
     """
     if [to, file, model].count(None) != 2 or (file is None and group is None):
         raise click.UsageError("give a group and --to or --from-group, or --from FILE")
-    if to not in {None, "earliest", "latest"} and not (to and to.isascii() and to.isdigit()):
+    if to not in {None, "earliest", "latest"} and not (to and to.isdecimal()):
         text = f"--to is earliest, latest or an offset, not {to!r}; records have no time"
         raise click.UsageError(text)
     from_file = {} if file is None else _from_file(file, group, topic, partitions)
@@ -175,7 +175,11 @@ async def _from_options(
         raise ValueError(f"the group reads {found.topic_name!r}; choose with --topic: {names}")
     topic = topic or found.topic_name
     count = min(found.partition_count, (await client.topic(topic)).partitions)
-    return {topic: dict.fromkeys(partitions or range(count), int(to) if to.isdigit() else to)}
+    if read := [n for n in partitions if 0 <= n < count]:  # if there are none, the plan refuses
+        for other in sorted({*partitions} - {*read}):
+            without_effect(f"--partition {other}", f"because group {group} does not read it")
+    chosen = read or partitions or range(count)
+    return {topic: dict.fromkeys(chosen, int(to) if to.isdecimal() else to)}
 
 
 async def _from_group(

@@ -36,6 +36,11 @@ def say(text: str) -> None:
     click.echo(safe_text(text), err=True)
 
 
+def without_effect(option: str, why: str) -> None:
+    """Warn of an option that has no effect. A refusal would break scripts for earlier releases."""
+    say(f"warning: {option} has no effect {why}")
+
+
 @contextmanager
 def client_warnings() -> Iterator[None]:
     """Print the warnings of the client library like other messages."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.cli import typed
-from cursus.cli.output import json_option, show
+from cursus.cli.output import json_option, say, show
 from cursus.cli.target import Target, acks_option, run, target_options
 
 if TYPE_CHECKING:
@@ -18,6 +18,12 @@ if TYPE_CHECKING:
 @click.group()
 def perf() -> None:
     """Measure how fast a broker accepts records, sends records and commits offsets."""
+
+
+def _not_negative(option: str, value: int) -> int:
+    if value < 0:
+        say(f"warning: {option} cannot be negative, so 0 is used")
+    return max(value, 0)
 
 
 def _result(what: str, count: int, size: int, started: float) -> dict[str, object]:
@@ -33,9 +39,7 @@ def _result(what: str, count: int, size: int, started: float) -> dict[str, objec
 
 @perf.command("produce")
 @click.argument("topic")
-@click.option(
-    "--count", type=click.IntRange(1), default=100_000, show_default=True, help="Number of records."
-)
+@click.option("--count", default=100_000, show_default=True, help="Number of records.")
 @click.option(
     "--size",
     type=typed.BYTES,
@@ -52,8 +56,9 @@ def perf_produce(
     """Measure how fast the broker accepts records."""
     from cursus.formats.record import MAX_RECORD_BYTES
 
-    if not 0 <= size <= MAX_RECORD_BYTES:
-        raise click.UsageError(f"--size is between 0 and {MAX_RECORD_BYTES:,} bytes")
+    if size > MAX_RECORD_BYTES:
+        raise click.UsageError(f"--size is at most {MAX_RECORD_BYTES:,} bytes")
+    count, size = _not_negative("--count", count), _not_negative("--size", size)
 
     async def work(client: Client) -> None:
         from cursus.client import Producer
@@ -97,13 +102,12 @@ def perf_consume(topic: str, target: Target, as_json: bool) -> None:
     help="Group to commit offsets for. The command increases the group's offset in partition 0 by "
     "--count.",
 )
-@click.option(
-    "--count", type=click.IntRange(1), default=1000, show_default=True, help="Number of commits."
-)
+@click.option("--count", default=1000, show_default=True, help="Number of commits.")
 @target_options
 @json_option
 def perf_commit(topic: str, group: str, count: int, target: Target, as_json: bool) -> None:
     """Measure how fast the broker commits offsets, one after another."""
+    count = _not_negative("--count", count)
 
     async def work(client: Client) -> None:
         from cursus.client import Consumer

@@ -19,7 +19,7 @@ import click
 
 from cursus.cli.completion import topic_names
 from cursus.cli.input import Input, StoppedError
-from cursus.cli.output import say
+from cursus.cli.output import say, without_effect
 from cursus.cli.signals import exit_code, signals_to
 from cursus.cli.target import REFUSED, UNKNOWN, Target, acks_option, run, target_options
 from cursus.cli.typed import unescaped
@@ -35,12 +35,12 @@ Parse: TypeAlias = "Callable[[Input], Iterable[Item | None]]"
 _Files: TypeAlias = Sequence[io.BufferedIOBase]
 #: JSON needs at most this many bytes for one byte of a record.
 _JSON_GROWTH: Final = 6
-#: Pairs of options of which one would have no effect.
+#: Pairs of options in which the first overrides the second.
 _EXCLUSIVE: Final = (
     ("--whole", "--jsonl"),
     ("--whole", "--key-separator"),
     ("--jsonl", "--key-separator"),
-    ("--by-key", "--partition"),
+    ("--partition", "--by-key"),
 )
 
 
@@ -153,12 +153,14 @@ def produce(
     given |= {"--by-key": by_key, "--partition": partition is not None}
     for first, second in _EXCLUSIVE:
         if given[first] and given[second]:
-            raise click.UsageError(f"{first} and {second} cannot be used together")
-    if by_key and not jsonl:
-        raise click.UsageError("--by-key needs --jsonl; other records always follow their key")
+            without_effect(second, f"with {first}")
+            given[second] = False
+    if given["--by-key"] and not given["--jsonl"]:
+        without_effect("--by-key", "without --jsonl; other records always follow their key")
     separator = unescaped(key_separator)
     if b"\n" in separator:
-        raise click.UsageError("--key-separator cannot contain a line feed, which ends the record")
+        say("warning: a line feed ends the record, so --key-separator is used exactly as typed")
+        separator = os.fsencode(key_separator)
     if not files and sys.stdin is None:
         raise click.UsageError("standard input is closed; name a file with -f")
     fixed = os.fsencode(key) if key else None

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from cursus.cli import typed
-from cursus.cli.output import client_warnings, say
+from cursus.cli.output import client_warnings, say, without_effect
 from cursus.formats.typed_text import decode_typed
 
 if TYPE_CHECKING:
@@ -159,20 +159,20 @@ def resolve(
         return section.get(name)
 
     if options.get("token") and options.get("token_file"):
-        raise click.UsageError("--token and --token-file cannot be used together")
-    token = "" if options.get("token_file") else value("token") or ""
+        without_effect("--token-file", "with --token")
+    token = (options.get("token") if options.get("token_file") else value("token")) or ""
     if not token and value("token_file"):
         token = _secret(Path(os.path.expanduser(value("token_file"))))
     ca = os.path.expanduser(value("ca") or "")
     if ca and options.get("tls") is False:
-        raise click.UsageError(f"--no-tls cannot be used with the certificate authority {ca}")
-    tls = _tls(value("tls")) or bool(ca)
+        without_effect("--no-tls", f"with the certificate authority {ca}")
+    tls = bool(ca) or _tls(value("tls"), has_token=bool(token))
     broker = str(value("broker") or "localhost:9000")
     return Target(broker, str(value("principal") or ""), str(token), tls, ca, timeout)
 
 
-def _tls(given: str | bool | None) -> bool:
-    """Refuse a misspelt value, because "no" would send the token unencrypted."""
+def _tls(given: str | bool | None, *, has_token: bool) -> bool:
+    """A misspelt value means "no", unless this would send a token unencrypted."""
     if not isinstance(given, str):
         return bool(given)
     from cursus.settings.values import boolean
@@ -180,7 +180,10 @@ def _tls(given: str | bool | None) -> bool:
     try:
         return boolean(given)
     except ValueError as error:
-        raise click.ClickException(f"CURSUS_TLS: {error}") from None
+        if has_token:
+            raise click.ClickException(f"CURSUS_TLS: {error}") from None
+        say(f"warning: CURSUS_TLS: {error}; the connection is not encrypted")
+        return False
 
 
 def _profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any]:

@@ -11,7 +11,8 @@ import click
 from cursus.cli import typed
 from cursus.cli.completion import topic_names
 from cursus.cli.files import read_file
-from cursus.cli.output import json_option, say, show
+from cursus.cli.output import json_option, say, show, without_effect
+from cursus.cli.records import records_from
 from cursus.cli.signals import prompting
 from cursus.cli.target import Target, run, target_options
 from cursus.cli.unread import warn_of_groups
@@ -127,9 +128,9 @@ def create(
     if (name is None) == (file is None):
         raise click.UsageError("give a name or --from FILE")
     given = _given(definition)
-    if file is not None and given:
-        option = next(iter(given)).replace("_", "-")
-        raise click.UsageError(f"--{option} cannot be used with --from; edit the file instead")
+    if file is not None:
+        for option in given:
+            without_effect(f"--{option.replace('_', '-')}", "with --from; edit the file instead")
 
     async def work(client: Client) -> None:
         if name is not None:
@@ -239,7 +240,10 @@ async def _loss(client: Client, name: str) -> str:
     from cursus.client import PermissionDenied
 
     try:
-        records = sum(item.latest - item.earliest for item in await client.offsets(name))
+        records = 0
+        for item in await client.offsets(name):
+            count = await records_from(client, name, item.partition, 0)
+            records += item.latest - item.earliest if count is None else count
     except PermissionDenied:
         records = sum(item.hwm for item in (await client.describe(name)).partitions)
     groups = [

@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, Final
@@ -81,6 +82,21 @@ def load(
     if config.tls_cert_path and sources["use_tls"] == "default":
         warnings.append("tls_cert_path is set, but without use_tls no connection is encrypted")
     return Loaded(config, MappingProxyType(sources), tuple(warnings))
+
+
+def usable_settings(file: str) -> dict[str, Any]:
+    """Return the settings that are valid on their own, from a file that :func:`load` may reject.
+
+    Raises ``OSError`` or :class:`ConfigError` if the file is not a mapping of settings.
+    """
+    found = {}
+    for name, member in document.read(os.path.expanduser(file)).members("settings by name").items():
+        with suppress(ConfigError):
+            for _, key, node in keys.entries({name: member}, []):
+                with suppress(ConfigError):
+                    if key in SETTINGS and (value := from_node(SETTINGS[key], node)) is not None:
+                        found[key] = _usable(key, value, [])
+    return found
 
 
 def _usable(key: str, value: Any, warnings: list[str]) -> Any:

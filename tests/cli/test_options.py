@@ -1,47 +1,86 @@
-"""Every option of ``cursus`` takes effect or is refused, and values can have units."""
+"""Every option of ``cursus`` takes effect or causes a message, and values can have units."""
 
 import shlex
 
+import click
 import pytest
 
 from cursus.cli import serve, typed
 from cursus.cli.target import resolve
+from cursus.formats import expectations
 
 
 @pytest.mark.parametrize(
     ("line", "named"),
     [
-        ("produce t --jsonl --whole", "--whole and --jsonl"),
-        ("produce t --whole --key-separator :", "--key-separator"),
-        ("produce t --jsonl --key-separator :", "--key-separator"),
-        ("produce t --by-key", "--by-key needs --jsonl"),
-        ("produce t --jsonl --by-key --partition 0", "--partition"),
-        (r"produce t --key-separator '\n'", "line feed"),
-        ("consume t --format '{payload}'", "no field {payload}; the fields are topic"),
-        ("consume t --format '{offset:5}'", "no field {offset:5}"),
-        ("consume t --format '{ value }'", "no field { value }"),
-        ("consume t --jsonl --format '{value}'", "--jsonl and --format"),
-        ("consume t --group g --from yesterday", "records have no time"),
-        ("consume t --count -5", "--count"),
-        ("topic create --from file --partitions 2", "--partitions cannot be used with --from"),
+        ("consume t --from yesterday", "records have no time"),
         ("topic create t --retention-hours 90min", "not a whole number of hours"),
         ("topic create t --retention-hours 60M", "12h or 7d"),
         ("topic create t --retention-hours 1GB", "12h or 7d"),
         ("topic create t --retention-bytes 1G", "1GiB"),
         ("topic create t --retention-bytes 1,5GB", "1GiB"),
-        ("group register g --from file", "give a name and a topic"),
         ("offset reset g --to 1 --from-group h", "--from-group"),
         ("ping --timeout 0", "more than 0"),
         ("ping --timeout nan", "more than 0"),
         ("ping --timeout soon", "500ms"),
-        ("ping --no-tls --ca ca.pem", "--no-tls"),
         ("perf produce t --size 1TB", "--size"),
     ],
 )
-def test_an_option_that_would_have_no_effect_is_refused(broker, cursus, line, named):
+def test_an_unusable_value_is_refused(broker, cursus, line, named):
     found = cursus(*shlex.split(line))
     assert (found.status, found.out) == (2, b"")
     assert named in found.err
+
+
+def test_lines_that_produced_in_the_first_release_store_the_same_records(broker, cursus):
+    line = rb'{"value":"a\nb","key":"k","partition":1}'
+    for number, (options, named, stored) in enumerate(
+        [
+            ("--jsonl --whole", "--jsonl has no effect", b"|" + line),
+            ("--whole --key-separator :", "--key-separator has no effect", b"|" + line),
+            ("--jsonl --key-separator :", "--key-separator has no effect", b"k|a\nb"),
+            ("--by-key", "--by-key has no effect", b"|" + line),
+            ("--jsonl --by-key --partition 0", "--by-key has no effect", b"k|a\nb"),
+            (r"--key-separator '\n'", "exactly as typed", line.replace(rb"\n", b"|")),
+        ]
+    ):
+        topic = f"t{number}"
+        cursus("topic", "create", topic, "--partitions", "2")
+        sent = cursus("produce", topic, *shlex.split(options), stdin=line)
+        assert (sent.status, sent.err.count("warning"), named in sent.err) == (0, 1, True)
+        assert cursus("consume", topic, "--until", "end", "--format", "{key}|{value}").out == stored
+
+
+def test_other_lines_of_the_first_release_work_with_a_warning(broker, cursus, tmp_path):
+    cursus("topic", "create", "t", "--partitions", "1")
+    cursus("produce", "t", stdin=b"a\n")
+    file = tmp_path / "expected.json"
+    file.write_bytes(expectations.encode(expectations.Expectations(topics=(), groups=())))
+    read = "consume t --until end"
+    for line, named, out in [
+        (read + " --format '${HOME}/{value}'", "no field {HOME}", b"${HOME}/a"),
+        (read + " --format '{offset:5}{ value }{offset}'", "{ value }", b"{offset:5}{ value }0"),
+        (read + " --jsonl --format x", "--format has no effect", b'{"value":"a"'),
+        (read + " --count -1", "--count has no effect", b"a\n"),
+        (read + " --group g --from yesterday", "--from yesterday has no effect", b"a\n"),
+        (f"topic create --from {file} --partitions 2", "--partitions has no effect", b""),
+        (f"group register g --from {file}", "the name g has no effect", b""),
+        ("offset reset g --to 1 --partition 0 --partition 5 --execute", "--partition 5", b"topic"),
+        ("perf produce t --count -1 --size -1", "--size cannot be negative", b""),
+        ("perf commit t --group g --count -1", "--count cannot be negative", b""),
+    ]:
+        found = cursus(*shlex.split(line))
+        assert (found.status, found.out[: len(out)], named in found.err) == (0, out, True), line
+    assert cursus("offset", "get", "g", "--json").json[0]["offset"] == 1
+
+
+def test_conflicting_connection_options_keep_the_safer_one(capsys):
+    found = resolve({"token": "t", "token_file": "none", "tls": False, "ca": "ca"}, None, 1, {})
+    assert (found.token, found.tls, capsys.readouterr().err.count("no effect")) == ("t", True, 2)
+    assert not resolve({}, None, 1, {"CURSUS_TLS": "disabled"}).tls
+    assert "not encrypted" in capsys.readouterr().err
+    with pytest.raises(click.ClickException, match="CURSUS_TLS"):
+        resolve({}, None, 1, {"CURSUS_TLS": "ture", "CURSUS_TOKEN": "t"})
 
 
 @pytest.mark.parametrize(
@@ -104,8 +143,8 @@ def test_where_a_group_starts(broker, cursus):
     assert cursus(*read, "g", "--from", "latest") == (0, b"", "")
     cursus("produce", "t", stdin=b"new\n")
     for start in ("latest", "0", "-1"):
-        refused = cursus(*read, "g", "--from", start)
-        assert (refused.status, "cursus offset reset" in refused.err) == (2, True)
+        again = cursus(*read, "g", "--from", start)
+        assert (again.status, again.out, "cursus offset reset" in again.err) == (0, b"new\n", True)
     assert cursus(*read, "g").out == b"new\n"
     resumed = cursus(*read, "g", "--from", "earliest")
     assert (resumed.status, resumed.out, "committed offsets" in resumed.err) == (0, b"new\n", True)

@@ -75,6 +75,7 @@ class FileKind(StrEnum):
     AGGREGATE_INDEX = "aggregate_index"
     AGGREGATE_KEYS = "aggregate_keys"
     AGGREGATE_SNAPSHOTS = "aggregate_snapshots"
+    AGGREGATE_SNAPSHOTS_TEMP = "aggregate_snapshots_temp"
     RAFT_DIRECTORY = "raft_directory"
     RAFT_FILE = "raft_file"
     MIGRATION_AUTHORITY = "migration_authority"  # __consumer_metadata_migration.json
@@ -154,6 +155,7 @@ _IN_PARTITION_DIRECTORY: Final = (
     ("stream.idx", FileKind.AGGREGATE_INDEX),
     ("stream_keys.dat", FileKind.AGGREGATE_KEYS),
     ("snapshots.dat", FileKind.AGGREGATE_SNAPSHOTS),
+    ("snapshots.dat.tmp", FileKind.AGGREGATE_SNAPSHOTS_TEMP),
 )
 
 _CLASS: Final = {
@@ -179,6 +181,7 @@ _CLASS: Final = {
     FileKind.COMPACTION_TEMP: FileClass.TEMPORARY,
     FileKind.DELETED_LOG: FileClass.TEMPORARY,
     FileKind.DELETED_INDEX: FileClass.TEMPORARY,
+    FileKind.AGGREGATE_SNAPSHOTS_TEMP: FileClass.TEMPORARY,
     FileKind.HWM_TEMP: FileClass.TEMPORARY,
     FileKind.PRODUCERS_TEMP: FileClass.TEMPORARY,
     FileKind.LIFECYCLE_EPOCH_TEMP: FileClass.TEMPORARY,

@@ -29,6 +29,7 @@ from cursus.formats.record_frames import RecordFrames
 from cursus.storage.aggregate_files import (
     MAX_KEY_BYTES,
     MAX_PAYLOAD_BYTES,
+    MIN_SUPERSEDED_BYTES,
     AggregateFiles,
     Event,
     Saved,
@@ -119,7 +120,8 @@ class PartitionAggregates:
 
     def __init__(self, fs: FileSystem, log_dir: str, log: PartitionLog) -> None:
         self._log = log
-        self._files = AggregateFiles(fs, log_dir, log.topic, log.partition)
+        least = min(MIN_SUPERSEDED_BYTES, log.settings.log_segment_bytes)
+        self._files = AggregateFiles(fs, log_dir, log.topic, log.partition, least)
         self._table: EventTable | None = None
         self._loading: asyncio.Task[None] | None = None
         #: Events that are added while the table is being built.
@@ -294,10 +296,15 @@ class PartitionAggregates:
         await self._store(key, version, payload)
 
     async def _store(self, key: bytes, version: int, payload: bytes) -> None:
+        def job() -> dict[bytes, Saved]:
+            return {
+                key: self._files.save_snapshot(key, version, payload)
+            } | self._files.take_moved()
+
         async def stored() -> None:
             try:
-                job = partial(self._files.save_snapshot, key, version, payload)
-                self._snapshots[key] = await self._log.alone(job)
+                changed = await self._log.alone(job)
+                self._snapshots.update(changed)
                 self._stale.discard(key)
             finally:
                 if self._storing.get(key) is task:

@@ -26,6 +26,7 @@ from cursus.formats.timestamps import MonotonicClock
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.storage_state import LogState
 from cursus.storage.checkpoint_store import write_hwm, write_producers
+from cursus.storage.compaction import CompactionResult
 from cursus.storage.errors import StoreError, WriteRefusedError, reason
 from cursus.storage.log_queue import Told
 from cursus.storage.log_settings import LogSettings
@@ -108,6 +109,8 @@ class Partition:
         #: The number of changes to the producers so far, and the number of changes that the last
         #: save included.
         self._changes = self._saved = 0
+        #: Startup may have found producers in the log that the checkpoint lacks.
+        self._saved_since_startup = not found.producers
         #: Functions to call when more records are durable, for waiting fetches and streams.
         self.watching: dict[Callable[[], None], None] = {}
         #: The reason why the last checkpoint could not be written, or ``None``.
@@ -258,6 +261,20 @@ class Partition:
             return True
         return await self._write(None, dict(self.producers.durable))
 
+    async def compact(self) -> CompactionResult:
+        """Run one compaction pass, which releases the last records of forgotten producers.
+
+        The producer checkpoint is written first. If it lacks a producer of a compacted segment, the
+        next startup concludes that the producer was forgotten (docs/spec/README.md, decision 93).
+        """
+        *closed, active = self.log.extent.bases
+        if closed and self.log.is_compacted:
+            current = self._saved_since_startup and self._changes == self._saved
+            if not current and not await self._write(None, dict(self.producers.durable)):
+                return CompactionResult("checkpoint_not_written")
+            return await self.log.compact(self.producers.known(), below=active)
+        return await self.log.compact()
+
     async def forget_producers(self, since: int, under_way: set[str]) -> int | None:
         """Forget producers that have been inactive since ``since``. Return how many were forgotten.
 
@@ -288,7 +305,7 @@ class Partition:
         if hwm is not None:
             self._stored_hwm = hwm
         if producers is not None:
-            self._saved = changes
+            self._saved, self._saved_since_startup = changes, True
         return True
 
     def _write_files(self, hwm: int | None, producers: Mapping[str, ProducerEntry] | None) -> None:

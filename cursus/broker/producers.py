@@ -218,6 +218,11 @@ class Producers(Idempotence):
 
     # -- forgetting ----------------------------------------------------------------------
 
+    def known(self) -> frozenset[bytes]:
+        """Return the IDs of all producers that are not forgotten, as records have them."""
+        names = {*self.state, *self.durable, *(name for _, name, _ in self._written)}
+        return frozenset(name.encode("utf-8", "surrogateescape") for name in names)
+
     def silent(self, since: int) -> set[str]:
         """Return the producers that have been inactive since ``since``.
 

@@ -239,7 +239,7 @@ class Storage:
 
     async def compact(self, topic: str, partition: int) -> CompactionResult:
         """Run one compaction pass over a partition."""
-        return await self.topics.partition(topic, partition).log.compact()
+        return await self.topics.partition(topic, partition).compact()
 
     async def forget_producers(self, topic: str, partition: int, ttl_ns: int) -> int | None:
         """Forget the producers of a partition that have been inactive for ``ttl_ns``.

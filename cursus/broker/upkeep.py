@@ -42,6 +42,7 @@ REST_SECONDS: Final = 60.0
 #: Transactions are checked four times in their time-out, but within these limits in seconds.
 MONITOR_SECONDS: Final = (1.0, 30.0)
 _MS: Final = 1_000_000
+_NO_CHECKPOINT: Final = "the checkpoint of its producers cannot be written; nothing is removed"
 _logger = logging.getLogger(__name__)
 
 
@@ -252,12 +253,15 @@ class Upkeep:
         if result.failure is not None:
             raise result.failure
         if result.skipped_reason == "checkpoint_not_written":
-            text = "the checkpoint of its producers cannot be written; nothing is removed"
-            raise _NotDoneError(text)
+            raise _NotDoneError(_NO_CHECKPOINT)
         return "removed" if result.removed else result.skipped_reason or "kept"
 
     async def _compact(self, key: Key) -> str | None:
+        if self._storage.topics.partition(*key).log.is_compacted:
+            await self._forget(key)  # so that this pass can release their last records
         result = await self._storage.compact(*key)
+        if result.skipped_reason == "checkpoint_not_written":
+            raise _NotDoneError(_NO_CHECKPOINT)
         if result.warning is not None:
             raise _NotDoneError(result.warning)
         return result.skipped_reason or "rewritten"

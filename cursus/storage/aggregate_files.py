@@ -4,14 +4,24 @@ The index and the keys are derived from the log and are not synced. At the first
 both files are emptied and rebuilt from the committed events. Snapshots come from clients and cannot
 be rebuilt, so a snapshot is durable before :meth:`AggregateFiles.save_snapshot` returns.
 
-Source: docs/spec/journal.md, section 7; docs/spec/README.md, decision 36.
+When most of the snapshot file is superseded, the last record of each key is copied to a new file,
+which is synced and renamed over the old one::
+
+    crash before the rename     the old file remains; the next first use removes the file .tmp
+    crash after the rename      the old or the new file remains; both have the same last records
+    the directory sync fails    a crash could restore the old file, so no snapshot is acknowledged
+                                until another rename is synced
+
+Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 94.
 """
 
 from __future__ import annotations
 
+import logging
 import os
+import weakref
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
@@ -19,15 +29,35 @@ from cursus import layout
 from cursus.formats import aggregate_files as af
 from cursus.formats.fnv1a import fnv1a64
 from cursus.layout import FileKind
-from cursus.storage.durable import FileSystem, WritableFile
+from cursus.storage.durable import FileSystem, ReadableFile, WritableFile, discard
 from cursus.storage.errors import StoreError, reason
 
 MAX_KEY_BYTES: Final = 65_535
 MAX_PAYLOAD_BYTES: Final = 2**32 - 1
-_CHUNK: Final = (1 << 20) // af.INDEX_ENTRY_BYTES
+#: Fewer superseded bytes are not worth the two fsyncs of a rewrite.
+MIN_SUPERSEDED_BYTES: Final = 1 << 20
+_PIECE: Final = 1 << 20
+_CHUNK: Final = _PIECE // af.INDEX_ENTRY_BYTES
+_logger = logging.getLogger(__name__)
 
 #: The key, the aggregate version and the log offset of an event.
 Event = tuple[bytes, int, int]
+
+
+class _Generation:
+    """The snapshot file between two rewrites.
+
+    A request can choose a snapshot before a rewrite and read it afterwards. So the replaced file
+    stays open as long as a :class:`Saved` refers to it.
+    """
+
+    def __init__(self) -> None:
+        self.replaced: ReadableFile | None = None
+
+    def keep_open(self, fs: FileSystem, path: str) -> None:
+        if self.replaced is None:
+            self.replaced = fs.open_read(path)
+            weakref.finalize(self, self.replaced.close)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +67,23 @@ class Saved:
     version: int
     position: int
     length: int
+    generation: _Generation = field(compare=False, repr=False)
 
 
 class AggregateFiles:
-    """Index, keys and snapshots of one partition. Every method can raise :class:`StoreError`."""
+    """Index, keys and snapshots of one partition. Every method can raise :class:`StoreError`.
 
-    def __init__(self, fs: FileSystem, log_dir: str, topic: str, partition: int) -> None:
+    The snapshot file is rewritten only if this frees at least ``min_superseded`` bytes.
+    """
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        log_dir: str,
+        topic: str,
+        partition: int,
+        min_superseded: int = MIN_SUPERSEDED_BYTES,
+    ) -> None:
         self._fs = fs
         self._topic_directory = os.path.join(log_dir, topic)
         directory = layout.aggregate_directory(partition)
@@ -54,11 +95,20 @@ class AggregateFiles:
         self._snapshots_end = 0
         #: True if the snapshot file exists and its name is durable.
         self._snapshots_named = False
+        self._generation = _Generation()
+        #: The last snapshot of each key, and the size of their records.
+        self._latest: dict[bytes, Saved] = {}
+        self._live = 0
+        self._min_superseded = min_superseded
+        #: After a failed rewrite, the size of the file at which the next one is tried.
+        self._retry_at = 0
+        self._rename_uncertain = False
+        self._moved = False
 
     def load(self, events: Iterable[Event]) -> dict[bytes, Saved]:
         """Build the index and the keys from all events of the log. Return the latest snapshots.
 
-        This also removes a torn tail of the snapshot file.
+        This also removes a torn tail of the snapshot file, and rewrites the file if that is due.
         """
         try:
             if self._fs.status(self.directory) is None:
@@ -70,11 +120,14 @@ class AggregateFiles:
             waiting = iter(events)
             while due := list(islice(waiting, _CHUNK)):
                 self._index(due)
-            return self._load_snapshots()
+            self._load_snapshots()
         except OSError as error:
             raise self._failed("opened", error) from error
         finally:
             self.close()
+        self._rewrite_if_due()
+        self._moved = False
+        return dict(self._latest)
 
     def index(self, events: Sequence[Event]) -> None:
         """Add durable events to the index. A new key is written before its first entry."""
@@ -105,6 +158,8 @@ class AggregateFiles:
         record = af.encode_snapshot(key, version, payload)
         kind = FileKind.AGGREGATE_SNAPSHOTS
         try:
+            if self._rename_uncertain:
+                self._rewrite()
             file = self._file(kind)
             if not self._snapshots_named:
                 self._fs.sync_directory(self.directory)
@@ -119,37 +174,51 @@ class AggregateFiles:
         finally:
             self.close()
         self._snapshots_end += len(record)
-        return Saved(version, self._snapshots_end - len(payload), len(payload))
+        self._note(key, version, self._snapshots_end - len(payload), len(payload))
+        self._rewrite_if_due()
+        return self._latest[key]
+
+    def take_moved(self) -> dict[bytes, Saved]:
+        """Return the snapshots that a rewrite has moved since the last call."""
+        moved, self._moved = self._moved, False
+        return dict(self._latest) if moved else {}
 
     def read_snapshot(self, saved: Saved) -> bytes:
-        """Return the payload of a snapshot."""
+        """Return the payload of a snapshot. This may run at the same time as another method."""
         try:
             with self._fs.open_read(self._path(FileKind.AGGREGATE_SNAPSHOTS)) as file:
-                return file.pread(saved.length, saved.position)
+                # A rewrite sets `replaced` before its rename, so look only after opening the name.
+                source = saved.generation.replaced or file
+                return source.pread(saved.length, saved.position)
         except OSError as error:
             raise self._failed("read", error) from error
 
-    def _load_snapshots(self) -> dict[bytes, Saved]:
+    def _note(self, key: bytes, version: int, position: int, length: int) -> None:
+        old = self._latest.get(key)
+        self._live += length + (-old.length if old else len(af.encode_snapshot(key, 0, b"")))
+        self._latest[key] = Saved(version, position, length, self._generation)
+
+    def _load_snapshots(self) -> None:
         path = self._path(FileKind.AGGREGATE_SNAPSHOTS)
         self._snapshots_named = False
+        self._latest, self._live = {}, 0
+        discard(self._fs, layout.temporary(path))
         if self._fs.status(path) is None:
             self._snapshots_end = 0
-            return {}
-        found = self._read_snapshots(path)
+            return
+        self._read_snapshots(path)
         file = self._file(FileKind.AGGREGATE_SNAPSHOTS)
         if file.size != self._snapshots_end:
             file.truncate(self._snapshots_end)
         file.fsync()
         self._fs.sync_directory(self.directory)
         self._snapshots_named = True
-        return found
 
-    def _read_snapshots(self, path: str) -> dict[bytes, Saved]:
-        """Return the last snapshot of each key, and find the end of the last valid record.
+    def _read_snapshots(self, path: str) -> None:
+        """Find the last snapshot of each key, and the end of the last valid record.
 
         This does not read payloads, and stops at a record that extends past the end of the file.
         """
-        found: dict[bytes, Saved] = {}
         with self._fs.open_read(path) as file:
             size, at = file.size, 0
             while at + 2 <= size:
@@ -162,10 +231,65 @@ class AggregateFiles:
                 payload = int.from_bytes(head[length + 8 :], "big")
                 if fixed + 12 + payload > size:
                     break
-                found[head[:length]] = Saved(version, fixed + 12, payload)
+                self._note(head[:length], version, fixed + 12, payload)
                 at = fixed + 12 + payload
         self._snapshots_end = at
-        return found
+
+    def _rewrite_if_due(self) -> None:
+        """Rewrite the file if most of it is superseded. A failure loses nothing."""
+        superseded = self._snapshots_end - self._live
+        if superseded <= self._live or superseded < self._min_superseded:
+            return
+        if self._snapshots_end < self._retry_at:
+            return
+        try:
+            self._rewrite()
+        except OSError as error:
+            self._retry_at = self._snapshots_end + max(self._live, self._min_superseded)
+            _logger.warning(
+                "the old snapshots in %s could not be removed: %s; the broker will try again",
+                self.shown,
+                reason(error),
+            )
+
+    def _rewrite(self) -> None:
+        """Replace the snapshot file with the last record of each key. Raises ``OSError``."""
+        path = self._path(FileKind.AGGREGATE_SNAPSHOTS)
+        temporary, generation = layout.temporary(path), _Generation()
+        discard(self._fs, temporary)
+        try:
+            with self._fs.open_read(path) as old, self._fs.create(temporary) as new:
+                moved = self._copy(old, new, generation)
+                new.fsync()
+            self._generation.keep_open(self._fs, path)
+            self._fs.rename(temporary, path)
+        except OSError:
+            discard(self._fs, temporary)
+            raise
+        self._generation, self._latest, self._moved = generation, moved, True
+        self._snapshots_end, self._retry_at = self._live, 0
+        self._rename_uncertain = True
+        self._fs.sync_directory(self.directory)
+        self._rename_uncertain = False
+
+    def _copy(
+        self, old: ReadableFile, new: WritableFile, generation: _Generation
+    ) -> dict[bytes, Saved]:
+        """Copy the last record of each key in the order of the file. Return their new places."""
+        moved, piece = {}, bytearray()
+        for key, saved in sorted(self._latest.items(), key=lambda item: item[1].position):
+            payload = old.pread(saved.length, saved.position)
+            if len(payload) != saved.length:
+                raise OSError("the snapshot file has become shorter")
+            piece += af.encode_snapshot(key, saved.version, payload)
+            position = new.size + len(piece) - saved.length
+            moved[key] = Saved(saved.version, position, saved.length, generation)
+            if len(piece) >= _PIECE:
+                new.append(bytes(piece))
+                piece.clear()
+        if piece:
+            new.append(bytes(piece))
+        return moved
 
     # -- files -----------------------------------------------------------------------------
 

@@ -7,9 +7,9 @@
 The remaining records keep their offsets, so a rewritten log has gaps. A marker with the exact size
 of the log permits these gaps. It is durable before the new log replaces the old one. An empty
 payload is an ordinary value here, not a tombstone. The latest record of each producer also remains,
-because it contains the producer's last sequence.
+because it contains the producer's last sequence, until the broker has forgotten the producer.
 
-Source: docs/spec/segments.md, section 13.
+Source: docs/spec/segments.md, section 13; docs/spec/README.md, decision 93.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ _PIECE: Final = 1 << 20
 
 #: Returns the frames of the closed segment with this base offset.
 Read = Callable[[int], Iterable[Frame]]
+#: The IDs of the producers that the broker knows, or ``None`` if it has forgotten none.
+Known = frozenset[bytes] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +42,9 @@ class CompactionResult:
     """The result of a compaction pass. The byte counts include only frames in closed segments.
 
     ``skipped_reason`` is empty if segments were compacted. Otherwise it is ``policy_disabled``,
-    ``active_readers``, ``no_closed_segments``, ``no_superseded_records`` or ``dirty_ratio``.
-    ``warning`` names a directory that could not be synced after a rename. A crash could then
-    restore the old segment.
+    ``active_readers``, ``no_closed_segments``, ``checkpoint_not_written``,
+    ``no_superseded_records`` or ``dirty_ratio``. ``warning`` names a directory that could not be
+    synced after a rename. A crash could then restore the old segment.
     """
 
     skipped_reason: str = ""
@@ -76,6 +78,7 @@ class Survey:
     each segment.
     """
 
+    known: Known = None
     records: int = 0
     size: int = 0
     removable: dict[int, int] = field(default_factory=dict)
@@ -95,7 +98,7 @@ class Survey:
                 self._keys[key] = (record.offset, base, size)
             else:  # if segments overlap, the record with the higher offset is newer
                 self._supersede((record.offset, base, size))
-        if record.producer_id:
+        if record.producer_id and (self.known is None or record.producer_id in self.known):
             latest = self._producers.get(record.producer_id)
             if latest is None or record.offset > latest.offset:
                 self._producers[record.producer_id] = _Latest(record.offset, base, size, key)
@@ -105,7 +108,7 @@ class Survey:
             self.removable[place[1]] = self.removable.get(place[1], 0) + place[2]
 
     def finish(self) -> None:
-        """Mark superseded records as removable, except the latest one of each producer."""
+        """Mark superseded records as removable, except the latest one of each known producer."""
         for latest in self._producers.values():
             if latest.key is not None and self._keys[latest.key][0] != latest.offset:
                 self.removable[latest.base] -= latest.size
@@ -114,14 +117,13 @@ class Survey:
     def is_removable(self, record: Record) -> bool:
         """Return True if compaction can remove the record.
 
-        The log must contain a newer value for the record's key. If the record has a producer ID,
-        the log must also contain a newer record from the same producer.
+        The log must contain a newer value for the record's key. If the broker knows the record's
+        producer, the log must also contain a newer record from the same producer.
         """
         if not is_ordinary_keyed(record) or self._keys[record.key][0] == record.offset:
             return False
-        if not record.producer_id:
-            return True
-        return self._producers[record.producer_id].offset != record.offset
+        latest = self._producers.get(record.producer_id)
+        return latest is None or latest.offset != record.offset
 
 
 def is_ordinary_keyed(record: Record) -> bool:
@@ -141,9 +143,9 @@ def is_ordinary_keyed(record: Record) -> bool:
     )
 
 
-def survey(bases: Sequence[int], read: Read) -> Survey:
+def survey(bases: Sequence[int], read: Read, known: Known = None) -> Survey:
     """Read all closed segments once, in ascending order. Raises ``ReadError`` and ``OSError``."""
-    found = Survey()
+    found = Survey(known)
     for base in bases:
         for frame in read(base):
             found.add(base, frame)
@@ -241,6 +243,7 @@ def compact_copies(
     extent: Extent,
     settings: LogSettings,
     stopped: Stopped = lambda: False,
+    known: Known = None,
 ) -> tuple[CompactionResult, list[Rewritten]]:
     """Copy each closed segment of ``extent`` that has superseded records to a new file.
 
@@ -256,7 +259,7 @@ def compact_copies(
                 raise CompactionStoppedError
             yield frame
 
-    found = survey(closed, read)
+    found = survey(closed, read, known)
     same = CompactionResult(
         segments_scanned=len(closed),
         records_scanned=found.records,

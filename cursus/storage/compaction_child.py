@@ -3,7 +3,7 @@
 Python code in a thread of the broker can block the event loop for milliseconds. Closed segments
 never change, so another process can copy them. The broker then replaces the segments.
 
-    parent   one JSON object on stdin: the partition, its segments, its settings
+    parent   one JSON object on stdin: the partition, its segments, settings and known producers
     child    one JSON object on stdout: the result and the copies, or the error
 
 The child inherits only stdin and stdout. It ends when its parent ends. Otherwise it could still
@@ -28,6 +28,7 @@ from typing import Any, Final
 from cursus.storage.compaction import (
     CompactionResult,
     CompactionStoppedError,
+    Known,
     Rewritten,
     Stopped,
     compact_copies,
@@ -51,6 +52,7 @@ def compact_in_a_child(
     extent: Extent,
     settings: LogSettings,
     stopped: Stopped = lambda: False,
+    known: Known = None,
 ) -> tuple[CompactionResult, list[Rewritten]]:
     """Run :func:`compact_copies` in a child process. ``fs`` removes the files of a killed child."""
     request = {
@@ -60,6 +62,7 @@ def compact_in_a_child(
         "gaps": sorted(extent.gaps),
         "active_bytes": extent.active_bytes,
         "settings": asdict(settings),
+        "known": None if known is None else [name.hex() for name in known],
     }
     with subprocess.Popen(
         _COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
@@ -108,9 +111,12 @@ def main() -> None:
     _end_with(request["parent"])
     extent = Extent(tuple(request["bases"]), frozenset(request["gaps"]), request["active_bytes"])
     paths, settings = PartitionPaths(*request["place"]), LogSettings(**request["settings"])
+    names = request.pop("known")
+    known = None if names is None else frozenset(map(bytes.fromhex, names))
     answer: dict[str, Any]
     try:
-        result, copies = compact_copies(real_file_system(), paths, extent, settings)
+        fs = real_file_system()
+        result, copies = compact_copies(fs, paths, extent, settings, lambda: False, known)
         answer = {"result": asdict(result), "copies": [asdict(copy) for copy in copies]}
     except ReadError as error:
         place = {"path": error.path, "position": error.position}

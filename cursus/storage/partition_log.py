@@ -33,6 +33,7 @@ from cursus.replay.changes.storage_state import LogState
 from cursus.storage.compaction import (
     CompactionResult,
     CompactionStoppedError,
+    Known,
     Rewritten,
     Stopped,
 )
@@ -73,6 +74,7 @@ class Compactor(Protocol):
         extent: Extent,
         settings: LogSettings,
         stopped: Stopped,
+        known: Known,
     ) -> tuple[CompactionResult, Sequence[Rewritten]]: ...
 
 
@@ -124,7 +126,7 @@ class PartitionLog:
         self._copying: asyncio.Future[None] | None = None
         self._ending = False
         #: The input and the result of the last compaction pass that had nothing to do.
-        self._surveyed: tuple[Extent, LogSettings, CompactionResult] | None = None
+        self._surveyed: tuple[Extent, LogSettings, Known, CompactionResult] | None = None
         #: Number of segments that compaction has replaced.
         self.compacted = 0
         self._stall, self._failed = Episode(), Episode()
@@ -423,42 +425,56 @@ class PartitionLog:
         result: RetentionResult = await self._queue.alone(partial(self._files.retain, end))
         return result
 
-    async def compact(self) -> CompactionResult:
+    @property
+    def is_compacted(self) -> bool:
+        """Does the cleanup policy permit compaction?"""
+        policies = {COMPACT} if self.topic == layout.INTERNAL_TOPIC else self._settings.policies
+        return COMPACT in policies and not self._settings.event_sourcing
+
+    async def compact(self, known: Known = None, below: int | None = None) -> CompactionResult:
         """Run one compaction pass: copy the closed segments, then replace them one by one.
+
+        The last record of each producer in ``known`` remains. ``below`` is the base offset of a
+        segment, which is left alone like all later ones.
 
         Raises :class:`ReadError` if a closed segment is damaged, and ``OSError`` if a file cannot
         be read or written. After an error, each segment is either completely replaced or unchanged.
         """
-        policies = {COMPACT} if self.topic == layout.INTERNAL_TOPIC else self._settings.policies
-        if COMPACT not in policies or self._settings.event_sourcing:
+        if not self.is_compacted:
             return CompactionResult("policy_disabled")
         if self._copying is not None or self._ending:
             return CompactionResult("active_readers")
-        if len(self.extent.bases) < 2:
+        bases = tuple(base for base in self.extent.bases if below is None or base <= below)
+        if len(bases) < 2:
             return CompactionResult("no_closed_segments")
-        looked_at = (replace(self.extent, active_bytes=0), self._settings)
+        extent = replace(self.extent, bases=bases)
+        looked_at = (replace(extent, active_bytes=0), self._settings)
         if self._surveyed is not None and self._surveyed[:2] == looked_at:
-            return self._surveyed[2]
+            kept, result = self._surveyed[2:]
+            if known is None or (kept is not None and kept <= known):  # nobody was forgotten since
+                return result
         self._copying = self._around.loop.create_future()
         try:
-            result, copies = await self._copies()
+            result, copies = await self._copies(extent, known)
         except CompactionStoppedError:
             return CompactionResult("active_readers")
         finally:
             copying, self._copying = self._copying, None
             copying.set_result(None)
         if result.skipped_reason:
-            self._surveyed = (*looked_at, result)
+            self._surveyed = (*looked_at, known, result)
         for copy in copies:
             warning = await self._queue.alone(partial(self._files.replace, copy))
             self.compacted += 1
             result = replace(result, warning=warning or result.warning)
         return result
 
-    async def _copies(self) -> tuple[CompactionResult, Sequence[Rewritten]]:
+    async def _copies(
+        self, extent: Extent, known: Known
+    ) -> tuple[CompactionResult, Sequence[Rewritten]]:
         around, paths = self._around, self._files.paths
         job = partial(
-            around.compact, around.fs, paths, self.extent, self._settings, lambda: self._ending
+            around.compact, around.fs, paths, extent, self._settings, lambda: self._ending, known
         )
         found: tuple[CompactionResult, Sequence[Rewritten]] = await self.beside(job)
         return found

@@ -27,6 +27,7 @@ from cursus.broker.transactions import Transactions
 from cursus.formats.transaction_journal import Transaction
 from cursus.replay.openings import Sync
 from cursus.storage import compaction, retention
+from cursus.storage.aggregate_files import AggregateFiles
 from cursus.storage.checkpoint_store import write_hwm
 from cursus.storage.durable import FileSystem, WritableFile
 from cursus.storage.log_queue import LogQueue
@@ -230,6 +231,12 @@ async def _forget_in_memory(partition: Partition, since: int, under_way: set[str
     return len(silent)
 
 
+def _rename_unsynced(files: AggregateFiles) -> None:
+    """The name of a rewritten snapshot file is taken for durable."""
+    with patch.object(files, "_fs", Forgetful(files._fs, lambda kind, _: kind == "sync_directory")):
+        _REWRITE(files)
+
+
 def _unsynced(opener: Opener, openings: Any) -> None:
     """A start takes what a killed process had written for durable."""
     _CARRY_OUT(
@@ -260,6 +267,7 @@ _CARRY_OUT = Opener.carry_out
 _REPLACE = compaction.replace_segment
 _WRITE_LIFE = Groups.write_life
 _SNAPSHOT = Groups._snapshot
+_REWRITE = AggregateFiles._rewrite
 
 
 def _is_topic(path: str) -> bool:
@@ -392,6 +400,18 @@ MUTANTS: Final = {
         WORLD,
         wrap=forgets("fsync", lambda path: path.endswith("_snapshots.dat")),
     ),
+    "snapshot-rewrite-not-synced": Mutant(
+        "a rewritten snapshot file replaces the old one without an fsync of the file",
+        "snapshot-rewrites",
+        WORLD,
+        wrap=forgets("fsync", lambda path: path.endswith("_snapshots.dat.tmp")),
+    ),
+    "snapshot-rename-not-synced": Mutant(
+        "the engine does not sync the directory after it rewrites the snapshot file",
+        "snapshot-rewrites",
+        WORLD,
+        patched=_method(AggregateFiles, "_rewrite", _rename_unsynced),
+    ),
     "watermark-ahead": Mutant(
         "the engine stores a high watermark above the end of the durable records",
         "groups",
@@ -403,6 +423,18 @@ MUTANTS: Final = {
         "silent-producers",
         WORLD,
         patched=_method(Partition, "forget_producers", _forget_in_memory),
+    ),
+    "compacted-before-checkpoint": Mutant(
+        "the engine compacts a log before it writes the producer checkpoint",
+        "released-producers",
+        WORLD,
+        patched=_method(Partition, "compact", lambda it: it.log.compact(it.producers.known())),
+    ),
+    "forgotten-producer-returns": Mutant(
+        "at startup, an earlier record gives a forgotten producer a sequence that is too low",
+        "released-producers",
+        WORLD,
+        patched=lambda: patch("cursus.replay.checks.producers._compacted_end", lambda _: 0),
     ),
     "tail-not-cut": Mutant(
         "the engine does not remove a torn tail at startup",

@@ -87,7 +87,7 @@ def _open(world: World, topic: str, partition: int) -> None:
 
 
 def _close(world: World, topic: str) -> None:
-    for part in (world.logs, world.producers, world.versions, world.snapshots):
+    for part in (world.logs, world.producers, world.versions, world.snapshots, world.forgotten):
         for key in [key for key in part if key[0] == topic]:
             del part[key]  # type: ignore[attr-defined]
 
@@ -171,6 +171,7 @@ class Publish(Operation):
                 name = record.producer_id.decode()
                 producers = world.producers[self.topic, self.partition]
                 producers[name] = (record.epoch, record.sequence)
+                world.forgotten.get((self.topic, self.partition), {}).pop(name, None)
             if record.aggregate_version:
                 versions = world.versions[self.topic, self.partition]
                 versions[record.key] = record.aggregate_version
@@ -274,7 +275,9 @@ class Compact(Operation):
 
     def after(self, world: World) -> Stages:
         if self.topic != INTERNAL_TOPIC:
-            world.logs[self.topic, self.partition].supersede()
+            forgotten = world.forgotten.get((self.topic, self.partition), {})
+            world.logs[self.topic, self.partition].supersede(forgotten)
+            forgotten.update(dict.fromkeys(forgotten, True))
         yield world
 
 
@@ -422,6 +425,9 @@ class ForgetProducers(Operation):
         return storage.forget_producers(self.topic, self.partition, ttl_ns=-1)
 
     def after(self, world: World) -> Stages:
+        key = (self.topic, self.partition)
+        forgotten = dict.fromkeys(world.producers[key], False)
+        world.forgotten[key] = forgotten | world.forgotten.get(key, {})
         yield world
 
 

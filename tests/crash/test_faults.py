@@ -34,7 +34,7 @@ def test_no_error_of_the_disk_breaks_a_law(name: str) -> None:
 
 
 @pytest.mark.sample(every=2)
-@pytest.mark.parametrize("name", ["event-streams", "transactions"])
+@pytest.mark.parametrize("name", ["event-streams", "transactions", "snapshot-rewrites"])
 def test_a_directory_whose_sync_failed_is_synced_again(name: str) -> None:
     """The next change in the same directory syncs it again, or is refused."""
     examination = FaultExamination(WORKLOADS[name]())

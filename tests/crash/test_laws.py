@@ -21,6 +21,7 @@ QUOTAS = (
     )
     | {"decided-and-deleted": 40}
     | {"journal-threshold": 10, "expiry": 20}
+    | {"released-producers": 40, "snapshot-rewrites": 30}
 )
 #: Random workloads, and states of each.
 SEEDS, MIXED_QUOTA = range(2), 100
@@ -89,6 +90,10 @@ def test_workloads_do_what_their_names_say() -> None:
     assert grown.topics["__consumer_offsets"].partitions == 5
     threshold = record(WORKLOADS["journal-threshold"]())
     assert any(event.kind == "rename" for event in threshold.trace)
+    released = record(WORKLOADS["released-producers"]()).notes
+    assert sum(getattr(note, "records_removed", 0) for note in released) >= 3
+    rewrites = record(WORKLOADS["snapshot-rewrites"]())
+    assert sum(event.kind == "rename" for event in rewrites.trace) == 2
 
 
 def test_compaction_leaves_what_it_may_and_retention_no_more() -> None:

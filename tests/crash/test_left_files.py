@@ -1,6 +1,6 @@
 """What each workload leaves on the disk after a clean end is what was recorded once.
 
-The list is that of the engine of threads and locks. Two differences are meant:
+Most of the list is that of the engine of threads and locks. Two differences are meant:
 
 * A partition without a record has a log and nothing else. Its index and its high watermark
   appear with the first record.

@@ -488,7 +488,6 @@ def expiry() -> Workload:
     )
 
 
-#: Every workload by its name.
 def silent_producers() -> Workload:
     """Producers that are forgotten and begin anew, under the sequences that they had."""
     return Workload(
@@ -509,6 +508,46 @@ def silent_producers() -> Workload:
     )
 
 
+def released_producers() -> Workload:
+    """Compaction takes the last records of forgotten producers. An earlier one of ``p`` stays."""
+    long = "v" * 150
+    return Workload(
+        "released-producers",
+        (
+            publish("prices", 0, long, key="only once", producer="p"),
+            publish("prices", 0, long, key="k", producer="q"),
+            publish("prices", 0, long, key="k", producer="p", first=2),
+            ForgetProducers("prices", 0),
+            publish("prices", 0, long, key="k", producer="known"),
+            *(publish("prices", 0, long, key="k") for _ in range(5)),
+            Compact("prices", 0),
+            publish("prices", 0, "anew", key="k", producer="p"),
+        ),
+        before=(
+            Create("prices", {"partitions": 1, "cleanup_policy": "compact", "idempotent": True}),
+            publish("prices", 0, long, key="k", producer="early"),
+            Checkpoint(),
+        ),
+    )
+
+
+def snapshot_rewrites() -> Workload:
+    """One aggregate saves its snapshot again and again, and another one only once."""
+    return Workload(
+        "snapshot-rewrites",
+        (
+            SaveSnapshot("carts", 0, b"cart-2", 1, b"only once"),
+            *(SaveSnapshot("carts", 0, b"cart-1", n, b"%d" % n * 350) for n in range(1, 7)),
+        ),
+        before=(
+            Create("carts", {"partitions": 1, "event_sourcing": True}),
+            AppendEvents("carts", 0, events("cart-1", 1, list("abcdef")), SEGMENT_BYTES),
+            AppendEvents("carts", 0, events("cart-2", 1, ["made"]), SEGMENT_BYTES),
+        ),
+    )
+
+
+#: Every workload by its name.
 WORKLOADS: Final = {
     make().name: make
     for make in (
@@ -529,5 +568,7 @@ WORKLOADS: Final = {
         compacted_retention,
         expiry,
         silent_producers,
+        released_producers,
+        snapshot_rewrites,
     )
 }

@@ -14,7 +14,7 @@ Records that compaction may take (a later record of the same key is there) are
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -70,8 +70,8 @@ class Log:
         self.end += 1
         self.segments[-1][1] += size
 
-    def supersede(self) -> None:
-        """Mark what compaction may remove: superseded keys, but the last of each producer not."""
+    def supersede(self, forgotten: Collection[str] = ()) -> None:
+        """Mark what compaction may remove: superseded keys, except the last of a known producer."""
         closed = self.segments[-1][0]
         latest: dict[bytes, int] = {}
         producers: dict[bytes, int] = {}
@@ -80,7 +80,7 @@ class Log:
                 continue
             if _ordinary(item):
                 latest[item[0]] = offset
-            if item[2]:
+            if item[2] and item[2].decode() not in forgotten:
                 producers[item[2]] = offset
         kept = set(producers.values())
         for offset, item in self.records.items():
@@ -127,7 +127,9 @@ class World:
 
     ``transactions``: (state, epoch) of each id. ``snapshots``: version
     and payload of each key's aggregate snapshot, by (topic, partition). ``due``: what
-    is left to do of each commit that is decided, step by step; a start does it.
+    is left to do of each commit that is decided, step by step; a start does it. ``forgotten``:
+    the producers that the broker forgot, and whether their partition was compacted since. A start
+    may then leave them forgotten, but it never knows them by an earlier sequence.
     """
 
     topics: dict[str, Topic] = field(default_factory=dict)
@@ -139,6 +141,7 @@ class World:
     versions: dict[tuple[str, int], dict[bytes, int]] = field(default_factory=dict)
     snapshots: dict[tuple[str, int], dict[bytes, tuple[int, bytes]]] = field(default_factory=dict)
     due: dict[str, tuple[Callable[[World], None], ...]] = field(default_factory=dict)
+    forgotten: dict[tuple[str, int], dict[str, bool]] = field(default_factory=dict)
 
     def copy(self) -> World:
         return copy.deepcopy(self)
@@ -181,8 +184,12 @@ def difference(world: World, seen: Seen) -> str | None:
         if text is not None:
             return f"log of {key}: {text}"
     for key, producers in world.producers.items():
-        if producers != seen.producers.get(key, {}):
-            return f"producers of {key}: {_first_difference(producers, seen.producers.get(key))}"
+        found, released = seen.producers.get(key, {}), world.forgotten.get(key, {})
+        due = {
+            name: at for name, at in producers.items() if name in found or not released.get(name)
+        }
+        if due != found:
+            return f"producers of {key}: {_first_difference(due, found)}"
     return None
 
 

@@ -34,6 +34,7 @@ NAMES = [
     (f"t/partition_3_segment_{BASE}.index.deleted", FileKind.DELETED_INDEX, T),
     ("t/partition_3.hwm", FileKind.HWM, D),
     ("t/partition_3.hwm.tmp", FileKind.HWM_TEMP, T),
+    ("t/partition_3/partition_3_snapshots.dat.tmp", FileKind.AGGREGATE_SNAPSHOTS_TEMP, T),
     ("t/partition_3.producers", FileKind.PRODUCERS, D),
     ("t/partition_3.producers.tmp", FileKind.PRODUCERS_TEMP, T),
     ("t/partition_3.lock", FileKind.PARTITION_LOCK, L),

@@ -257,3 +257,53 @@ def test_every_crash_is_mended_by_the_next_first_use(tmp_path: Path) -> None:
         assert judged(place, events).findings == ()
         number += 1
     assert number >= 12
+
+
+# -- the rewrite of the snapshot file ----------------------------------------------------
+
+
+def record_of(key: bytes, version: int, payload: bytes) -> bytes:
+    lengths = version.to_bytes(8, "big") + len(payload).to_bytes(4, "big")
+    return len(key).to_bytes(2, "big") + key + lengths + payload
+
+
+def test_a_file_that_is_mostly_superseded_keeps_the_last_record_of_each_key(tmp_path: Path) -> None:
+    opened, path = Opened(tmp_path, LOG), directory_of(tmp_path) / SNAPSHOTS
+    opened.save(b"b", 1, b"only once")
+    opened.save(b"a", 1, b"1" * 600_000)
+    chosen = opened.snapshots[b"a"]
+    opened.save(b"a", 2, b"2" * 600_000)
+    assert path.stat().st_size > 1_200_000
+    opened.save(b"a", 3, b"3" * 600_000)
+    assert path.read_bytes() == record_of(b"b", 1, b"only once") + record_of(
+        b"a", 3, b"3" * 600_000
+    )
+    assert opened.files.read_snapshot(opened.files.take_moved()[b"b"]) == b"only once"
+    assert opened.files.read_snapshot(chosen) == b"1" * 600_000, "a slow reader gets what it chose"
+    replaced = chosen.generation.replaced
+    del chosen, opened
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        replaced.pread(1, 0)
+
+
+def test_the_first_use_shrinks_an_old_file_and_removes_a_leftover(tmp_path: Path) -> None:
+    directory = directory_of(tmp_path)
+    directory.mkdir(parents=True)
+    old = [record_of(b"a", version, b"%d" % version * 600_000) for version in (1, 3, 2)]
+    (directory / SNAPSHOTS).write_bytes(b"".join(old) + b"\0")
+    (directory / f"{SNAPSHOTS}.tmp").write_bytes(b"cut off")
+    assert Opened(tmp_path, LOG).snapshot(b"a") == (2, b"2" * 600_000)
+    assert (directory / SNAPSHOTS).read_bytes() == old[-1]
+    assert not (directory / f"{SNAPSHOTS}.tmp").exists()
+
+
+def test_a_failed_rewrite_does_not_fail_the_save(tmp_path: Path, caplog: Any) -> None:
+    opened, obstacle = Opened(tmp_path, LOG), directory_of(tmp_path) / f"{SNAPSHOTS}.tmp"
+    obstacle.mkdir()
+    for version in (1, 2, 3, 3):
+        opened.save(b"a", version, b"%d" % version * 600_000)
+    assert opened.snapshot(b"a") == (3, b"3" * 600_000)
+    assert len(caplog.messages) == 1
+    obstacle.rmdir()
+    opened.save(b"a", 3, b"4" * 600_000)
+    assert (directory_of(tmp_path) / SNAPSHOTS).read_bytes() == record_of(b"a", 3, b"4" * 600_000)

@@ -6,15 +6,19 @@ records are missing. The state from the log is then used, so that the producer c
 records again. The records of one producer in one epoch are a *run*. A valid run has no duplicates,
 and has gaps only after compaction.
 
+A producer that the broker has forgotten stays forgotten if compaction may have released its last
+record. An earlier record would otherwise give it a sequence that is too low.
+
 Memory depends on the number of producers and epochs, not on the number of records.
 
-Source: docs/spec/journal.md, section 6.2; docs/spec/README.md, decision 25.
+Source: docs/spec/journal.md, section 6.2; docs/spec/README.md, decisions 25 and 93.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -224,8 +228,13 @@ class ProducerIndex:
                 found.append(_ahead_of_log(path, ahead, stored, log.next_offset))
                 for name in ahead:
                     del effective[name]
+        # The broker writes the checkpoint before it compacts, so the checkpoint has every producer
+        # below this offset that it still knew.
+        covered = _compacted_end(log) if checkpoint and checkpoint.form != "version_4" else 0
         for name, item in from_log.items():
             held = effective.get(name)
+            if held is None and item.sequence and (item.offset or 0) < covered:
+                continue
             if held is None or (item.epoch, item.sequence) >= (held.epoch, held.sequence):
                 effective[name] = item
         runs = sorted(self._runs.values(), key=lambda run: (run.producer, run.epoch))
@@ -260,6 +269,12 @@ class ProducerIndex:
             and (name in highest or log.log_start == 0)
             and (item.epoch, item.sequence) > highest.get(name, (-1, 0))
         ]
+
+
+def _compacted_end(log: CheckedLog) -> int:
+    """Return the offset after the last compacted segment, or 0 if there is none."""
+    pairs = pairwise(scan.segment for scan in log.segments)
+    return max((after.base for segment, after in pairs if segment.gaps_allowed), default=0)
 
 
 def _ahead_of_log(

@@ -18,7 +18,7 @@ from cursus.evidence.location import Location
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
-from cursus.replay import later_release, partial, verdict_text
+from cursus.replay import partial, release, verdict_text
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
@@ -139,8 +139,9 @@ def stored_judgement(rows: Rows) -> Judgement:
         "select log_dir, in_use, as_of, verdict, built_at from build"
     ).fetchone()
     findings = tuple(_stored_findings(rows))
-    if later_release.signs(findings):  # earlier releases stored the advice to empty the directory
-        findings = tuple(map(later_release.advised, findings))
+    if any(map(release.later_format, findings)):
+        # Earlier releases stored the advice to empty the directory.
+        findings = tuple(map(release.as_later, findings))
     steps = rows.execute("select step, name, outcome from recovery_steps order by step")
     actions: Iterable[Any] = ()
     holds_something = True
@@ -178,17 +179,10 @@ def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
     return verdict_text.headline(verdict, list(_stored_findings(rows, f"code in ({codes})")))
 
 
-_OF_LATER = "detail like '%\"later_release\"%' or code = 'unsupported_record_format'"
-
-
-def later_formats(rows: Rows) -> tuple[str, ...]:
-    """The formats of later releases that the build found. Usually there are none."""
-    return later_release.signs(_stored_findings(rows, _OF_LATER))
-
-
-def later_damage(rows: Rows) -> bool:
-    """Did the build find damage that a later release would also find?"""
-    return later_release.is_damaged(_stored_findings(rows, _OF_LATER))
+def stored_release(rows: Rows) -> release.Release:
+    """Which release wrote the directory of a database."""
+    marked = "detail glob '*\"*er_release\"*' or code = 'unsupported_record_format'"
+    return release.Release.of(list(_stored_findings(rows, marked)))
 
 
 def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:

@@ -2,7 +2,7 @@
 
 The JSON format is stable::
 
-    {"log_dir", "as_of", "verdict", "in_use",
+    {"log_dir", "as_of", "verdict", "in_use", "release",
      "steps": [{"step", "name", "outcome", "findings": […]}],
      "actions": [{"step", "kind", "path", "position", "message",
                   "files": [{"path", "keeps", "written", "sha256", "size"}]}],
@@ -23,6 +23,7 @@ from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from cursus.replay import verdict_text
 from cursus.replay.openings import Action, FileOutcome
+from cursus.replay.release import Release
 from inspect_db.judging import Judgement
 
 EXIT_CODES: Final[Mapping[str, int]] = {
@@ -109,6 +110,7 @@ def verdict_json(judged: Judgement) -> dict[str, Any]:
         "as_of": timestamps.canonical(judged.as_of),
         "verdict": judged.verdict,
         "in_use": judged.in_use,
+        "release": Release.of(judged.findings).age,
         "steps": [
             {
                 "step": step.step,

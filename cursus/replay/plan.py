@@ -25,6 +25,7 @@ from cursus.replay.cross_checks import (
     highest_epochs,
 )
 from cursus.replay.openings import Action, Opening
+from cursus.replay.release import Release
 from cursus.replay.survey.manifest import ManifestReplay
 from cursus.replay.survey.topics import TopicsReplay
 from cursus.replay.verdicts import StepOutcome, Verdict, first_cause, outcomes, verdict_of
@@ -76,6 +77,11 @@ class Plan:
     def actions(self) -> tuple[Action, ...]:
         """The descriptions of the planned changes."""
         return tuple(item.action for item in self.openings)
+
+    @property
+    def release(self) -> Release:
+        """Whether an older, this or a later release wrote the directory."""
+        return Release.of(self.findings)
 
     @property
     def transaction_epochs(self) -> dict[str, int]:

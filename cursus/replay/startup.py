@@ -32,13 +32,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 from typing import cast
 
 from cursus import layout
 from cursus.findings import STEP_NAMES, Finding, Lost, Step, finding
 from cursus.formats.consumer_keys import INTERNAL_PARTITIONS
-from cursus.replay import later_release
+from cursus.replay import older_generations, release
 from cursus.replay.batches import Batch
 from cursus.replay.changes.commit import Written
 from cursus.replay.changes.planner import Planner
@@ -255,7 +256,7 @@ class _Judge:
             for key, part in self.parts.items()
             if part.openable
         }
-        replay.refused |= bool(later_release.signs(filter(stops, chain(*self.found.values()))))
+        replay.refused |= any(map(release.later_format, filter(stops, chain(*self.found.values()))))
         result = replay.finish(
             declared=manifest.partitions,
             bounds=bounds,
@@ -405,6 +406,20 @@ class _Judge:
         for items in (*self.found.values(), self.without_step):
             items[:] = map(advised, items)
 
+    def _release(self, consumers: ConsumerResult) -> None:
+        """Decide which release wrote the directory, and record the answer in the findings."""
+        findings = [*chain(*self.found.values()), *self.without_step]
+        if any(map(release.later_format, findings)):
+            self._advise(release.as_later)
+        elif older := older_generations.recognise(
+            self.evidence,
+            self.survey.manifest,
+            [part.log for part in self.parts.values()],
+            findings,
+            versioned_groups=any(row.decoded for row in consumers.others),
+        ):
+            self._advise(partial(release.as_older, older))
+
     def _conclude(
         self,
         consumers: ConsumerResult,
@@ -414,8 +429,7 @@ class _Judge:
     ) -> Plan:
         if self.survey.topics.undeclared:
             self._advise(self.survey.topics.advised)
-        if later_release.signs(chain(*self.found.values(), self.without_step)):
-            self._advise(later_release.advised)
+        self._release(consumers)
         steps = outcomes(self.found)
         verdict = verdict_of(steps)
         openings: list[Opening] = []

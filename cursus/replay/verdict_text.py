@@ -18,8 +18,9 @@ from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted, spanned
-from cursus.replay import later_release, partial
+from cursus.replay import partial
 from cursus.replay.openings import Action
+from cursus.replay.release import Release, is_of_format
 from cursus.replay.verdicts import StepOutcome, Verdict
 
 #: Maximum length of a message, in characters. Names from the log directory can be very long.
@@ -164,13 +165,12 @@ def lost_text(lost: Lost | None) -> str:
 
 def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     """Return the lines of the page."""
-    later = later_release.signs(judged.findings)
-    if later:
-        damaged = later_release.is_damaged(judged.findings)
-        yield safe_text(later_release.notice(later, damaged=damaged))
+    release = Release.of(judged.findings)
+    if release.notice:
+        yield safe_text(release.notice)
         yield ""
     word, sentence = headline(judged.verdict, judged.findings)
-    if later:
+    if release.notice:
         sentence = sentence.replace("a broker", "a broker of this release")
     signs = signs_of_loss(judged.findings) if judged.verdict == "starts_clean" else []
     if judged.verdict == "starts_clean" and judged.holds_nothing and not signs:
@@ -183,11 +183,18 @@ def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     if cause is not None:
         yield ""
         yield from _cause(cause, "First sign" if signs else "First cause")
-    yield ""
-    yield "Startup steps"
-    for step in judged.steps:
-        yield _step_line(step)
+    if release.never_stored:
+        yield ""
+        yield "That release never stored"
+        yield from (f"  {text}" for text in release.never_stored)
     rest = [item for item in judged.findings if item is not cause]
+    if release.age == "older" and not everything:
+        # Every segment has a finding about its format, and these would hide real damage.
+        rest = [item for item in rest if "older_release" in item.detail and not is_of_format(item)]
+    else:
+        yield ""
+        yield "Startup steps"
+        yield from map(_step_line, judged.steps)
     if rest:
         yield ""
         yield "Also found" if cause is not None else "Found"
@@ -216,7 +223,7 @@ def _cause(item: Finding, label: str) -> Iterator[str]:
     yield f"  {place(item, length=False)}"
     yield f"  {_sentence(safe_text(item.message, MESSAGE))}"
     lost = lost_text(item.lost)
-    if lost and not later_release.sign(item):
+    if lost and not is_of_format(item):
         word = {"refuses": "At risk", "unknown": "At risk"}.get(item.effect, "Lost")
         yield f"  {word}: {lost}"
     yield f"  What to do: {item.action}"
@@ -262,7 +269,7 @@ def _summary(items: Sequence[Finding], everything: bool, cause: Finding | None) 
             if item.message != FINDINGS[item.code].meaning:
                 text += f": {safe_text(item.message, MESSAGE)}"
             lost = lost_text(item.lost)
-            if lost and not later_release.sign(item) and (everything or item.severity != "info"):
+            if lost and not is_of_format(item) and (everything or item.severity != "info"):
                 text += f"; {lost}"
             yield f"    {text}"
         if len(group) > len(shown):

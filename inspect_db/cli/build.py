@@ -95,10 +95,9 @@ def command(
     Example:
       inspect-db build /var/lib/cursus -o DATABASE
     """
-    from cursus.replay import later_release
     from inspect_db.coverage import coverage_of
     from inspect_db.database import reading
-    from inspect_db.judging import later_damage, later_formats
+    from inspect_db.judging import stored_release
     from inspect_db.load import BuildOptions, build
 
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
@@ -106,8 +105,8 @@ def command(
         result = build(log_dir, output, options, progress)
     if result.verdict in {"refuses", "undetermined"}:
         with reading(output) as rows:
-            if later := later_formats(rows):
-                say(later_release.notice(later, damaged=later_damage(rows)))
+            if notice := stored_release(rows).notice:
+                say(notice)
             if coverage := coverage_of(rows):
                 say(f"note: {coverage.note}")
     if result.full:

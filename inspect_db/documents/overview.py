@@ -23,7 +23,7 @@ from inspect_db.documents.inventory import strays
 from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.topics import TOPICS
 from inspect_db.documents.transactions import blocking
-from inspect_db.judging import stored_headline
+from inspect_db.judging import stored_headline, stored_release
 from inspect_db.queries_catalogue import named_queries
 from inspect_db.reading import Rows
 
@@ -50,6 +50,7 @@ def overview(rows: Rows) -> Object:
         "build": build,
         "word": word,
         "sentence": sentence,
+        "release": stored_release(rows).notice or None,
         "steps": findings.steps(rows),
         "first_cause": _first_cause(rows),
         **findings.found(rows),

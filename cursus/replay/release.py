@@ -1,0 +1,161 @@
+"""Which release wrote a directory, and the advice for storage of another release.
+
+This broker refuses such storage, but it may be healthy, and the usual advice for a refusal would
+harm it. The startup check decides once, and records its answer in the findings. So a database
+gives the same answer as its directory.
+
+Source: docs/spec/README.md, decision 91; docs/spec/older-generations.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, Literal, cast
+
+from cursus.catalogue import FINDINGS
+from cursus.findings import Finding
+from cursus.replay.older_generations import GENERATIONS, has_manifest, never_stored
+
+_KEEP: Final = (
+    "Keep the directory as it is, and start the release that wrote it. To move the data to this "
+    "release, use `inspect-db salvage`, and `cursus restore` on a broker with another directory. "
+    "If no later release ever ran here, a version number is damaged: see the runbook, parts 4 to 6."
+)
+_UNCERTAIN: Final = (
+    "Keep the directory as it is. A later release wrote it, so this may be either damage or a "
+    "feature of that release. Check the directory with the tools of that release."
+)
+_BOOTSTRAP: Final = (
+    "Nothing converts this directory, so do not add, move or remove single files. The one "
+    "supported way on is a clean bootstrap, and `inspect-db bootstrap-plan` prints its commands. "
+    "They archive the directory, save its records, delete all data in it, and send the saved "
+    "records to a new broker. Groups then read from the beginning."
+)
+_OLDER_DAMAGE: Final = (
+    "Keep the file as it is. `inspect-db salvage` saves the records that can still be read, and "
+    "reports what is lost. Look for those records in a backup before the clean bootstrap."
+)
+#: Findings about the inspection itself. Their advice is right for every release.
+_OF_THE_READING: Final = frozenset(
+    {"file_changed_while_reading", "storage_in_use", "write_in_progress"}
+)
+#: A checksum proves that these findings are damage in every release. They have their own advice.
+_PROVEN: Final = frozenset(
+    {"record_checksum_mismatch", "snapshot_file_damaged", "journal_frame_checksum_mismatch"}
+)
+#: In an older directory, these findings only say that it is not in today's format.
+_OF_OLDER_FORMATS: Final = frozenset(
+    {
+        "journal_version_unsupported",
+        "manifest_version_unsupported",
+        "obsolete_migration_file",
+        "unversioned_record",
+    }
+)
+#: These follow from a missing manifest, which is no fault before there were manifests.
+_WITHOUT_MANIFEST: Final = frozenset(
+    {
+        "group_topic_missing",
+        "manifest_missing_with_persisted_topics",
+        "topic_storage_without_definition",
+        "txn_reference_missing",
+    }
+)
+_LATER_RECORD: Final = re.compile("CDM[3-9]")
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """The release that wrote a directory.
+
+    ``formats`` are the later formats, or the keys of ``older_generations.GENERATIONS``.
+    ``damaged`` means that the release that wrote the directory would also find damage in it.
+    """
+
+    age: Literal["older", "current", "later"] = "current"
+    formats: tuple[str, ...] = ()
+    damaged: bool = False
+
+    @classmethod
+    def of(cls, findings: Sequence[Finding]) -> Release:
+        """Read the answer from the findings of a plan or a database."""
+        if later := tuple(dict.fromkeys(filter(None, map(later_format, findings)))):
+            return cls("later", later, any(item.code in _PROVEN for item in findings))
+        marked = [item for item in findings if "older_release" in item.detail]
+        if not marked:
+            return cls()
+        generations = cast("Sequence[str]", marked[0].detail["older_release"])
+        known = tuple(name for name in generations if name in GENERATIONS)
+        return cls("older", known, not all(map(is_of_format, marked))) if known else cls()
+
+    @property
+    def date(self) -> str:
+        """When the last older release that ran on the directory was built."""
+        return GENERATIONS[self.formats[-1]].built if self.age == "older" else ""
+
+    @property
+    def never_stored(self) -> tuple[str, ...]:
+        """What an older release did not write down. Each item is a noun phrase."""
+        return never_stored(self.formats) if self.age == "older" else ()
+
+    @property
+    def notice(self) -> str:
+        """What a reader must know before the verdict. It is empty for storage of this release."""
+        but = ", but some of its files are also damaged" if self.damaged else ""
+        if self.age == "older":
+            return (
+                f"An older release of Cursus wrote this directory: {self.date}. "
+                f"This is not damage{but}."
+            )
+        if self.age == "later":
+            return (
+                f"A later release of Cursus wrote this directory ({', '.join(self.formats[:5])}). "
+                f"This is not damage{but}. "
+                "The verdict says nothing about the broker of that release."
+            )
+        return ""
+
+
+def later_format(item: Finding) -> str | None:
+    """Name the later format that a finding is about, such as ``CDM5 records``, or ``None``."""
+    detail = item.detail
+    if item.code == "unsupported_record_format":
+        # For a damaged record that only begins like a later one, the reason is an error code.
+        reason = str(detail.get("reason"))
+        return f"{reason} records" if _LATER_RECORD.fullmatch(reason) else None
+    if item.code == "newer_record_version" and "version" in detail:
+        return f"consumer metadata version {detail['version']}"
+    return str(detail["later_format"]) if "later_format" in detail else None
+
+
+def is_of_format(item: Finding) -> bool:
+    """Does the finding only say that another release wrote something? Then nothing is lost."""
+    return "older_format" in item.detail or later_format(item) is not None
+
+
+def is_unknown_record(item: Finding) -> bool:
+    """Is the finding about records in a later format that is recognised, but cannot be decoded?"""
+    return later_format(item) is not None and item.detail.get("decoded") is False
+
+
+def as_later(item: Finding) -> Finding:
+    """Return a finding with the advice for a directory of a later release."""
+    if item.code in _OF_THE_READING or item.effect == "unknown":
+        return item
+    action = _KEEP if later_format(item) else _UNCERTAIN
+    if item.code in _PROVEN:
+        action = FINDINGS["record_checksum_mismatch"].action
+    return replace(item, action=action, detail={**item.detail, "later_release": True})
+
+
+def as_older(generations: Collection[str], item: Finding) -> Finding:
+    """Return a finding with the advice for a directory that these older generations wrote."""
+    detail = {**item.detail, "older_release": tuple(generations)}
+    expected = item.code in _OF_OLDER_FORMATS or "older_format" in item.detail
+    if expected or (item.code in _WITHOUT_MANIFEST and not has_manifest(generations)):
+        return replace(item, action=_BOOTSTRAP, detail={"older_format": item.code, **detail})
+    if item.code in _OF_THE_READING or item.effect == "unknown" or item.severity == "info":
+        return item
+    return replace(item, action=_OLDER_DAMAGE, detail=detail)

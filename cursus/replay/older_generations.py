@@ -9,9 +9,13 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+import msgspec
+
 from cursus import layout
-from cursus.findings import Finding
-from cursus.formats import topic_manifest
+from cursus.findings import Finding, FormatError
+from cursus.formats import consumer_metadata, topic_manifest
+from cursus.formats.consumer_keys import SNAPSHOT
+from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.survey.manifest import ManifestReplay
@@ -87,6 +91,31 @@ def _has_epochs(evidence: Evidence) -> bool:
         return b'"lifecycle_epoch"' in evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
     except UnreadableError:
         return True
+
+
+class _Migration(msgspec.Struct):
+    records: list[msgspec.Raw]
+
+
+def migrated_groups(evidence: Evidence, manifest: ManifestReplay) -> tuple[ConsumerRecord, ...]:
+    """The registrations and tombstones that builds of August 2026 read from their migration file.
+
+    Their logs do not repeat these records. No current broker reads the file, so it counts only
+    beside an older manifest. A file that cannot be decoded has no records.
+    """
+    if manifest.version not in {1, 2}:
+        return ()
+    named = (it for it in evidence.children("") if it.kind is layout.FileKind.MIGRATION_AUTHORITY)
+    entry = next(named, None)
+    if entry is None or entry.type != "file":
+        return ()
+    try:
+        data = evidence.read(entry.path, topic_manifest.MAX_BYTES)
+        listed = msgspec.json.decode(data, type=_Migration).records
+        records = [consumer_metadata.decode(bytes(item)) for item in listed]
+    except (UnreadableError, FormatError, msgspec.MsgspecError, RecursionError):
+        return ()
+    return tuple(item for item in records if item.type != SNAPSHOT)
 
 
 def has_manifest(generations: Collection[str]) -> bool:

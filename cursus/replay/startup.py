@@ -257,6 +257,7 @@ class _Judge:
             if part.openable
         }
         replay.refused |= any(map(release.later_format, filter(stops, chain(*self.found.values()))))
+        replay.adopt(older_generations.migrated_groups(self.evidence, manifest))
         result = replay.finish(
             declared=manifest.partitions,
             bounds=bounds,

@@ -44,6 +44,7 @@ def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> 
     for scanned in known.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
             replay.visit(replace(batch, reachable=True))
+    replay.adopt(judged.adopted)
     return replace(replay.finish(), status=judged.status, failure=judged.failure)
 
 

@@ -13,6 +13,7 @@ with old as (
     select *
     from historical_offsets
     where group_name not in (select group_name from consumer_groups)
+      and group_name not in (select group_name from _histories)
 ),
 lags as (
     select group_name, topic, partition, committed_offset, place, unread, unreachable, log_end,

@@ -148,7 +148,7 @@ REPLAY_ORDER = (
     {"survey"},
     {"scan", "index_check"},
     {"checks"},
-    {"changes"},
+    {"changes", "older_generations", "release", "later_release"},
     {"startup", "plan", "partial", "cross_checks", "verdict_text"},
 )
 

@@ -78,6 +78,7 @@ class ConsumerReplay:
         self._lifecycles: dict[str, ConsumerRow] = {}
         self._highest: dict[str, int] = {}
         self._historical: dict[tuple[str, str, int], int] = {}
+        self._adopted: tuple[ConsumerRecord, ...] = ()
         self._belongs = cache(partial(_snapshots_belong, partitions))
 
     # -- scan ----------------------------------------------------------------------
@@ -281,6 +282,15 @@ class ConsumerReplay:
             return
         self._keeper.orphan(place)
 
+    def adopt(self, records: tuple[ConsumerRecord, ...]) -> None:
+        """After the last batch, add lifecycle records that an older release kept in a file."""
+        self._adopted = records
+        for record in records:
+            held = self._lifecycles.get(record.group)
+            if held is None or held.record is None or held.record.epoch < record.epoch:
+                self._saw_epoch(record.group, record.epoch)
+                self._lifecycles[record.group] = ConsumerRow("", 0, 0, 0, 0, 0, "live", b"", record)
+
     def _place_of(self, held: Held) -> Place:
         segment = self._snapshots.segments[held.segment]
         return Place(held.segment, segment, held.before, held.run.address)
@@ -357,6 +367,7 @@ class ConsumerReplay:
             failure=failure,
             findings=tuple(findings),
             historical=self._historical,
+            adopted=self._adopted,
         )
 
     def _groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:

@@ -202,6 +202,7 @@ class ConsumerResult:
     epoch for a new registration of each group. ``historical`` contains the highest offset of each
     (group, topic, partition) in unversioned records. These offsets never change the state.
     ``others`` contains the records that are not in ``snapshots``, in the order of the log.
+    ``adopted`` contains the lifecycle records from the migration file of an older release.
     """
 
     groups: dict[str, GroupState]
@@ -214,6 +215,7 @@ class ConsumerResult:
     failure: Failure | None
     findings: tuple[Finding, ...]
     historical: dict[tuple[str, str, int], int]
+    adopted: tuple[ConsumerRecord, ...] = field(default=(), kw_only=True)
 
     @property
     def rows(self) -> tuple[ConsumerRow, ...]:

@@ -98,7 +98,7 @@ def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Pa
     assert done.stderr == ""
     document = json.loads(done.stdout)
     assert list(document) == [
-        "log_dir", "as_of", "verdict", "in_use", "steps", "actions", "findings",
+        "log_dir", "as_of", "verdict", "in_use", "release", "steps", "actions", "findings",
     ]  # fmt: skip
     assert document["log_dir"] == str(log_dir)
     assert document["as_of"] == "2026-09-15T12:00:00Z"

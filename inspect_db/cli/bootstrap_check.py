@@ -66,12 +66,16 @@ def _get(url: str) -> tuple[int, str]:
     """The HTTP status and the text of a page. Raises ``OSError`` if the server does not answer."""
     from http.client import HTTPException
     from urllib.error import HTTPError, URLError
-    from urllib.request import urlopen
+    from urllib.parse import urlsplit
+    from urllib.request import ProxyHandler, build_opener
 
     if not url.startswith(("http://", "https://")):
         raise OSError("the address must begin with http:// or https://")
     try:
-        with urlopen(url, timeout=_HTTP_SECONDS) as answer:
+        # Through http_proxy, a local address would mean the machine of the proxy.
+        local = re.fullmatch(r"localhost|127(\.\d+){3}|::1", urlsplit(url).hostname or "")
+        opener = build_opener(ProxyHandler({} if local else None))
+        with opener.open(url, timeout=_HTTP_SECONDS) as answer:
             return answer.status, answer.read().decode("utf-8", "replace")
     except HTTPError as error:
         return error.code, error.read().decode("utf-8", "replace")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -36,21 +37,20 @@ def _config(context: click.Context, _: click.Parameter, value: str | None) -> St
 
     if value is None:
         return StartupConfig()
-    # Only the exit code of verdict promises that a broker starts. The other commands often read a
-    # copy on a machine that does not have the broker's key.
-    loaded = broker_config(value, needs_certificate=context.command.name == "verdict")
+    loaded = broker_config(value, strict=context.command.name == "verdict")
     return StartupConfig.from_config(loaded.config)
 
 
-def broker_config(path: str, *, needs_certificate: bool = False) -> Loaded:
+def broker_config(path: str, *, strict: bool = False) -> Loaded:
     """Load a configuration file as a broker does, and print the broker's warnings.
 
-    Environment variables are ignored, because they are not the broker's. Raises :class:`Failure`
-    for a file that a broker rejects. Unusable TLS files are only a warning without
-    ``needs_certificate``, or if this user may not read them.
+    Environment variables are ignored, because they are not the broker's. With ``strict``, raises
+    :class:`Failure` for a file that a broker rejects, unless this user may not read the TLS files.
+    Otherwise, that is a warning: only the exit code of verdict promises that a broker starts, and
+    the other commands often read the copy of another broker.
     """
-    from cursus.settings.load import load
-    from cursus.settings.table import ConfigError
+    from cursus.settings.load import Loaded, load, usable_settings
+    from cursus.settings.table import Config, ConfigError
 
     if not path:
         raise Failure("--config needs the name of a file")
@@ -58,14 +58,20 @@ def broker_config(path: str, *, needs_certificate: bool = False) -> Loaded:
     try:
         loaded = load(file=path)
     except ConfigError as error:
-        raise Failure(f"{refusal}: {error}") from None
+        usable = None
+        with suppress(OSError, ConfigError):
+            usable = None if strict else usable_settings(path)
+        if usable is None:
+            raise Failure(f"{refusal}: {error}") from None
+        say(f"warning: {refusal}: {error}; only its valid settings are used")
+        return Loaded(Config(**usable), dict.fromkeys(usable, f"file {path}"))
     if loaded.config.use_tls:
         from cursus.settings import certificate
 
         try:
             certificate.context(loaded.config)
         except ConfigError as error:
-            if needs_certificate and not isinstance(error.__cause__, PermissionError):
+            if strict and not isinstance(error.__cause__, PermissionError):
                 advice = "On another machine than the broker's, use a copy without use_tls."
                 raise Failure(f"{refusal}: {error}. {advice}") from None
             say(f"warning: {error}")
@@ -98,7 +104,7 @@ config_option = click.option(
     metavar="FILE",
     type=PATH,
     callback=_config,
-    help="Assume a broker with this configuration file, and fail if a broker rejects the file.",
+    help="Assume a broker with this configuration file, and report if a broker rejects the file.",
 )
 output_option = click.option(
     "-o", "--output", required=True, metavar="DATABASE", type=PATH, help="Path of the database."

@@ -21,7 +21,7 @@ from cursus.server.process import FatalError
 from cursus.settings.table import ConfigError
 from cursus.storage.locks import lock_log_directory
 from cursus.storage.log_settings import LogSettings
-from inspect_db.cli import verdict
+from inspect_db.cli import findings, verdict
 from inspect_db.failure import Failure
 from server.process_help import get, is_open, run_process
 
@@ -113,6 +113,14 @@ def test_the_inspector_reports_a_file_that_the_broker_rejects(tmp_path, text):
     (tmp_path / "c.yaml").write_text(text)
     with pytest.raises(Failure, match="a broker does not start with this configuration"):
         foreseen(tmp_path, "--config", tmp_path / "c.yaml")
+
+
+def test_other_commands_use_the_valid_settings_of_a_rejected_file(tmp_path, capsys):
+    file = tmp_path / "c.yaml"
+    file.write_text("log_retention_hours: 0\nenabled_distribution: true\nmax_topics: 5")
+    context = findings.command.make_context("findings", ["--config", str(file), "."])
+    assert context.params["config"].max_topics == 5
+    assert "warning: a broker does not start" in capsys.readouterr().err
 
 
 def test_the_inspector_uses_effective_values_but_not_its_environment(tmp_path, monkeypatch):

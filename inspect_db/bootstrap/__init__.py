@@ -26,8 +26,9 @@ from cursus.evidence import folder
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.expectations import Expectations
 from cursus.layout import FileKind
-from cursus.replay import later_release, startup
+from cursus.replay import startup
 from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.plan import Plan
 from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.bootstrap.ownership import Ownership, ownership
@@ -54,6 +55,8 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     ``unit`` lists the files that belong to the broker and are removed together. ``others`` lists
     all other files. ``doubts`` says which settings of ``expectations`` the operator must check.
     ``litter`` has the paths, such as ``lost+found``, that the commands leave alone.
+    ``older_release`` is the approximate date of an older release that wrote the directory, and
+    ``never_stored`` says what no salvage of it can contain.
     """
 
     log_dir: str
@@ -65,6 +68,8 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     expectations: Expectations
     doubts: tuple[str, ...]
     litter: tuple[str, ...] = ()
+    older_release: str | None = None
+    never_stored: tuple[str, ...] = ()
 
     @property
     def safe(self) -> bool:
@@ -105,12 +110,14 @@ def plan(
         raise Failure.of(error) from None
     with evidence:
         judged = startup.plan(evidence)
-        owners = ownership(evidence, {*judged.manifest.by_name, *judged.manifest.names_as_evidence})
+        older = judged.release.age == "older"
+        declared = {*judged.manifest.by_name, *judged.manifest.names_as_evidence}
+        owners = ownership(evidence, declared, _numbered(judged) if older else ())
         parts = tuple(_parts(evidence, owners))
         dangers = [*_dangers(evidence, owners), *_other_directory(resolved, settings or {})]
         doubts: list[str] = []
         expectations = expectations_of(evidence, doubts)
-    if later := later_release.signs(judged.findings) or owners.later:
+    if later := judged.release.formats if judged.release.age == "later" else owners.later:
         doubts.append("a later release wrote the directory, so groups and settings may be missing")
         if not delete_later_release:
             dangers.append(
@@ -138,7 +145,15 @@ def plan(
         expectations=expectations,
         doubts=tuple(doubts),
         litter=tuple(owners.litter),
+        older_release=judged.release.date or None,
+        never_stored=judged.release.never_stored,
     )
+
+
+def _numbered(judged: Plan) -> set[str]:
+    """The segments of the first releases whose records a salvage can read."""
+    logs = (item.log for item in judged.partitions.values())
+    return {it.segment.path for log in logs for it in log.segments if it.segment.number is not None}
 
 
 def _outside(log_dir: str, path: str) -> str:

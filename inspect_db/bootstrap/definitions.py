@@ -69,10 +69,10 @@ def _topics(evidence: Evidence, doubts: list[str]) -> Iterator[ExpectedTopic]:
     yield from stored.values()
     unknown += stored
     if unknown:
-        doubts.append(
-            f"the manifest has no valid settings for {', '.join(unknown)}; "
-            "the default settings give everyone access"
-        )
+        lack = "the manifest has no valid settings"
+        if evidence.get(layout.MANIFEST) is None:
+            lack = "without a manifest, there are no settings"
+        doubts.append(f"{lack} for {', '.join(unknown)}; the default settings give everyone access")
 
 
 def _definitions(evidence: Evidence, doubts: list[str]) -> list[Any]:

@@ -97,6 +97,10 @@ def command(
     for path in found.litter:
         click.echo(f"litter, left alone: {safe_text(path)}")
     click.echo("")
+    if found.older_release:
+        show([f"An older release of Cursus wrote this directory: {found.older_release}."])
+        show(f"Never stored, so not in any salvage: {text}." for text in found.never_stored)
+        click.echo("")
     for number, (text, commands) in enumerate(found.steps, 1):
         show([f"{number}. {text}"])
         for line in commands:

@@ -17,6 +17,7 @@ wrote no report wrote the same files of records. A reader ignores unknown member
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from typing import Final, Literal
 
 import msgspec
@@ -48,7 +49,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     """The result for one partition. Each ``*_file`` is ``None`` if its count is 0.
 
     ``records`` counts the lines of ``file``. The last ``from_journal`` of them were only in the
-    transaction journal. ``repaired`` has the offsets of records whose length field was wrong.
+    transaction journal, and ``from_deleted`` of them only in segments that retention had removed.
+    ``repaired`` has the offsets of records whose length field was wrong.
     ``unread_bytes`` is the number of bytes that do not belong to a complete record, and
     ``undecoded`` counts the records in an unknown format of a later release. ``skipped`` lists
     segments that are not regular files, such as symbolic links. ``problems`` has all other reasons
@@ -78,6 +80,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
     sha256: str | None = None
     snapshots_sha256: str | None = None
+    from_deleted: int = 0
 
     @property
     def lost(self) -> tuple[Gap, ...]:
@@ -87,8 +90,12 @@ class Salvaged(msgspec.Struct, frozen=True):
     @property
     def complete(self) -> bool:
         """Is everything saved that a recovered broker would serve, with no sign of a loss?"""
+        return not self.shows_loss(())
+
+    def shows_loss(self, unknown: Collection[str]) -> bool:
+        """Is the partition incomplete for another reason than the problems in ``unknown``?"""
         left_out = self.unread_bytes or self.skipped or self.doubtful or self.undecoded
-        return not (left_out or self.lost or self.problems)
+        return bool(left_out or self.lost or set(self.problems).difference(unknown))
 
 
 class SavedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -115,6 +122,19 @@ class SavedGroup(msgspec.Struct, frozen=True):
     partitions: int = 0
 
 
+class LastCommit(msgspec.Struct, frozen=True):
+    """The last readable commit of a group. It is evidence, and nothing carries it over.
+
+    ``versioned`` is false for the consumer metadata of releases before 14 August 2026.
+    """
+
+    group: str
+    topic: str
+    partition: int
+    offset: int
+    versioned: bool
+
+
 class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file.
 
@@ -122,6 +142,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     metadata and the journal replayed without damage or conflict. Otherwise ``groups`` has no
     offsets and may lack groups. ``later_release`` lists the signs of a later release. ``notes`` are
     warnings that do not mean that records are missing.
+
+    ``older_release`` is the approximate date of an older release that wrote the storage, and
+    ``never_stored`` says what its formats lack. ``unknown`` has those ``problems`` of the
+    partitions that are no sign of a loss, because that release kept no record of the matter.
     """
 
     version: Literal[1] = 1
@@ -133,6 +157,15 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     offsets_replayed: bool
     groups: tuple[SavedGroup, ...]
     partitions: tuple[Salvaged, ...]
+    older_release: str | None = None
+    never_stored: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
+    last_commits: tuple[LastCommit, ...] = ()
+
+    @property
+    def losses(self) -> tuple[Salvaged, ...]:
+        """The partitions with a sign of a loss."""
+        return tuple(item for item in self.partitions if item.shows_loss(self.unknown))
 
 
 def encode(report: Report) -> bytes:

@@ -124,10 +124,11 @@ def _about(salvage: Salvage) -> Iterator[str]:
             "a later release wrote the storage, so keep it; this broker does not store its event "
             "IDs, payload digests, append times, leader epochs or topic instances"
         )
-    if not report.complete:
-        names = [
-            f"{item.topic}-{item.partition}" for item in report.partitions if not item.complete
-        ]
+    yield from (f"never stored: {text}" for text in report.never_stored)
+    yield from report.unknown
+    if deleted := sum(item.from_deleted for item in report.partitions):
+        yield f"the salvage includes {counted(deleted, 'record')} that retention had removed"
+    if names := [f"{item.topic}-{item.partition}" for item in report.losses]:
         more = f" and {len(names) - _NAMED:,} more" if len(names) > _NAMED else ""
         yield (
             f"the salvage may lack records of the partitions {', '.join(names[:_NAMED])}{more}; "

@@ -21,6 +21,7 @@ from cursus.client.errors import unsendable
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.restore.source import Content, Progress, RestoreError, SavedLog
+from cursus.wire import reasons
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -30,8 +31,6 @@ _PRODUCER: Final = b"restore"
 _BATCH_BYTES: Final = 1 << 20
 #: Approximate size of a record without its texts.
 _OTHER_FIELDS: Final = 100
-#: The broker refuses a batch with these words if it has forgotten an idle producer.
-_FORGOTTEN: Final = "must have seqNum 1"
 
 
 @dataclass
@@ -110,7 +109,7 @@ async def send(client: Client, log: SavedLog, held: Held, progress: Progress) ->
             try:
                 last = await _publish(client, shared, log, held, batch)
             except CursusError as error:
-                if _FORGOTTEN not in error.message or isinstance(error, OutcomeUnknown):
+                if reasons.FIRST_SEQUENCE not in error.message or isinstance(error, OutcomeUnknown):
                     raise
                 held.epoch = held.end
                 last = await _publish(client, shared, log, held, batch)

@@ -45,7 +45,8 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     LOG_DIR can also be a tar or zip archive, or a topic folder.
 
     The exit code is 0 if all records were saved, and 3 if records are missing or may be missing.
-    A plain tar archive has no checksum, so 0 then covers only the records in the archive.
+    A plain tar archive has no checksum, so 0 then covers only the records in the archive. Releases
+    without a manifest always give 3; the last line then says whether there is a sign of loss.
 
     \b
     Example:
@@ -64,14 +65,22 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
             f"a later release wrote this storage ({', '.join(report.later_release[:5])}). That "
             "alone is not damage. Keep the directory, because that release may still start on it"
         )
+    if report.older_release:
+        say(f"an older release wrote this storage: {report.older_release}")
     if as_json:
         write_json(msgspec.to_builtins(found))
     else:
         write_rows(_COLUMNS, map(_row, found), "table", whole="--json")
     # A problem of a topic or of the directory belongs to several partitions.
-    problems = dict.fromkeys(text for item in found for text in item.problems)
+    problems = dict.fromkeys(
+        text for item in found for text in item.problems if text not in report.unknown
+    )
     notes = [text for text in report.notes if text != PLAIN_TAR]  # printed when it was unpacked
     for text in (*notes, *_about(found, _recovered), *problems, *_about(found, _left_out)):
+        say(text)
+    for text in report.never_stored:
+        say(f"never stored: {text}")
+    for text in report.unknown:
         say(text)
     partitions = counted(len(found), "partition")
     if report.complete:
@@ -83,7 +92,11 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
         else:
             say(f"complete: all records of {partitions} are in {output}")
         return 0
-    incomplete = [item for item in found if not item.complete]
+    incomplete = report.losses
+    if not incomplete:
+        records = counted(sum(item.records for item in found), "record")
+        say(f"no sign of loss: {records} of {partitions} saved in {output}")
+        return LEFT_OUT
     verb = "are" if all(item.lost for item in incomplete) else "may be"
     if any(item.undecoded for item in found):
         say(f"{output} cannot replace the log directory, see above")
@@ -121,6 +134,9 @@ def _recovered(item: Salvaged) -> Iterator[str]:
     """Describe what was saved in addition to the valid frames of the log."""
     if item.from_journal:
         yield f"saved {counted(item.from_journal, 'committed record')} from the transaction journal"
+    if item.from_deleted:
+        records = counted(item.from_deleted, "record")
+        yield f"saved {records} from .deleted segments, which retention had already removed"
     if item.snapshots:
         yield f"saved {counted(item.snapshots, 'snapshot')}: {item.snapshots_file}"
     for offset in item.repaired:

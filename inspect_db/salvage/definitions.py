@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from cursus import layout
 from cursus.formats import canonical_json, later_manifest, topic_manifest
 from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
-from cursus.formats.salvage_report import SavedGroup
+from cursus.formats.salvage_report import LastCommit, SavedGroup
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.commit import staged_offsets
 from cursus.replay.checks.later_groups import LaterResult, served
@@ -16,6 +18,9 @@ from cursus.replay.plan import Plan
 from inspect_db.salvage import later
 from inspect_db.salvage.problems import is_grave
 from inspect_db.salvage.transactions import COMMITS
+
+#: Findings that show offsets outside the versioned consumer metadata.
+_UNVERSIONED: Final = frozenset({"unversioned_record", "obsolete_migration_file"})
 
 
 class _AnyManifest(msgspec.Struct):
@@ -44,6 +49,9 @@ def declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefinition
 def doubt_about_offsets(plan: Plan) -> str | None:
     """The first reason to distrust the committed offsets, or ``None``."""
     result = plan.consumers
+    older = plan.release.age == "older"
+    if older and (_UNVERSIONED & {it.code for it in plan.findings} or not result.highest_epochs):
+        return "the runbook forbids carrying over the unversioned offsets of an older release"
     # The replay for later releases has judged these records with the rules of those releases.
     replayed = result.findings if isinstance(result, LaterResult) else ()
     judged = {(item.code, item.path) for item in replayed}
@@ -55,7 +63,8 @@ def doubt_about_offsets(plan: Plan) -> str | None:
             return f"{item.path}: {item.message}"
     if isinstance(result, LaterResult):
         return result.doubt
-    return result.failure.text if result.failure else None
+    # The replay fails on the format of older records. Any other cause has a finding of its own.
+    return result.failure.text if result.failure and not older else None
 
 
 def replayed_groups(plan: Plan) -> list[SavedGroup]:
@@ -77,6 +86,26 @@ def replayed_groups(plan: Plan) -> list[SavedGroup]:
             for partition, offset in staged.items():
                 offsets[partition] = max(offset, offsets.get(partition, 0))
     return list(groups.values())
+
+
+def last_commits(plan: Plan) -> list[LastCommit]:
+    """The last readable commits, even those that must not be carried over."""
+    result = plan.consumers
+    found = {place: (offset, False) for place, offset in result.historical.items()}
+    # A registration can be lost, or only in the migration file of an older release.
+    for (name, topic, epoch), history in sorted(result.snapshots.histories.items()):
+        if name not in result.groups and epoch > result.deleted.get(name, 0):
+            run = max((held.run for held in history), key=lambda run: run.last_revision)
+            for partition, offset in zip(run.partitions, run.last, strict=True):
+                found[name, topic, partition] = offset, True
+    versioned = result.highest_epochs
+    found |= {
+        (group.group, topic, partition): (offset, group.group in versioned)
+        for group in replayed_groups(plan)
+        for topic, offsets in group.offsets.items()
+        for partition, offset in offsets.items()
+    }
+    return [LastCommit(*place, *commit) for place, commit in sorted(found.items())]
 
 
 def readable_groups(plan: Plan) -> list[SavedGroup]:

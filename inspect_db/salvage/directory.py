@@ -11,10 +11,8 @@ from msgspec import structs
 from cursus import layout
 from cursus.formats import salvage_report
 from cursus.formats.salvage_report import Report, Salvaged, SavedGroup, SavedTopic
-from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import topic_matches
 from cursus.layout import FileKind
-from cursus.replay import later_release
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
@@ -27,7 +25,7 @@ from inspect_db.judging import examined
 from inspect_db.salvage import definitions, later
 from inspect_db.salvage.output import new_directory, write
 from inspect_db.salvage.partition import PartitionSalvage
-from inspect_db.salvage.problems import Problems
+from inspect_db.salvage.problems import Problems, has_no_manifest, unknowable
 from inspect_db.salvage.transactions import Journal
 
 _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
@@ -73,15 +71,20 @@ class _Directory:
         self._declared = declared or {}
         self._journal = Journal(evidence, plan.journal)
         self._skipped = _skipped(evidence)
-        self._later = later_release.signs(plan.findings)
         self._unreadable = unreadable_entries(evidence)
         keys = {*plan.partitions, *self._skipped, *self._journal.staged}
-        keys.update(list(_absent(self._declared, keys)))
+        counts = {name: item.partitions for name, item in self._declared.items()}
+        self._unknown = tuple(unknowable(evidence)) if has_no_manifest(plan) else ()
+        if self._unknown:
+            counts = _implied_counts(keys, plan)
+        keys.update(list(_absent(counts, keys)))
         self.wanted = sorted(
             key for key in keys if key[0] != layout.INTERNAL_TOPIC and only in {None, key[0]}
         )
         self._problems = Problems(evidence, plan, {key[0] for key in keys}, everything=not only)
-        if declared is None:
+        for text in self._unknown:
+            self._problems.add(text)
+        if declared is None and not self._unknown:
             self._problems.add(
                 "without a readable manifest, it is unknown which topics and partitions existed, "
                 "and their settings are not saved"
@@ -126,17 +129,28 @@ class _Directory:
                 f"the first offsets of {listed(sorted(expired))} count as expired, but segments "
                 "that somebody has removed would look the same"
             )
-        notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
+        commits = [it for it in definitions.last_commits(plan) if only in {None, it.topic}]
+        if plan.release.age != "older":
+            notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
+        elif absent := sorted({item.topic for item in commits}.difference(topics)):
+            notes.append(
+                f"groups have committed offsets for {listed(absent)}, but no log is left. "
+                "Somebody has deleted these topics, or their folders are lost"
+            )
         notes += later.reservations(plan)
         added = plan.manifest.later.topics if plan.manifest.later else {}
         doubt = definitions.doubt_about_offsets(plan)
         if doubt:
-            notes.append(f"committed offsets are not saved, and groups may be missing: {doubt}")
+            notes.append(
+                f"committed offsets are not saved for a restore, and groups may be missing: {doubt}"
+            )
+        if doubt and commits:
+            notes.append("salvage.json has the last readable commits of the groups, as evidence")
         groups = definitions.readable_groups(plan) if doubt else definitions.replayed_groups(plan)
         return Report(
             complete=all(item.complete for item in partitions),
             only_topic=only,
-            later_release=self._later,
+            later_release=plan.release.formats if plan.release.age == "later" else (),
             notes=tuple(notes),
             topics=tuple(
                 SavedTopic(
@@ -147,6 +161,10 @@ class _Directory:
             offsets_replayed=not doubt,
             groups=tuple(item for item in groups if not only or _reads(item, only)),
             partitions=tuple(partitions),
+            older_release=plan.release.date or None,
+            never_stored=plan.release.never_stored,
+            unknown=self._unknown,
+            last_commits=tuple(commits),
         )
 
 
@@ -154,14 +172,21 @@ def _reads(group: SavedGroup, topic: str) -> bool:
     return any(topic_matches(pattern, topic) for pattern in group.topic.split(","))
 
 
-def _absent(
-    declared: Mapping[str, TopicDefinition], present: set[PartitionKey]
-) -> Iterator[PartitionKey]:
+def _implied_counts(present: set[PartitionKey], plan: Plan) -> dict[str, int]:
+    """The lowest number of partitions of each topic that fits its files and the commits."""
+    counts = {topic: partition + 1 for topic, partition in sorted(present)}
+    for _, topic, partition in plan.consumers.historical:
+        if topic in counts:
+            counts[topic] = max(counts[topic], partition + 1)
+    return counts
+
+
+def _absent(counts: Mapping[str, int], present: set[PartitionKey]) -> Iterator[PartitionKey]:
     """The lowest declared partitions of each topic without files. There can be 2^63-1 of them."""
     total = 0
-    for name, definition in declared.items():
+    for name, count in counts.items():
         limit = total + (MAX_MISSING if total < MAX_MISSING_IN_ALL else 1)
-        for partition in range(definition.partitions):
+        for partition in range(count):
             if total == limit:
                 break
             if (name, partition) not in present:

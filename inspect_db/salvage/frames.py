@@ -4,7 +4,8 @@ A record with a wrong checksum is never found. Most formats have no checksum, so
 surroundings can show a change. A record is doubtful if
 
 * it names another topic or partition than its file,
-* its offset fits neither the record before it nor the record after it,
+* its offset fits neither the record before it nor the record after it (for older releases, see
+  ``stretches.astray``),
 * it ends with zeros that continue into a damaged part of the file, or
 * it lies inside a damaged frame, so that it may be a part of another record's value.
 
@@ -18,13 +19,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from cursus.evidence.window import ShortReadError, Window
 from cursus.findings import FormatError
+from cursus.formats import record_older
 from cursus.formats.later_records import (
     LAYOUTS,
     ExtendedRecord,
@@ -34,48 +37,41 @@ from cursus.formats.later_records import (
 )
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
 from cursus.formats.record_columns import record_prefix
-from cursus.formats.record_generations import decode_any
 from cursus.layout import MAX_OFFSET
-from cursus.replay import later_release
+from cursus.replay import release
 from cursus.replay.batches import Batch
-from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef
+from cursus.replay.interfaces import ByteSource, Evidence, RecordBatch, SegmentRef
 from cursus.replay.replay_rows import ScannedRecord
 from inspect_db.failure import Failure
+from inspect_db.salvage import stretches
+from inspect_db.salvage.stretches import NO_STRETCHES, STRETCH, Stretch, Stretches
 
-#: One record. ``length`` includes the length field, and ``segment`` is the number of its file.
-FRAME: Final = np.dtype(
-    [
-        ("offset", "u8"),
-        ("position", "i8"),
-        ("length", "i4"),
-        ("segment", "i4"),
-        ("marker", "?"),
-        ("doubtful", "?"),
-    ]
-)
-Frames = NDArray[np.void]
-NO_FRAMES: Final[Frames] = np.empty(0, FRAME)
 _KNOWN: Final = frozenset({MAGIC, *LAYOUTS})
-_ROWS_AT_ONCE: Final = 1 << 16
+_ROWS_AT_ONCE: Final = 1 << 12
+_OFFSET: Final = attrgetter("offset")
 
 
 class Segment:
-    """The records of one segment, in file order.
+    """The stretches of one segment, in file order.
 
     ``repaired`` has the offsets of records with a wrong length field. ``undecoded`` counts the
     records in an unknown format, and ``unread_bytes`` the bytes that belong to no record.
+    ``older`` means that an older release wrote the partition, so its records can be in any order.
     """
 
-    def __init__(self, evidence: Evidence, ref: SegmentRef, number: int, hwm: int) -> None:
-        self.ref = ref
+    def __init__(
+        self, evidence: Evidence, ref: SegmentRef, number: int, hwm: int, *, older: bool
+    ) -> None:
+        self.ref, self._older = ref, older
         self.repaired: list[int] = []
         self.undecoded = self._undecoded_bytes = 0
         #: The end of each hole that has records of a later release.
         self._later_holes: set[int] = set()
         self._number = number
         self._topic = os.fsencode(ref.topic)
-        self._found: list[Frames] = []
-        self.frames = NO_FRAMES
+        self._layouts = record_older.UNVERSIONED if ref.number is None else record_older.NUMBERED
+        self._found: list[Stretches] = []
+        self.frames = NO_STRETCHES
         self.scan = evidence.scan(ref, self._visit)
         self._add_found()
         if self.scan.end in {"torn", "damaged"}:
@@ -86,6 +82,7 @@ class Segment:
                 raise _changed(ref) from error
         if self.scan.findings:
             self._doubt_offsets(hwm)
+        self.frames = stretches.joined(self.frames, older=older)
         unread = ref.size - int(self.frames["length"].sum()) - self._undecoded_bytes
         self.unread_bytes = 0 if self.scan.end == "in_progress" else unread
 
@@ -95,19 +92,50 @@ class Segment:
         The third value tells whether the hole has records of a later release.
         """
         good = self.frames[~self.frames["doubtful"]]
+        last = stretches.last_offsets(good)
         for row, _, end in _holes(good, self.ref.size):
-            start = int(good["offset"][row - 1]) + 1 if row else self.ref.base
+            start = int(last[row - 1]) + 1 if row else self.ref.base
             stop = int(good["offset"][row]) if row < len(good) else MAX_OFFSET + 1
             yield start, stop, end in self._later_holes
 
+    def walk(self, source: ByteSource, row: Stretch) -> Iterator[tuple[int, int, Record]]:
+        """The position, length and record of each frame of a stretch, in file order."""
+        data, start = source.pread(row.length, row.position), 0
+        for offset in range(row.offset, row.offset + row.size):
+            length = row.length if row.repaired else 4 + int.from_bytes(data[start : start + 4])
+            record = self._decode(data[start + 4 : start + length], offset)
+            if record is None:
+                raise _changed(self.ref)
+            yield row.position + start, length, record
+            start += length
+
+    def _decode(self, data: bytes, counted: int = 0) -> Record | None:
+        """``counted`` is the offset of a record that does not store one."""
+        if data[:4] in _KNOWN:
+            try:
+                return decode(data)
+            except FormatError:
+                return None
+        found = record_older.decode(data, self._topic, self.ref.partition, self._layouts, counted)
+        if found is None:
+            return None
+        if found[0] is not self._layouts[0] and self.ref.number is None:
+            # The next record will have the same layout, and no record fits two of these.
+            self._layouts = (found[0], *record_older.UNVERSIONED)
+        return found[1]
+
     def _visit(self, batch: RecordBatch) -> None:
         columns = batch.columns()
-        rows = np.empty(len(columns), FRAME)
+        rows = np.zeros(len(columns), STRETCH)
+        rows["size"], rows["estimated"] = 1, batch.estimated
         rows["offset"], rows["segment"] = columns.offset, self._number
         rows["position"], rows["length"] = columns.position, columns.length
         rows["marker"] = columns.transaction_marker.present
         ours = columns.topic.equals(self._topic) & (columns.partition == self.ref.partition)
         rows["doubtful"] = ~ours
+        if batch.reachable:
+            # The examination of a hole needs the record before it, and all records after it.
+            rows = np.concatenate([stretches.joined(rows[:-1], older=self._older), rows[-1:]])
         self._found.append(rows)
 
     def _add_found(self) -> None:
@@ -120,23 +148,46 @@ class Segment:
         self.frames = frames
 
     def _examine_holes(self, window: Window) -> None:
-        later = any(map(later_release.is_unknown_record, self.scan.findings))
+        later = any(map(release.is_unknown_record, self.scan.findings))
         for _, start, stop in _holes(self.frames, window.size):
             if later:
                 self._count_undecoded(window, start, stop)
             self._repair_lengths(window, start, stop)
+            self._repair_older(window, start, stop)
         self._add_found()
+        self._doubt_before_zeros(window)
         frames, prefix = self.frames, record_prefix(self._topic, self.ref.partition)
         ends = frames["position"] + frames["length"]
         for row, start, stop in _holes(frames, window.size):
             head = window.probe(start, min(4 + len(prefix), stop - start))
-            if head[4:8] in _KNOWN and head[8:] == prefix[4:]:
+            if head.startswith(prefix[4:], 8 if head[4:8] in _KNOWN else 4):
                 claimed = start + 4 + int.from_bytes(head[:4], "big")
                 frames["doubtful"][row : np.searchsorted(ends, claimed)] = True
-            elif row and not any(head[:4]):
-                begin = int(frames["position"][row - 1]) + 4
-                record = _decode(window.probe(begin, start - begin), self.ref)
-                frames["doubtful"][row - 1] |= _may_be_zeroed(record)
+
+    def _doubt_before_zeros(self, window: Window) -> None:
+        """Zeros in a length field may have begun in the record before it."""
+        frames = self.frames
+        unread = (start for _, start, _ in _holes(frames, window.size))
+        for start in (*unread, *frames["position"][frames["repaired"]].tolist()):
+            row = int(np.searchsorted(frames["position"], start)) - 1
+            if row < 0 or any(window.probe(start, min(4, window.size - start))):
+                continue
+            data = window.probe(int(frames["position"][row]) + 4, int(frames["length"][row]) - 4)
+            record = self._decode(data)
+            if record is None:
+                raise _changed(self.ref)
+            frames["doubtful"][row] |= _may_be_zeroed(record) or self._is_odd(data)
+
+    def _is_odd(self, data: bytes) -> bool:
+        """Does an older record have a layout that no other record of the segment confirms?
+
+        The last fields are optional. So zeros in place of a key read as further, empty fields, and
+        a record that was cut before its key is still valid.
+        """
+        found = record_older.decode(data, self._topic, self.ref.partition, self._layouts)
+        if found is None or found[1].key or self.ref.number is not None:
+            return False
+        return tuple(self.scan.layouts) != found[:1] or self.scan.record_count < 2
 
     def _repair_lengths(self, window: Window, start: int, stop: int) -> None:
         """Take the records at the start of a hole whose fields show their true length."""
@@ -154,13 +205,30 @@ class Segment:
                 record = decode(window.probe(start + 4, length))
             except FormatError:  # a wrong checksum
                 return
-            found = ScannedRecord(start, 4 + length, record)
-            self._visit(Batch(self.ref, [found], reachable=False))
+            self._add_repaired(ScannedRecord(start, 4 + length, record))
             # The same holds for a file that was cut among such zeros.
             if end == window.size and wrong_bits > 1 and _may_be_zeroed(record):
                 self._found[-1]["doubtful"] = True
-            self.repaired.append(record.offset)
             start = end
+
+    def _repair_older(self, window: Window, start: int, stop: int) -> None:
+        """Take an older record that fills a hole. Only its neighbours show where it ends."""
+        begins = record_older.address(self._topic, self.ref.partition)
+        if not 4 + len(begins) < stop - start <= 4 + MAX_RECORD_BYTES:
+            return
+        if window.probe(start + 4, len(begins)) != begins:
+            return
+        data = window.probe(start + 4, stop - start - 4)
+        found = record_older.decode(data, self._topic, self.ref.partition, self._layouts)
+        # A record of layout A has no offset, and the scan has not counted it.
+        if found is None or found[0] == record_older.A or self._is_odd(data):
+            return
+        self._add_repaired(ScannedRecord(start, stop - start, found[1]))
+
+    def _add_repaired(self, found: ScannedRecord) -> None:
+        self._visit(Batch(self.ref, [found], reachable=False))
+        self._found[-1]["repaired"] = True
+        self.repaired.append(found.record.offset)
 
     def _count_undecoded(self, window: Window, start: int, stop: int) -> None:
         prefix = record_prefix(self._topic, self.ref.partition)
@@ -188,51 +256,61 @@ class Segment:
         ref, frames = self.ref, self.frames
         if not len(frames):
             return
-        offsets = frames["offset"]
-        first, last = int(offsets[0]), int(offsets[-1])
+        offsets, ends = frames["offset"], stretches.last_offsets(frames)
+        first, last = int(offsets[0]), int(ends[-1])
         end = MAX_OFFSET if ref.deleted else ref.following or hwm
         # Element n of these arrays is about the border before record n.
-        rises = np.r_[first >= ref.base, offsets[1:] > offsets[:-1], last < end]
-        joins = np.r_[first == ref.base, offsets[1:] - offsets[:-1] == 1, last + 1 == end]
-        frames["doubtful"] |= ~(joins[:-1] | joins[1:] | (rises[:-1] & rises[1:]))
+        rises = np.r_[first >= ref.base, offsets[1:] > ends[:-1], last < end]
+        joins = np.r_[first == ref.base, stretches.follows(frames), last + 1 == end]
+        fits = joins[:-1] | joins[1:] | (rises[:-1] & rises[1:]) | (frames["size"] > 1)
+        if self._older:
+            # Compaction would explain the gap that a wrong offset leaves, so its limits count.
+            fits |= (offsets >= ref.base) & (offsets < end) if ref.gaps_allowed else True
+        frames["doubtful"] |= ~fits
 
 
 def read(
-    evidence: Evidence, segments: Sequence[Segment], frames: Frames
-) -> Iterator[tuple[SegmentRef, Record]]:
-    """Read the records of ``frames``. Raises :class:`Failure` if a file has changed.
+    evidence: Evidence, segments: Sequence[Segment], rows: Stretches
+) -> Iterator[tuple[Stretch, list[Record]]]:
+    """Read the records of each stretch, ordered by offset.
 
-    Only one file is open at a time, because a partition can have thousands of segments.
+    Raises :class:`Failure` if a file has changed. Only one file is open at a time, because a
+    partition can have thousands of segments.
     """
-    for start in range(0, len(frames), _ROWS_AT_ONCE):
-        rows = frames[start : start + _ROWS_AT_ONCE]
-        for run in np.split(rows, np.flatnonzero(np.diff(rows["segment"])) + 1):
-            ref = segments[int(run["segment"][0])].ref
-            with evidence.open(ref.path) as source:
-                for offset, position, length in run[["offset", "position", "length"]].tolist():
-                    record = _decode(source.pread(length - 4, position + 4), ref)
-                    if record.offset != offset:
-                        raise _changed(ref)
-                    yield ref, record
+    for start in range(0, len(rows), _ROWS_AT_ONCE):
+        part = map(Stretch._make, rows[start : start + _ROWS_AT_ONCE].tolist())
+        for number, run in groupby(part, attrgetter("segment")):
+            segment = segments[number]
+            with evidence.open(segment.ref.path) as source:
+                for row in run:
+                    records = [record for _, _, record in segment.walk(source, row)]
+                    records.sort(key=_OFFSET)
+                    if list(map(_OFFSET, records)) != list(
+                        range(row.offset, row.offset + row.size)
+                    ):
+                        raise _changed(segment.ref)
+                    yield row, records
 
 
-def _decode(data: bytes, ref: SegmentRef) -> Record:
-    try:
-        if data[:4] in _KNOWN:
-            return decode(data)
-        record = decode_any(data, os.fsencode(ref.topic), ref.partition).record
-    except FormatError:
-        record = None
-    if record is None:
-        raise _changed(ref)
-    return record
+def apart(evidence: Evidence, segments: Sequence[Segment], rows: Stretches) -> Stretches:
+    """Replace each stretch with one stretch for each of its records."""
+    found = [NO_STRETCHES]
+    for row in map(Stretch._make, rows.tolist()):
+        segment = segments[row.segment]
+        with evidence.open(segment.ref.path) as source:
+            singles = [
+                row._replace(offset=record.offset, size=1, position=position, length=length)
+                for position, length, record in segment.walk(source, row)
+            ]
+        found.append(np.array(singles, STRETCH))
+    return np.concatenate(found)
 
 
 def _changed(ref: SegmentRef) -> Failure:
     return Failure(f"{ref.path} changed while it was being read; stop the broker, or use a copy")
 
 
-def _holes(frames: Frames, size: int) -> Iterator[tuple[int, int, int]]:
+def _holes(frames: Stretches, size: int) -> Iterator[tuple[int, int, int]]:
     """For each hole: the row of the record after it, its first byte, and the byte after it."""
     starts = np.append(0, frames["position"] + frames["length"])
     stops = np.append(frames["position"], size)

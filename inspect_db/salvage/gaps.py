@@ -11,22 +11,27 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
 from cursus.formats.salvage_report import Gap, Reason
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.survey.partition_files import PartitionListing
 from inspect_db.salvage.frames import Segment
+from inspect_db.salvage.stretches import Stretches, last_offsets
 
 
 class Gaps:
-    """Finds the reason for a gap from the segment that should hold its offsets."""
+    """Finds the reason for a gap from the segment that should hold its offsets.
+
+    ``undefined`` is true if the release that wrote the log stored no definitions of topics.
+    """
 
     def __init__(
         self,
         segments: Sequence[Segment],
         files: PartitionListing,
         definition: TopicDefinition | None,
+        *,
+        undefined: bool,
     ) -> None:
         self._live = {item.ref.base: item for item in segments if not item.ref.deleted}
         self._damaged = {base: sorted(item.damaged_offsets()) for base, item in self._live.items()}
@@ -36,22 +41,31 @@ class Gaps:
             and "delete" in definition.policy.cleanup_policy
             and not definition.event_sourcing
         )
+        if undefined:
+            # Numbered segments never expired, and a release that leaves .deleted files leaves all.
+            refs = [item.ref for item in segments]
+            self._expires = bool(refs) and not any(r.deleted or r.number is not None for r in refs)
         # Retention can leave a compaction marker behind, but only before the first segment.
         first = min(self._live, default=0)
         marked = {entry.base for entry in files.markers if entry.base and entry.base > first}
         #: The base offsets of segments whose log is gone, although other files of them remain.
-        self.vanished = {*files.indexes, *marked} - {item.ref.base for item in segments}
+        self.vanished = {*files.indexes, *marked} - {it.base for it in files.logs + files.deleted}
         self.bases = sorted({*self._live, *self.vanished})
 
-    def among(self, offsets: NDArray[np.uint64], end: int) -> Iterator[Gap]:
-        """The gaps from 0 up to ``end``. ``offsets`` are those with a record, in order."""
-        start = 0
-        if len(offsets):
-            yield from self._explained(0, int(offsets[0]))
-            for at in np.flatnonzero(np.diff(offsets) > 1).tolist():
-                yield from self._explained(int(offsets[at]) + 1, int(offsets[at + 1]))
-            start = int(offsets[-1]) + 1
-        yield from self._explained(start, end)
+    def among(self, rows: Stretches, end: int) -> Iterator[Gap]:
+        """The gaps from 0 up to ``end``. ``rows`` are ordered by offset.
+
+        After estimated offsets, nobody knows which offsets the lost records had.
+        """
+        if not len(rows):
+            yield from self._explained(0, end)
+            return
+        first, last, known = rows["offset"], last_offsets(rows), ~rows["estimated"]
+        yield from self._explained(0, int(first[0]))
+        for at in np.flatnonzero((first[1:] - last[:-1] > 1) & known[:-1]).tolist():
+            yield from self._explained(int(last[at]) + 1, int(first[at + 1]))
+        if known[-1]:
+            yield from self._explained(int(last[-1]) + 1, end)
 
     def _explained(self, start: int, stop: int) -> Iterator[Gap]:
         while start < stop:

@@ -15,7 +15,7 @@ from cursus import layout
 from cursus.findings import Finding
 from cursus.formats.later_consumers import RESERVATIONS
 from cursus.layout import FileKind
-from cursus.replay import later_release
+from cursus.replay import release
 from cursus.replay.checks.later_groups import LaterResult
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
@@ -26,13 +26,13 @@ _CLUSTER: Final = frozenset({FileKind.RAFT_FILE, FileKind.RAFT_FORMAT})
 
 def is_decoded(item: Finding, plan: Plan) -> bool:
     """Does this finding only say that this broker refuses something that the salvage can read?"""
-    if later_release.sign(item) is None:
-        return False
+    if release.later_format(item) is None:
+        return release.is_of_format(item) and item.detail.get("older_name") != "undecoded"
     if item.path == layout.MANIFEST:
         return plan.manifest.later is not None
     if item.path == layout.JOURNAL:
         return item.detail["later_format"] in {"journal version 2", "journal version 3"}
-    return not later_release.is_unknown_record(item)
+    return not release.is_unknown_record(item)
 
 
 def unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | None]]:

@@ -1,12 +1,13 @@
 """Sort the records and snapshots of one partition into files, and account for every offset.
 
-The first pass keeps the place of each record in memory. The second pass reads the records in the
-order of their offsets.
+The first pass finds the stretches of each segment. The second pass reads them in the order of their
+offsets.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import repeat
 from pathlib import Path
 from typing import Final
 
@@ -23,14 +24,15 @@ from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
-from cursus.replay.interfaces import Evidence, SegmentRef, UnreadableError
+from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import SurveyedPartition
-from inspect_db.salvage import output
-from inspect_db.salvage.frames import NO_FRAMES, Frames, Segment, read
+from inspect_db.salvage import output, stretches
+from inspect_db.salvage.frames import Segment, apart, read
 from inspect_db.salvage.gaps import Gaps
-from inspect_db.salvage.problems import known_ends
+from inspect_db.salvage.problems import has_no_manifest, known_ends
+from inspect_db.salvage.stretches import NO_STRETCHES, Stretch, Stretches
 from inspect_db.salvage.transactions import Decisions, Journal
 
 #: The folders of a salvage.
@@ -56,27 +58,28 @@ class PartitionSalvage:
         self._evidence, self._plan, self._files = evidence, plan, files
         key = (files.topic, files.partition)
         self._checked = plan.partitions.get(key)
+        self._older = bool(self._checked and self._checked.log.layouts)
         self._name = output.file_name(*key)
         self._problems: dict[str, None] = {}
-        self._markers = self._from_journal = 0
+        self._markers = self._from_journal = self._from_deleted = 0
         #: The highest epoch and sequence of each producer, and version of each aggregate.
         self._producers: dict[bytes, tuple[int, int]] = {}
         self._versions: dict[bytes, int] = {}
         hwm = self._high_watermark()
         self._segments = [
-            Segment(evidence, item.ref, number, hwm) for number, item in enumerate(files.segments)
+            Segment(evidence, item.ref, number, hwm, older=self._older)
+            for number, item in enumerate(files.segments)
         ]
-        frames = np.concatenate([NO_FRAMES, *(item.frames for item in self._segments)])
-        self._doubtful = frames[frames["doubtful"]]
-        # Among records with the same offset, those of live segments stay first.
-        order = np.argsort(frames["offset"], kind="stable")
-        self._frames = frames = frames[order[~frames["doubtful"][order]]]
+        rows = np.concatenate([self._stretches(hwm, deleted=deleted) for deleted in (False, True)])
+        self._doubtful = rows[rows["doubtful"]]
+        self._good = rows = self._in_order(rows[~rows["doubtful"]])
         self._trusted = trusted
-        markers = (record for _, record in self._read(frames[frames["marker"]]))
+        markers = (record for _, record in self._read(rows[rows["marker"]]))
         self._decisions = Decisions(journal, key, markers)
-        gaps = Gaps(self._segments, files.files, definition)
-        self._end = max(hwm, *gaps.bases, int(frames["offset"][-1]) + 1 if len(frames) else 0)
-        self._gaps = tuple(gaps.among(frames["offset"], self._end))
+        gaps = Gaps(self._segments, files.files, definition, undefined=has_no_manifest(plan))
+        ends = (offset + 1 for offset in stretches.last_offsets(rows[-1:]).tolist())
+        self._end = max([hwm, *gaps.bases, *ends])
+        self._gaps = tuple(gaps.among(rows, self._end))
         for base in sorted(gaps.vanished):
             name = layout.segment_log(files.partition, base)
             self._problem(f"only an index or a compaction marker is left of {name}")
@@ -113,24 +116,47 @@ class PartitionSalvage:
             problems=tuple(self._problems),
             sha256=digests.get(_GOOD),
             snapshots_sha256=digests.get(_SNAPSHOTS),
+            from_deleted=self._from_deleted,
         )
+
+    # -- stretches -------------------------------------------------------------------------
+
+    def _stretches(self, hwm: int, *, deleted: bool) -> Stretches:
+        """The stretches of the live or of the deleted segments, in the order of the files."""
+        segments = [item for item in self._segments if item.ref.deleted == deleted]
+        rows = np.concatenate([NO_STRETCHES, *(item.frames for item in segments)])
+        if self._older and segments:
+            sound = ~rows["doubtful"]
+            end = max(hwm, *(item.ref.base for item in self._segments))
+            rows["doubtful"][sound] = stretches.astray(rows[sound], segments[0].ref.base, end)
+        return rows
+
+    def _in_order(self, rows: Stretches) -> Stretches:
+        """Sort by offset. Among records with the same offset, those of live segments are first."""
+        rows = rows[np.argsort(rows["offset"], kind="stable")]
+        shared = stretches.overlapping(rows) & (rows["size"] > 1)
+        if not shared.any():
+            return rows
+        rows = np.concatenate([rows[~shared], apart(self._evidence, self._segments, rows[shared])])
+        return rows[np.lexsort((rows["position"], rows["segment"], rows["offset"]))]
 
     # -- lines -----------------------------------------------------------------------------
 
     def _lines(self) -> _Lines:
         yield from self._log_lines()
-        for _, record in self._read(self._doubtful):
+        for row, record in self._read(self._doubtful):
             if record.is_control:
                 self._problem("a transaction marker may be damaged")
             else:
-                yield _DOUBTFUL, self._line(record, record.offset)
+                yield _DOUBTFUL, self._line(record, None if row.estimated else record.offset)
         yield from self._journal_lines()
         yield from self._snapshot_lines()
 
     def _log_lines(self) -> _Lines:
         """The records of the log. Of several identical copies, only one is included."""
         first, others = Record(offset=-1), set[Record]()
-        for ref, record in self._read(self._frames):
+        deleted = [item.ref.deleted for item in self._segments]
+        for row, record in self._read(self._good):
             if record.offset != first.offset:
                 first = record
                 others.clear()
@@ -138,7 +164,7 @@ class PartitionSalvage:
                 continue
             else:
                 others.add(record)
-                if not ref.deleted:
+                if not deleted[row.segment]:
                     self._problem("the log has different records with the same offset")
             folder = _GOOD
             self._note(record)
@@ -151,7 +177,9 @@ class PartitionSalvage:
                 folder = _DOUBTFUL
             elif record.transactional_id or record.transaction_state:
                 folder = _FOLDERS[self._decisions.outcome(record)]
-            yield folder, self._line(record, record.offset)
+            if deleted[row.segment] and folder == _GOOD:
+                self._from_deleted += 1
+            yield folder, self._line(record, None if row.estimated else record.offset)
 
     def _journal_lines(self) -> _Lines:
         for record in self._decisions.due(self._end):
@@ -220,13 +248,16 @@ class PartitionSalvage:
                 yield self._snapshot(row, payload, sound=not zeroed)
 
     def _snapshot(self, row: SnapshotRow, payload: bytes, *, sound: bool) -> tuple[str, bytes]:
-        ahead = row.version > self._versions.get(row.key, 0)
+        # The first releases with aggregates stored neither the key nor the version of an event.
+        unstored = self._older and not self._versions
+        ahead = row.version > self._versions.get(row.key, self._end if unstored else 0)
         good = self._trusted and sound and len(payload) == row.payload_bytes and not ahead
         record = Record(key=row.key, aggregate_version=row.version, payload=payload)
         return _SNAPSHOTS if good else _DOUBTFUL_SNAPSHOTS, self._line(record, None)
 
-    def _read(self, frames: Frames) -> Iterator[tuple[SegmentRef, Record]]:
-        return read(self._evidence, self._segments, frames)
+    def _read(self, rows: Stretches) -> Iterator[tuple[Stretch, Record]]:
+        for row, records in read(self._evidence, self._segments, rows):
+            yield from zip(repeat(row), records)
 
     def _line(self, record: Record, offset: int | None) -> bytes:
         line = record_lines.RecordLine(
@@ -285,7 +316,12 @@ class PartitionSalvage:
             self._problem(f"neither a marker nor the journal decides {counted(count, 'record')}")
         if self._decisions.lacks_records():
             self._problem("the log lacks records of a commit that the journal has decided")
-        if any(segment.undecoded for segment in self._segments):
+        if count := int(self._good["size"][self._good["estimated"]].sum()):
+            self._problem(
+                f"records are lost, so {counted(count, 'later record')} can be saved only without "
+                "an offset; this format numbers records by their position"
+            )
+        if count or any(segment.undecoded for segment in self._segments):
             return
         ends = known_ends(self._evidence, self._plan, self._files)
         source, end = max(ends, key=lambda item: item[1], default=("", 0))

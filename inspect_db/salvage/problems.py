@@ -15,9 +15,9 @@ from cursus.catalogue import FINDINGS
 from cursus.findings import Finding
 from cursus.formats import aggregate_files
 from cursus.layout import FileKind
-from cursus.replay import later_release
 from cursus.replay.index_check import load_index
 from cursus.replay.interfaces import Evidence
+from cursus.replay.older_generations import has_manifest
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import SurveyedPartition
 from inspect_db.salvage import later
@@ -56,6 +56,22 @@ def is_grave(item: Finding) -> bool:
     return bool({item.effect, FINDINGS[item.code].effect} & _GRAVE) or item.code in _SIGNS
 
 
+def has_no_manifest(plan: Plan) -> bool:
+    """Did a release write the directory that had no manifest? Otherwise it would be a loss."""
+    older = plan.release.age == "older" and not has_manifest(plan.release.formats)
+    return older and not plan.manifest.present
+
+
+def unknowable(evidence: Evidence) -> Iterator[str]:
+    """What nobody can know about a directory for which :func:`has_no_manifest` is true."""
+    yield (
+        "cannot be known without a manifest: the settings of topics, and which topics and "
+        "partitions existed or were deleted"
+    )
+    if not any(entry.kind is FileKind.HWM for entry in evidence.entries):
+        yield "cannot be known without checkpoints: whether a log once had more records at its end"
+
+
 class Problems:
     """The grave findings, by the partitions that they concern.
 
@@ -86,7 +102,7 @@ class Problems:
                 self.add(text, name, item.detail.get("partition", entry and entry.partition))
             elif name in {"", layout.JOURNAL} or (everything and layout.is_topic_name(name)):
                 self.add(text)
-        if later_release.signs(plan.findings):
+        if plan.release.age == "later":
             for reason in later.unknowns(evidence):
                 self.add(*reason)
             if plan.manifest.present and plan.manifest.definitions is None:
@@ -116,6 +132,9 @@ def known_ends(
     topic, partition = files.topic, files.partition
     for name, group in plan.consumers.groups.items():
         if offset := group.offsets.get(topic, {}).get(partition):
+            yield f'the committed offset of group "{name}"', offset
+    for (name, *place), offset in plan.consumers.historical.items():
+        if place == [topic, partition] and plan.release.age == "older":
             yield f'the committed offset of group "{name}"', offset
     if indexes := files.files.indexes:
         entry = indexes[max(indexes)]

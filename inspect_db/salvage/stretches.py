@@ -1,0 +1,131 @@
+"""Describe where the records of a log are, in memory that does not grow with their number.
+
+A *stretch* is a part of a segment that holds nothing but the records with the offsets ``offset`` to
+``offset + size - 1``, each of them once. In the logs of older releases, their order within the
+stretch can be any. A transaction marker and a record with a flaw are always a stretch of their own.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+
+class Stretch(NamedTuple):
+    """One row of :data:`Stretches`. ``size`` is in records, and ``length`` in bytes.
+
+    ``segment`` is the number of the file. ``estimated`` offsets give only the order of the records.
+    A ``repaired`` record has a wrong length field.
+    """
+
+    offset: int
+    size: int
+    position: int
+    length: int
+    segment: int
+    estimated: bool
+    repaired: bool
+    marker: bool
+    doubtful: bool
+
+
+STRETCH: Final = np.dtype(
+    list(zip(Stretch._fields, ("u8", "u4", "i8", "i4", "i4", *"????"), strict=True))
+)
+Stretches = NDArray[np.void]
+Mask = NDArray[np.bool_]
+NO_STRETCHES: Final[Stretches] = np.empty(0, STRETCH)
+#: A stretch is read at once, so it ends at the first possible place after a multiple of this size.
+_BYTES: Final = 1 << 20
+#: At the end of an older log, a record may have overtaken this many records that were then lost.
+_OVERTAKEN: Final = 64
+
+
+def last_offsets(rows: Stretches) -> NDArray[np.uint64]:
+    """The highest offset of each stretch."""
+    return np.asarray(rows["offset"] + (rows["size"] - 1), np.uint64)
+
+
+def follows(rows: Stretches) -> Mask:
+    """For each stretch but the first: do its offsets continue those of the stretch before it?"""
+    first, last = rows["offset"][1:], last_offsets(rows)[:-1]
+    found: Mask = (first > last) & (first - last == 1)
+    return found
+
+
+def overlapping(rows: Stretches) -> Mask:
+    """Which stretches share an offset with another one? ``rows`` are ordered by offset."""
+    found, last = np.zeros(len(rows), np.bool_), last_offsets(rows)
+    found[1:] = rows["offset"][1:] <= np.maximum.accumulate(last)[:-1]
+    found[:-1] |= rows["offset"][1:] <= last[:-1]
+    return found
+
+
+def joined(rows: Stretches, *, older: bool) -> Stretches:
+    """Describe the same records with fewer stretches. ``rows`` are of one file, in its order."""
+    if len(rows) < 2:
+        return rows
+    position, length = rows["position"], rows["length"]
+    plain = ~(rows["repaired"] | rows["marker"] | rows["doubtful"])
+    # Element n of ``links`` is about the border after row n.
+    links = position[1:] == (position + length)[:-1]
+    links &= plain[1:] & plain[:-1] & (rows["estimated"][1:] == rows["estimated"][:-1])
+    in_order = follows(rows)
+    if older and not in_order.all():
+        links = _shuffled_links(rows, links)
+    else:
+        links &= in_order & (position[1:] // _BYTES == position[:-1] // _BYTES)
+    starts = np.flatnonzero(np.append(True, ~links))
+    found = rows[starts]
+    found["offset"] = np.minimum.reduceat(rows["offset"], starts)
+    for name in ("size", "length"):
+        found[name] = np.add.reduceat(rows[name], starts)
+    return found
+
+
+def _shuffled_links(rows: Stretches, links: Mask) -> Mask:
+    """Find the smallest groups of rows that sorting keeps in place, and join only whole ones."""
+    highest = np.maximum.accumulate(last_offsets(rows))
+    lowest = np.minimum.accumulate(rows["offset"][::-1])[::-1]
+    cuts = highest[:-1] < lowest[1:]
+    links = links & follows(rows[np.argsort(rows["offset"], kind="stable")])
+    group = np.append(0, np.cumsum(cuts))
+    broken = np.zeros(group[-1] + 1, np.bool_)
+    broken[group[1:][~cuts & ~links]] = True
+    part = (rows["position"][np.append(True, cuts)] // _BYTES)[group]
+    whole = ~broken[group]
+    found: Mask = links & whole[1:] & whole[:-1] & (part[1:] == part[:-1])
+    return found
+
+
+def astray(rows: Stretches, start: int, end: int) -> Mask:
+    """Which single records of an older log may have a wrong offset?
+
+    Their place in the file says little, so they are compared with the whole log. ``rows`` are in
+    the order of its files. Other files show that it has the offsets from ``start`` up to ``end``.
+    """
+    single: Mask = (rows["size"] == 1) & ~rows["estimated"]
+    if not single.any():
+        return single
+    offsets, order = rows["offset"], np.argsort(rows["offset"], kind="stable")
+    shared, firm = np.empty(len(rows), np.bool_), ~single
+    shared[order] = overlapping(rows[order])
+    joins = follows(rows[order])
+    firm[order] |= np.append(joins, False) | np.append(False, joins)
+    low = int(offsets[firm].min(initial=start))
+    high = int(last_offsets(rows)[firm].max(initial=max(start, end - 1)))
+    outside = (offsets < low) | (offsets > high)
+    # A killed broker loses the records that it would have written late: 1, 3, 5 and no more.
+    tail = len(rows)
+    while tail and offsets[tail - 1] > high:
+        tail -= 1
+    for row, offset in enumerate(offsets[tail:].tolist(), tail):
+        if not high < offset <= high + _OVERTAKEN:
+            break
+        outside[row], high = False, offset
+    joins = follows(rows)
+    in_place = np.append(joins, True) & np.append(offsets[0] == start, joins)
+    found: Mask = single & (outside | (shared & ~in_place))
+    return found

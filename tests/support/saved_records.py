@@ -1,0 +1,19 @@
+"""Read a salvage, and the values in the ground truth of older releases."""
+
+from base64 import b64decode
+
+from cursus.formats.record_lines import decode
+
+
+def saved_lines(folder):
+    """The lines of each partition in one folder of a salvage."""
+    files = (list(map(decode, path.read_bytes().splitlines())) for path in folder.glob("*.jsonl"))
+    return {(lines[0].topic, lines[0].partition): lines for lines in files}
+
+
+def value_of(item):
+    if "value_base64" in item:
+        return b64decode(item["value_base64"])
+    if "value_prefix" in item:
+        return item["value_prefix"].encode().ljust(item["size"], item["then"].encode())
+    return item["value"].encode()

@@ -34,7 +34,7 @@ from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats.canonical_json import Writable, pretty
 from cursus.formats.display import safe_text
-from cursus.replay import later_release, startup
+from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError
 from cursus.storage.orphan_archive import ArchiveError, ArchiveResult, archive_orphan
 
@@ -156,11 +156,11 @@ def _reported(
 def _warn_of_later_release(log_dir: str) -> None:
     """The reports keep the original's words, which demand a clean bootstrap of other formats."""
     with LogDirectory.at(log_dir) as evidence:
-        later = later_release.signs(startup.plan(evidence).findings)
-    if later:
+        release = startup.plan(evidence).release
+    if release.age == "later":
         _say(
-            f"warning: a later release of Cursus wrote this directory ({later[0]}). This is not "
-            "damage and needs no clean bootstrap. Use the tools of that release.\n"
+            f"warning: a later release of Cursus wrote this directory ({release.formats[0]}). "
+            "This is not damage and needs no clean bootstrap. Use the tools of that release.\n"
         )
 
 

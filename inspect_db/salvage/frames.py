@@ -6,6 +6,7 @@ surroundings can show a change. A record is doubtful if
 * it names another topic or partition than its file,
 * its offset fits neither the record before it nor the record after it (for older releases, see
   ``stretches.astray``),
+* it is unversioned, and has bytes after its last field,
 * it ends with zeros that continue into a damaged part of the file, or
 * it lies inside a damaged frame, so that it may be a part of another record's value.
 
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -37,6 +39,7 @@ from cursus.formats.later_records import (
 )
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
 from cursus.formats.record_columns import record_prefix
+from cursus.formats.record_generations import decode_any
 from cursus.layout import MAX_OFFSET
 from cursus.replay import release
 from cursus.replay.batches import Batch
@@ -103,7 +106,11 @@ class Segment:
         data, start = source.pread(row.length, row.position), 0
         for offset in range(row.offset, row.offset + row.size):
             length = row.length if row.repaired else 4 + int.from_bytes(data[start : start + 4])
-            record = self._decode(data[start + 4 : start + length], offset)
+            body = data[start + 4 : start + length]
+            record = self._decode(body, offset)
+            if record is None and row.doubtful:
+                with suppress(FormatError):  # this decoder ignores bytes after the last field
+                    record = decode_any(body, self._topic, self.ref.partition).record
             if record is None:
                 raise _changed(self.ref)
             yield row.position + start, length, record
@@ -155,6 +162,7 @@ class Segment:
             self._repair_lengths(window, start, stop)
             self._repair_older(window, start, stop)
         self._add_found()
+        self._doubt_surplus(window)
         self._doubt_before_zeros(window)
         frames, prefix = self.frames, record_prefix(self._topic, self.ref.partition)
         ends = frames["position"] + frames["length"]
@@ -164,13 +172,24 @@ class Segment:
                 claimed = start + 4 + int.from_bytes(head[:4], "big")
                 frames["doubtful"][row : np.searchsorted(ends, claimed)] = True
 
+    def _doubt_surplus(self, window: Window) -> None:
+        """Doubt unversioned records with bytes after their last field, which old builds ignored."""
+        reasons = (item.detail.get("reason") for item in self.scan.findings if item.lost)
+        if "unversioned_record" not in reasons:
+            return
+        for row, (position, length) in enumerate(self.frames[["position", "length"]].tolist()):
+            if position >= self.scan.end_position:
+                data = window.probe(position + 4, length - 4)
+                self.frames["doubtful"][row] |= self._decode(data) is None
+
     def _doubt_before_zeros(self, window: Window) -> None:
         """Zeros in a length field may have begun in the record before it."""
         frames = self.frames
         unread = (start for _, start, _ in _holes(frames, window.size))
         for start in (*unread, *frames["position"][frames["repaired"]].tolist()):
             row = int(np.searchsorted(frames["position"], start)) - 1
-            if row < 0 or any(window.probe(start, min(4, window.size - start))):
+            zeros = not any(window.probe(start, min(4, window.size - start)))
+            if row < 0 or frames["doubtful"][row] or not zeros:
                 continue
             data = window.probe(int(frames["position"][row]) + 4, int(frames["length"][row]) - 4)
             record = self._decode(data)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Coroutine
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
@@ -36,14 +38,17 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
     return found
 
 
-def message(record: Record) -> Message:
+def message(record: Record, consumer: client.Consumer | None = None) -> Message:
     """Decode the bytes of a record as text.
 
-    Raises :class:`ProtocolError` if this is not possible.
+    Raises :class:`ProtocolError` if this is not possible. A close of ``consumer`` then does not
+    commit the record.
     """
     try:
         return message_of(record)
     except UnicodeDecodeError as error:
+        if consumer is not None:
+            consumer.abandon()
         text = f"the record at offset {record.offset} of partition {record.partition} is not text"
         raise ProtocolError(text, code="not_text") from error
 
@@ -89,10 +94,20 @@ class AsyncConsumer:
             raise official(error, refusals=False) from error
 
     async def close(self) -> None:
-        """Commit the offsets, leave the group and close the connections."""
-        if self._consumer is not None and self._client is not None:
+        """Commit the offsets, leave the group and close the connections.
+
+        The current record is not committed if an exception is in flight. After a call from another
+        task, it is committed when the loop asks for the next record.
+        """
+        if self._consumer is not None:
             await self._consumer.close()
-            await self._client.close()
+            await self._disconnect()
+
+    async def _disconnect(self) -> None:
+        assert self._consumer is not None
+        assert self._client is not None
+        # The reader may still finish its record, and then needs to connect once more.
+        await (self._client.shared if self._consumer.cursor.unfinished else self._client).close()
 
     def transactional_offset_metadata(self) -> TransactionalOffsetMetadata:
         """Return the group membership under which the last record was received.
@@ -105,12 +120,19 @@ class AsyncConsumer:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Message:
+    def __anext__(self) -> Coroutine[Any, Any, Message]:
+        # The consumer has to note the caller now; see :class:`cursus.client.Consumer`.
+        return self._next(None if self._consumer is None else self._consumer.caller())
+
+    async def _next(self, reader: object) -> Message:
         consumer = self._consumer
         if consumer is None:
             raise StopAsyncIteration
         try:
-            record = await anext(consumer)
+            while (record := consumer.cursor.take(reader)) is None:
+                if not await consumer.ready():
+                    await self._disconnect()
+                    raise StopAsyncIteration
             self._assignment = consumer.assignment
             self._since_commit += 1
             if self._config.immediate_commit or self._since_commit > self._config.commit_batch_size:
@@ -118,11 +140,11 @@ class AsyncConsumer:
                 consumer.commit_soon()
         except CursusError as error:
             raise official(error, refusals=False) from error
-        return message(record)
+        return message(record, consumer)
 
-    async def anext(self) -> Message:
+    def anext(self) -> Coroutine[Any, Any, Message]:
         """Return the next record."""
-        return await anext(self)
+        return self.__anext__()
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -134,6 +156,6 @@ class AsyncConsumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if error is not None and self._consumer is not None:
-            self._consumer.abandon()
+        if self._consumer is not None:
+            self._consumer.cursor.closed_by(asyncio.current_task(), failed=error is not None)
         await self.close()

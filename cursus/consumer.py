@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from typing import Self
 
@@ -33,6 +32,7 @@ class Consumer:
         self._consumer: sync.Consumer | None = None
         self._assignment: Assignment | None = None
         self._closed = False
+        self._since_commit = self._loops = 0
 
     def _joined(self) -> sync.Consumer:
         config = self._config
@@ -46,26 +46,39 @@ class Consumer:
     def __iter__(self) -> Iterator[Message]:
         if self._closed:
             return
+        self._loops += 1
         try:
             consumer = self._consumer or self._joined()
-            since_commit = 0
+            if self._closed:  # while it was joining
+                consumer.close()
             for record in consumer:
                 self._assignment = consumer.inner.assignment
-                since_commit += 1
-                if self._config.immediate_commit or since_commit > self._config.commit_batch_size:
-                    since_commit = 1
+                self._since_commit += 1
+                config = self._config
+                if config.immediate_commit or self._since_commit > config.commit_batch_size:
+                    self._since_commit = 1
                     consumer.commit_soon()
                 self.metrics.increment("cursus.consumer.messages.received")
-                yield message(record)
+                yield message(record, consumer.inner)
                 self.metrics.increment("cursus.consumer.messages.processed")
         except CursusError as error:
             if not self._closed:
                 raise official(error, refusals=False) from error
+        finally:
+            self._loops -= 1
+            if self._closed and not self._loops and self._consumer is not None:
+                self._consumer.inner.abandon()  # a loop that was left says nothing about its record
+                self._disconnect()
 
     def start(self, handler: Callable[[Message], object]) -> None:
         """Call ``handler`` with each record until the consumer is closed."""
         for found in self:
-            handler(found)
+            try:
+                handler(found)
+            except BaseException:
+                assert self._consumer is not None
+                self._consumer.inner.abandon()
+                raise
 
     def transactional_offset_metadata(self) -> TransactionalOffsetMetadata:
         """Return the group membership under which the last record was received.
@@ -79,22 +92,27 @@ class Consumer:
     def close(self) -> None:
         """Commit the offsets, leave the group and end the iteration.
 
-        If this method is called because processing a record has failed, the offset of this record
-        is not committed.
+        The current record is not committed if an exception is in flight. After a call from a signal
+        handler or another thread, it is committed when the loop asks for the next record.
         """
-        if self._closed:
-            return
         self._closed = True
-        if self._consumer is not None and self._client is not None:
-            if sys.exc_info()[0] is not None:
-                self._consumer.inner.abandon()
+        if self._consumer is not None:
             self._consumer.close()
+            self._disconnect()
+
+    def _disconnect(self) -> None:
+        """Close the client, unless a loop still needs it to commit its current record."""
+        assert self._consumer is not None
+        assert self._client is not None
+        needed = self._loops and self._consumer.inner.cursor.unfinished
+        # The garbage collector may end a forgotten loop in the client's own thread.
+        if not (needed or self._client.portal.is_current):
             self._client.close()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_rest: object) -> None:
-        if kind is not None and self._consumer is not None:
-            self._consumer.inner.abandon()
+        if self._consumer is not None:
+            self._consumer.let_go(failed=kind is not None)
         self.close()

@@ -130,13 +130,15 @@ class TransactionStatus(msgspec.Struct, frozen=True):
     """The latest transaction of an ID, and the number of its records and offsets.
 
     ``state`` is ``open``, ``committing``, ``committed`` or ``aborted``. An ID that has a new epoch
-    but has not begun a transaction is also ``aborted``.
+    but has not begun a transaction is also ``aborted``. ``exceeded_timeout_ms`` is the broker's
+    time-out if that has aborted the transaction. The broker forgets this at a restart.
     """
 
     transactional_id: str
     state: str
     messages: int = 0
     offsets: int = 0
+    exceeded_timeout_ms: int | None = None
 
 
 def fields(answer: bytes) -> Mapping[str, str]:

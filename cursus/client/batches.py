@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import zip_longest
+from itertools import repeat, zip_longest
 from typing import Any, Final
 
 import msgspec
@@ -201,6 +201,7 @@ class Fetched:
     ``first`` is the offset of the first record that is not a control marker, or ``None``. ``start``
     is the offset of the first record, ``last`` is the mark of the last one, and ``next`` is the
     next offset to fetch. These three are ``None`` if the answer contains no records.
+    ``transactional`` says whether a transaction wrote the last record, so that a marker may follow.
     :meth:`records` creates the record objects only when the application needs them.
     The constructor raises :class:`cursus.wire.errors.WireError`.
     """
@@ -213,11 +214,13 @@ class Fetched:
         self.next: int | None = None
         self.start: int | None = None
         self.last: Mark | None = None
+        self.transactional = False
+        self._after: int | None = None
         if found is not None and _plain(found[0]):
             columns = found[0]
             self._make = partial(_many, columns, topic, head.partition)
             self.first, self.next = int(columns.offset[0]), int(columns.offset[-1]) + 1
-            self.start = self.first
+            self.start, self._after = self.first, self.next
             texts = columns.payload.at(-1), columns.key.at(-1), columns.producer_id.at(-1)
             self.last = _mark(self.next - 1, *texts, int(columns.sequence[-1]))
             return
@@ -228,8 +231,17 @@ class Fetched:
             last = records[-1]
             self.start, self.next = records[0].offset, last.offset + 1
             self.last = _mark(last.offset, last.payload, last.key, last.producer_id, last.sequence)
+            self.transactional = bool(last.transactional_id)
         if shown:
-            self.first = shown[0].offset
+            self.first, self._after = shown[0].offset, shown[-1].offset + 1
+
+    def after_records(self, end: int | None) -> int | None:
+        """Return the offset after the last one of :meth:`records`, or ``None`` without any."""
+        if end is None or self._after is None or self._after <= end:
+            return self._after
+        found = self.records(end)
+        self._make = partial(list, found)  # so that the records are not created twice
+        return found[-1].offset + 1 if found else None
 
     def records(self, end: int | None = None) -> Sequence[Record]:
         """Return the records with offsets below ``end``, without control markers."""
@@ -243,8 +255,8 @@ def _many(columns: RecordColumns, topic: str, partition: int) -> list[Record]:
     texts = (columns.payload, columns.key, columns.producer_id)
     numbers = (columns.sequence, columns.epoch)
     rows = (column.values() for column in texts), (column.tolist() for column in numbers)
-    make = partial(Record, topic, partition)
-    return list(map(make, columns.offset.tolist(), *rows[0], *rows[1]))
+    place = repeat(topic), repeat(partition), columns.offset.tolist()
+    return list(map(Record, *place, *rows[0], *rows[1]))
 
 
 def _plain(columns: RecordColumns) -> bool:

@@ -109,10 +109,9 @@ class Shared:
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait([self._connecting])
-        if self._link is not None:
-            self._link.abort()
-            await self._link.closed
-            self._link = None
+        link, self._link = self._link, None
+        if link is not None:
+            await link.close()
 
 
 class Attempts:
@@ -173,7 +172,13 @@ def exact(value: bytes | str) -> bytes:
             return value.encode("utf-8", "surrogateescape")
         except UnicodeEncodeError as error:
             raise InvalidRequest(str(error), code="invalid_field_value") from error
-    return bytes(memoryview(value))
+    try:
+        return bytes(memoryview(value))
+    except TypeError:
+        kind = type(value).__name__
+        if value is None:
+            kind = 'None; Cursus has no null values, so send b"" for an empty one'
+        raise TypeError(f"a key or value must be bytes or str, not {kind}") from None
 
 
 def _text(value: object) -> str:

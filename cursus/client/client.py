@@ -21,6 +21,7 @@ import ssl
 import uuid
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
 from random import Random, SystemRandom
 from types import TracebackType
 from typing import Final, Self
@@ -103,7 +104,7 @@ class Client:
         #: The connection for all requests that need none of their own.
         self.shared = Shared(self)
         self._links: set[Link] = set()
-        self._parts: set[Part] = set()
+        self._parts: dict[Part, None] = {}
         self._closed = False
 
     async def __aenter__(self) -> Self:
@@ -126,14 +127,18 @@ class Client:
 
     async def close(self) -> None:
         """Close all connections, and the producers, consumers and transactions that are open."""
+        async with AsyncExitStack() as stack:
+            # The parts may need a new connection for their last records and offsets.
+            stack.push_async_callback(self._disconnect)
+            for part in self._parts:
+                stack.push_async_callback(part.close)
+
+    async def _disconnect(self) -> None:
         self._closed = True
-        for part in list(self._parts):
-            await part.close()
         for shared in (self.shared, *self.spare):
             await shared.close()
         for link in list(self._links):
-            link.abort()
-            await link.closed
+            await link.close()
 
     def unique_name(self) -> str:
         """Return a new UUID."""
@@ -154,11 +159,11 @@ class Client:
 
     def join(self, part: Part) -> None:
         """Register a producer or consumer, so that :meth:`close` also closes it."""
-        self._parts.add(part)
+        self._parts[part] = None
 
     def leave(self, part: Part) -> None:
         """Remove a producer or consumer that is already closed."""
-        self._parts.discard(part)
+        self._parts.pop(part, None)
 
     async def ask(
         self,

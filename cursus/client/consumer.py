@@ -2,11 +2,10 @@
 
 ::
 
-    fetching: one task per partition              ->  readings  ->  async for, get, get_many
-    membership: joins, heartbeats, assignments    ->  list of partitions to read
+    fetching: one task per partition  ->  readings  ->  cursor  ->  async for, get, get_many
+    membership: joins, heartbeats, assignments  ->  list of partitions to read
 
-Each partition has its own connection, so a slow partition does not delay the others. The membership
-also has its own connection, so a heartbeat never waits for a fetch.
+The membership has its own connection, so a heartbeat never waits for a fetch.
 
 After a restart of the broker, a consumer continues at the next offset. It stops when it is closed
 or when an error occurs. With ``until="end"``, it also stops at the end of the log.
@@ -18,7 +17,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+import sys
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Literal, NamedTuple, Self
@@ -26,6 +26,7 @@ from typing import Any, Final, Literal, NamedTuple, Self
 from cursus.client.answers import Assignment, PartitionOffsets
 from cursus.client.batches import Record
 from cursus.client.client import Client
+from cursus.client.cursor import Cursor, Page, check_max_records
 from cursus.client.errors import (
     BrokerFailed,
     ClientClosed,
@@ -39,7 +40,7 @@ from cursus.client.errors import (
 )
 from cursus.client.fetching import Fetcher, Reset
 from cursus.client.membership import Membership
-from cursus.client.subscription import Page, Reading
+from cursus.client.subscription import Reading
 from cursus.client.transaction import Progress
 from cursus.client.unread import beyond_the_end, unread_partitions
 
@@ -49,7 +50,7 @@ Start = Literal["earliest", "latest"]
 #: Time limits for closing a consumer, which includes the last commit and leaving the group.
 #: The first limit is for a normal close. The second limit is for a close after Ctrl-C or a
 #: cancellation.
-_CLOSE_SECONDS: Final = 5.0
+CLOSE_SECONDS: Final = 5.0
 _INTERRUPTED_SECONDS: Final = 2.0
 #: Maximum number of offsets in one commit.
 _MOST_PAIRS: Final = 1024
@@ -64,6 +65,11 @@ class PartitionStatus(NamedTuple):
     position: int
     committed: int
     silence: float
+
+
+def ended() -> ClientClosed:
+    """Return the error of ``get()`` after the last record."""
+    return ClientClosed("there are no more records", code="consumer_ended")
 
 
 def _first(found: PartitionOffsets, start: Start | int | Mapping[int, int]) -> int:
@@ -85,9 +91,10 @@ class Consumer:
 
     ``commit`` is the interval in seconds at which the consumer commits the offsets of processed
     records. With ``None``, the application must call :meth:`commit`. A record counts as processed
-    when the application requests the next record. If the next records no longer exist, ``reset``
-    determines where the consumer continues. With ``push``, the broker sends records as they arrive,
-    and the consumer does not poll.
+    when the application requests the next record, commits, or closes the consumer in the task that
+    received the record and with no exception in flight. If the next records no longer exist,
+    ``reset`` determines where the consumer continues. With ``push``, the broker sends records as
+    they arrive, and the consumer does not poll.
     """
 
     def __init__(
@@ -127,13 +134,15 @@ class Consumer:
         )
         self._readings: dict[int, Reading] = {}
         self._fetchers: dict[int, asyncio.Task[None]] = {}
-        self._current: Reading | None = None
-        self._records: Iterator[Record] = iter(())
+        #: For the classes that wrap this one; see :meth:`ready`.
+        self.cursor = Cursor()
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._news = asyncio.Event()
         self._fetcher = Fetcher(
             client,
             topic,
             committed_only=committed_only,
+            commits=group is not None,
             push=push,
             reset=reset,
             told=self._news.set,
@@ -144,7 +153,12 @@ class Consumer:
         self._tasks: list[asyncio.Task[None]] = []
         #: The number of partitions that the topic had at the last look.
         self._count = 0
+        #: The number of these partitions that the group reads.
+        self._group_count = 0
         self._started = self._closed = False
+        self._closing = asyncio.Lock()
+        #: The offsets that a close has tried to commit in vain.
+        self._given_up: dict[int, int] = {}
         #: Has the application received uncommitted records of a partition that is now revoked?
         self._overtaken = False
 
@@ -160,16 +174,16 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if error is not None:
-            self.abandon()
+        self.cursor.closed_by(asyncio.current_task(), failed=error is not None)
         interrupted = error is not None and not isinstance(error, Exception)
-        await self.close(_INTERRUPTED_SECONDS if interrupted else _CLOSE_SECONDS)
+        await self._shut_down(_INTERRUPTED_SECONDS if interrupted else CLOSE_SECONDS)
 
     async def start(self) -> None:
         """Join the group, or get the list of partitions. Raises a :class:`CursusError`."""
-        if self._started:
+        if self._started or self._closed:
             return
         self._started = True
+        self._loop = asyncio.get_running_loop()
         self.client.join(self)
         try:
             if self._membership is not None:
@@ -184,37 +198,48 @@ class Consumer:
                 self._tasks.append(self._task(self._watch_partitions()))
                 await self._grown_to(definition.partitions)
         except BaseException:
-            await self.close(_INTERRUPTED_SECONDS)
+            await self._shut_down(_INTERRUPTED_SECONDS)
             raise
+        if self._closed:  # by another task, which could not yet undo all of this
+            await self._shut_down(CLOSE_SECONDS)
 
-    async def close(self, timeout: float = _CLOSE_SECONDS) -> Mapping[int, int]:
+    async def close(self, timeout: float = CLOSE_SECONDS) -> Mapping[int, int]:
         """Commit the processed records, leave the group and close the connections.
 
-        Returns the processed offsets that could not be committed in time, by partition.
+        Waits for a close that has already begun. Returns the processed offsets that could not be
+        committed in time, by partition.
         """
-        if self._closed:
-            return {}
+        self.cursor.closed_by(asyncio.current_task(), failed=sys.exception() is not None)
+        return await self._shut_down(timeout)
+
+    async def _shut_down(self, timeout: float) -> Mapping[int, int]:
+        """Do what is left of closing.
+
+        Every step can be repeated. So a later call completes a cancelled one, and commits a record
+        that the reader has finished after another task closed the consumer.
+        """
         self._closed = True
-        self._news.set()
-        deadline = asyncio.get_running_loop().time() + timeout
-        self._finish_current()
-        for reading in self._readings.values():
-            reading.drop()
-        if self._membership is not None:
-            await self._membership.stop()  # so that no new partitions are assigned
-        await self._cancel([*self._fetchers.values(), *self._tasks])
-        left = self._due()
-        try:
-            if left and timeout:
-                async with asyncio.timeout_at(deadline):
-                    await self._commit_last(left, timeout)
-                left = {}
-        except (CursusError, TimeoutError) as error:
-            log.warning("%s: offsets %s were not committed: %s", self.group, left, error)
-        if self._membership is not None:
-            await self._membership.leave(deadline)
-        self.client.leave(self)
-        return left
+        self._stop_delivering()
+        membership = self._membership
+        tasks = [*self._fetchers.values(), *self._tasks, *(membership.stop() if membership else ())]
+        async with self._closing:
+            deadline = asyncio.get_running_loop().time() + timeout
+            await self._cancel([task for task in tasks if not task.done()])
+            for reading in self._readings.values():
+                reading.drop()
+            await self._fetcher.close()
+            while (due := self._due()) and due != self._given_up:
+                try:
+                    if timeout:
+                        async with asyncio.timeout_at(deadline):
+                            await self._commit_last(due, timeout)
+                except (CursusError, TimeoutError) as error:
+                    log.warning("%s: offsets %s were not committed: %s", self.group, due, error)
+                self._given_up = {n: at for n, at in self._due().items() if due.get(n) == at}
+            if membership is not None:
+                await membership.leave(deadline)
+            self.client.leave(self)
+        return due
 
     @staticmethod
     async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:
@@ -225,13 +250,16 @@ class Consumer:
 
     def abandon(self) -> None:
         """Do not commit the offset of the last record that the application received."""
-        self._current = None
+        self.cursor.abandon()
 
     def _fail(self, error: BaseException) -> None:
         """Store an error. It is raised the next time the application asks for records."""
         if self._error is None:
             self._error = error
-        self._records = iter(())
+        self._stop_delivering()
+
+    def _stop_delivering(self) -> None:
+        self.cursor.reading = None
         self._news.set()
 
     def _task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -274,9 +302,12 @@ class Consumer:
             return
         if self.group is not None and count > len(self.assignment.partitions):
             group = await self.client.group(self.group)
+            self._group_count = min(count, group.partition_count)
             if group.partition_count < count:
                 log.warning("%s", unread_partitions(group, self.topic, count))
-        elif self.group is None and count > len(self._readings) and not self._until_end:
+        elif self.group is not None:
+            self._group_count = count
+        elif count > len(self._readings) and not self._until_end:
             await self._read_alone(None, "earliest")
         self._count = count
 
@@ -295,7 +326,7 @@ class Consumer:
         for partition in revoked:
             lost = self._readings.pop(partition)
             lost.drop()
-            self._overtaken |= lost is self._current or lost.position > lost.committed
+            self._overtaken |= lost.position > lost.committed
         assert self.group is not None
         gained = [partition for partition in partitions if partition not in self._readings]
         firsts: dict[int, int] = {}
@@ -311,8 +342,8 @@ class Consumer:
                 if is_new and not committed and self._start == "latest":
                     committed = firsts[partition] = found.latest
                 self._begin(found, committed)
-            elif committed > reading.position:  # another member has read records in the meantime
-                reading.seek(committed)
+            elif committed > max(reading.position, reading.committed):
+                reading.seek(committed)  # another member has read records in the meantime
         if any(firsts.values()):
             # Otherwise, the consumer would read from offset 0 after a restart.
             with suppress(CommitFenced):
@@ -338,79 +369,99 @@ class Consumer:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Record:
-        record = next(self._records, None)
-        while record is None:
-            page = await self.page()
-            if page is None:
-                raise StopAsyncIteration
-            self._records = iter(page)
-            record = next(self._records, None)
-        return record
+    # These methods note their caller before they return a coroutine, because asyncio.wait_for()
+    # and asyncio.wait() may run the coroutine in a task of its own.
 
-    async def get(self, timeout: float | None = None) -> Record:
+    def __anext__(self) -> Coroutine[Any, Any, Record]:
+        return self._next(asyncio.current_task(self._loop))
+
+    def get(self, timeout: float | None = None) -> Coroutine[Any, Any, Record]:
         """Return the next record.
 
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
-        try:
-            async with asyncio.timeout(timeout):
-                return await anext(self)
-        except StopAsyncIteration:
-            raise ClientClosed("there are no more records", code="consumer_ended") from None
+        return self._get(self.caller(), timeout)
 
-    async def get_many(self, timeout: float | None = None) -> Sequence[Record]:
-        """Wait for records and return all that are available from one partition.
+    def get_many(
+        self, timeout: float | None = None, *, max_records: int | None = None
+    ) -> Coroutine[Any, Any, Sequence[Record]]:
+        """Wait for records and return those of one partition, at most ``max_records``.
 
         The result is empty only when the consumer has ended. Raises ``TimeoutError``.
         """
-        left = list(self._records)
-        if left:
-            return left
-        async with asyncio.timeout(timeout):
-            page = await self.page()
-        return () if page is None else page.take_all()
+        check_max_records(max_records)
+        return self._get_many(self.caller(), timeout, max_records)
 
-    async def page(self) -> Page | None:
+    def page(self) -> Coroutine[Any, Any, Page | None]:
         """Return the next records of one partition, or ``None`` if the consumer has ended."""
-        self._finish_current()
-        reading = self._next_reading() or await self._wait()
-        if reading is None:
-            return None
-        self._current = reading
-        return reading.take()
+        return self._page(self.caller())
 
-    def _finish_current(self) -> None:
-        """Mark records as processed, up to the last one that the application has received."""
-        if self._current is not None:
-            self._current.processed = self._current.position
-            self._current = None
+    def caller(self) -> object:
+        """Return the task that is asking for records."""
+        return None if self._loop is None else asyncio.current_task(self._loop)
 
-    def _next_reading(self) -> Reading | None:
-        """Return a partition that has records. Partitions take turns."""
-        if self._closed or self._error is not None:
-            return None
-        for partition, reading in self._readings.items():
-            if reading.waiting:
-                if len(self._readings) > 1:
-                    self._readings[partition] = self._readings.pop(partition)
-                return reading
-        return None
+    async def _next(self, reader: object) -> Record:
+        while (record := self.cursor.take(reader)) is None:
+            if not await self.ready():
+                raise StopAsyncIteration
+        return record
 
-    async def _wait(self) -> Reading | None:
-        """Wait for a partition with records. Returns ``None`` if the consumer has ended."""
+    async def _get(self, reader: object, timeout: float | None) -> Record:
+        while (record := self.cursor.take(reader)) is None:
+            if not await self.ready(timeout):
+                raise ended()
+        return record
+
+    async def _get_many(
+        self, reader: object, timeout: float | None, most: int | None
+    ) -> Sequence[Record]:
+        while not (records := self.cursor.take_many(reader, most)):
+            if not await self.ready(timeout):
+                return ()
+        return records
+
+    async def _page(self, reader: object) -> Page | None:
+        self.cursor.finish()
+        return Page(self.cursor, reader) if await self.ready() else None
+
+    async def ready(self, timeout: float | None = None) -> bool:
+        """Wait until the cursor has records, and take none. Raises ``TimeoutError``.
+
+        Returns False if the consumer has ended.
+        """
+        if not self._closed:
+            async with asyncio.timeout(timeout):
+                if await self._wait():
+                    return True
+        if self._closed:  # the program may end with its loop, so the close must be complete
+            await self._shut_down(CLOSE_SECONDS)
+        return False
+
+    async def _wait(self) -> bool:
         if not self._started:
             raise ClientClosed("the consumer was not started", code="not_started")
         while not self._closed:
             if self._error is not None:
                 raise self._error
-            reading = self._next_reading()
-            if reading is not None:
-                return reading
+            if self.cursor.has_records:
+                return True
+            if (reading := self._next_reading()) is not None:
+                reading.open_page()
+                self.cursor.reading = reading
+                return True
             if self._readings and all(item.at_end for item in self._readings.values()):
-                return None
+                break
             self._news.clear()
             await self._news.wait()
+        return False
+
+    def _next_reading(self) -> Reading | None:
+        """Return a partition that has records. Partitions take turns."""
+        for partition, reading in self._readings.items():
+            if reading.waiting:
+                if len(self._readings) > 1:
+                    self._readings[partition] = self._readings.pop(partition)
+                return reading
         return None
 
     @property
@@ -420,12 +471,19 @@ class Consumer:
             raise ClientClosed("a consumer without a group has no assignment", code="no_group")
         return self._membership.assignment
 
+    @property
+    def held_by_others(self) -> tuple[int, ...]:
+        """The partitions of the topic that the group has assigned to other members."""
+        if not self._group_count:
+            return ()
+        return tuple(sorted(set(range(self._group_count)).difference(self.assignment.partitions)))
+
     def status(self) -> Mapping[int, PartitionStatus]:
         """Return the progress in each partition."""
         now = asyncio.get_running_loop().time()
         return {
             partition: PartitionStatus(
-                reading.position, reading.committed, now - reading.last_answer
+                reading.past_markers(reading.position), reading.committed, now - reading.last_answer
             )
             for partition, reading in sorted(self._readings.items())
         }
@@ -446,11 +504,8 @@ class Consumer:
         if self._membership is None:
             raise ClientClosed("a consumer without a group commits nothing", code="no_group")
         if offsets is None:
-            offsets = {
-                partition: reading.position
-                for partition, reading in self._readings.items()
-                if reading.position > reading.committed
-            }
+            self.cursor.finish()
+            offsets = self._processed()
         if offsets:
             await self._commit(offsets, timeout)
 
@@ -463,12 +518,14 @@ class Consumer:
         self._commit_every = None
 
     def _due(self) -> dict[int, int]:
-        if self._commit_every is None:
-            return {}
+        return {} if self._commit_every is None else self._processed()
+
+    def _processed(self) -> dict[int, int]:
+        """Return the offsets after the processed records, where they are not committed."""
         return {
-            partition: reading.processed
+            partition: offset
             for partition, reading in self._readings.items()
-            if reading.processed > reading.committed
+            if (offset := reading.past_markers(reading.processed)) > reading.committed
         }
 
     async def _commit(self, offsets: Mapping[int, int], timeout: float | None) -> None:
@@ -502,15 +559,19 @@ class Consumer:
         """Commit the last offsets before leaving the group.
 
         If the group has changed, join it again first. Then commit only the partitions that this
-        member still owns.
+        member still owns, and in which no other member has got further.
         """
         assert self._membership is not None
+        assert self.group is not None
         try:
             await self._commit(offsets, timeout)
         except CommitFenced:
             await self._membership.join()
             mine = set(self._membership.assignment.partitions).intersection(offsets)
-            await self._commit({partition: offsets[partition] for partition in mine}, timeout)
+            for partition in sorted(mine):
+                committed = await self.client.committed(self.group, self.topic, partition)
+                self._readings[partition].committed = committed
+            await self._commit({n: at for n, at in self._due().items() if n in mine}, timeout)
             if len(mine) < len(offsets):
                 raise
 
@@ -548,8 +609,9 @@ class Consumer:
         """
         assert self.group is not None
         assignment = self.assignment
-        readings = [item for item in self._readings.values() if item.position > item.committed]
-        offsets = {item.partition: item.position for item in readings}
+        ends = {item: item.past_markers(item.position) for item in self._readings.values()}
+        readings = [item for item, end in ends.items() if end > item.committed]
+        offsets = {item.partition: ends[item] for item in readings}
         overtaken = self._overtaken
         for reading in readings:
             committed = await self.client.committed(self.group, self.topic, reading.partition)
@@ -570,11 +632,14 @@ class Consumer:
         """Deliver the uncommitted records again, because their transaction did not commit."""
         if self._closed:
             return
-        self._records, self._current, self._overtaken = iter(()), None, False
+        self._overtaken = False
+        self.cursor.abandon()
         # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
         replaced = []
         for partition, task in list(self._fetchers.items()):
             reading = self._readings[partition]
+            if reading.position == reading.committed:
+                continue
             reading.drop()
             replaced.append(task)
             self._read(partition, reading.committed, reading.end)

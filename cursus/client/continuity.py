@@ -87,13 +87,18 @@ class Continuity:
 
     async def mark(self, partition: int, offset: int) -> Mark | None:
         """Return the mark of the record at an offset, or ``None`` if there is no such record."""
+        found = await self.peek(partition, offset, 1)
+        last = None if found is None else found.last
+        return last if last is not None and last.offset == offset else None
+
+    async def peek(self, partition: int, offset: int, count: int) -> Fetched | None:
+        """Return up to ``count`` records, also markers, or ``None`` if the offset is gone."""
         given: dict[str, object] = {"topic": self._topic, "partition": partition, "offset": offset}
         given |= {"group": self._reader, "member": self._reader, "generation": 0}
-        given |= {"isolation": "read_uncommitted", "batch": 1}
+        given |= {"isolation": "read_uncommitted", "batch": count}
         try:
-            found = Fetched(await self._client.ask(Command.CONSUME, given), self._topic).last
+            return Fetched(await self._client.ask(Command.CONSUME, given), self._topic)
         except Conflict as error:
             if error.code != "OFFSET_OUT_OF_RANGE":
                 raise
             return None
-        return found if found is not None and found.offset == offset else None

@@ -4,10 +4,11 @@
 
     Polls     requests the next records; the broker answers when records are available
     Stream    the broker sends records as they arrive
+    InTurn    requests the next records on a connection that partitions share
 
-Each partition has its own connection. Both classes continue after the broker has restarted. On
-one connection, both notice that the topic was truncated or created again. After a new connection,
-:mod:`cursus.client.continuity` has to find out.
+Up to 16 partitions have their own connection, and all others share one. Every source continues
+after the broker has restarted. On one connection, it notices that the topic was truncated or
+created again. After a new connection, :mod:`cursus.client.continuity` has to find out.
 
 Source: docs/spec/wire-v2.md, sections 8.3 and 9; docs/spec/broker.md, section 8.4;
 docs/spec/README.md, decisions 74, 79 and 85.
@@ -28,6 +29,7 @@ from cursus.client.continuity import PENDING, Continuity, replaced
 from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailable
 from cursus.client.link import Link
 from cursus.client.subscription import Reading
+from cursus.client.turns import Turns
 from cursus.wire.connection import STREAM_CONTROL
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -36,10 +38,14 @@ log = logging.getLogger("cursus.client")
 
 Reset = Literal["earliest", "latest", "error"]
 _WAIT_SECONDS: Final = 20.0
+#: Maximum number of partitions with their own connection.
+_CONNECTIONS: Final = 16
+#: Maximum number of fetched pages of such a partition.
+_PAGES: Final = 2
 
 
 class Source(Protocol):
-    """The interface that :class:`Polls` and :class:`Stream` implement."""
+    """Where the records of one partition come from."""
 
     #: Set when the source opens a connection, and cleared by its user.
     reconnected: bool
@@ -66,7 +72,7 @@ class Polls:
         self._given = given
         self._topic = str(given["topic"])
         wait_ms = int(_WAIT_SECONDS * 1000) if waits else None
-        self._continue = {**given, "offset": 0, "wait_ms": wait_ms}
+        self._continue = {"offset": 0, "wait_ms": wait_ms}
         self._shared = Shared(client)
         #: The connection that has a cursor, and the next offset that it will return.
         self._cursor: tuple[Link, int] | None = None
@@ -75,11 +81,11 @@ class Polls:
     async def page(self, offset: int, deadline: float) -> Fetched | None:
         """Send one request."""
         if self._cursor is None or self._cursor[1] != offset:
-            await self.close()  # a cursor cannot go back
+            await self._forget_cursor()  # it cannot go back
         link = await self._shared.link(deadline)
         continues = self._cursor == (link, offset)
         self.reconnected |= not continues
-        given = self._continue if continues else {**self._given, "offset": offset}
+        given = {**self._given, **(self._continue if continues else {"offset": offset})}
         try:
             answer = await link.ask(Command.CONSUME, sendable(Command.CONSUME, given), deadline)
         except Unavailable as error:
@@ -96,9 +102,50 @@ class Polls:
         self._cursor = link, found.next or offset
         return found
 
+    async def _forget_cursor(self) -> None:
+        await self._shared.close()
+
     async def close(self) -> None:
         """Close the connection."""
         await self._shared.close()
+
+
+class InTurn(Polls):
+    """Polls on the connection of :class:`Turns`, when the partition has new records."""
+
+    def __init__(
+        self, client: Client, given: Mapping[str, object], turns: Turns, reading: Reading
+    ) -> None:
+        super().__init__(client, given, waits=False)
+        self._shared = turns.shared
+        self._turns = turns
+        self._reading = reading
+        self._has_turn = False
+        #: The value of ``seen`` at the last turn.
+        self._asked: int | None = None
+
+    async def turn(self) -> bool:
+        """Wait for a reason and for room to fetch a page. Returns False after a quiet while."""
+        reading, turns = self._reading, self._turns
+        await self.close()
+        partition, seen = reading.partition, reading.seen
+        behind = seen != self._asked and seen < turns.ends.get(partition, 0)
+        at_once = behind or self._asked is None or reading.end is not None
+        if not (at_once or await turns.news(partition, seen, _WAIT_SECONDS)):
+            reading.last_answer = asyncio.get_running_loop().time()
+            return False
+        self._has_turn, self._asked = await turns.room.acquire(), seen
+        return True
+
+    async def _forget_cursor(self) -> None:
+        """The broker has one cursor for each member on a connection."""
+        self._given = {**self._given, "member": self._client.unique_name()}
+
+    async def close(self) -> None:
+        """Pass the turn on."""
+        if self._has_turn:
+            self._has_turn = False
+            self._turns.room.release()
 
 
 class Stream:
@@ -135,14 +182,16 @@ class Stream:
 
     async def close(self) -> None:
         """Close the connection, which ends the stream."""
-        if self._link is not None:
-            self._link.abort()
-            await self._link.closed
-            self._link = None
+        link, self._link = self._link, None
+        if link is not None:
+            await link.close()
 
 
 class Fetcher:
-    """Fetches records for the partitions of a consumer. Calls ``told`` after each page."""
+    """Fetches records for the partitions of a consumer. Calls ``told`` after each page.
+
+    ``commits`` says whether the consumer has a group, whose offsets should pass trailing markers.
+    """
 
     def __init__(
         self,
@@ -150,6 +199,7 @@ class Fetcher:
         topic: str,
         *,
         committed_only: bool,
+        commits: bool,
         push: bool,
         reset: Reset,
         told: Callable[[], object],
@@ -157,46 +207,21 @@ class Fetcher:
         self._client = client
         self._topic = topic
         self._isolation = None if committed_only else "read_uncommitted"
+        self._commits = commits
         self._push = push
         self._reset = reset
         self._told = told
         #: Group name for fetch requests. It is unique, so the broker has no offsets for it.
         self._reader = f"reader-{client.unique_name()}"
         self.continuity = Continuity(client, topic, self._reader)
+        self._turns = Turns(client, topic)
+        self._connections = 0
 
     async def fetch(self, reading: Reading) -> None:
         """Fetch the records of a partition.
 
         If ``reading.end`` is set, stop at this offset. Raises a :class:`CursusError`.
         """
-        source = self._source(reading)
-        try:
-            while not reading.at_end:
-                await reading.wait_for_room()
-                offset = reading.fetched
-                try:
-                    found = await self._page(source, reading, offset)
-                except Conflict as error:
-                    if error.code == PENDING:
-                        await self.continuity.check_topic()
-                    elif error.code != "OFFSET_OUT_OF_RANGE" or self._reset == "error":
-                        raise
-                    else:
-                        self._reset_to(reading, error)
-                    continue
-                except BrokerFailed:  # the broker has no error code for a log that is gone
-                    await self.continuity.check_topic()
-                    await self.continuity.check_end(reading)
-                    raise
-                reading.last_answer = asyncio.get_running_loop().time()
-                # Skip the page if seek() was called in the meantime.
-                if found is not None and reading.fetched == offset:
-                    reading.add(found)
-                    self._told()
-        finally:
-            await source.close()
-
-    def _source(self, reading: Reading) -> Source:
         given: dict[str, object] = {
             "topic": self._topic,
             "partition": reading.partition,
@@ -204,12 +229,69 @@ class Fetcher:
             "member": self._reader,
             "isolation": self._isolation,
         }
-        if self._push:
-            return Stream(self._client, given)
-        return Polls(self._client, given, reading.end is None)
+        if self._connections >= _CONNECTIONS:
+            await self._fetch_in_turn(InTurn(self._client, given, self._turns, reading), reading)
+        if reading.at_end:
+            return
+        waits = reading.end is None
+        source = Stream(self._client, given) if self._push else Polls(self._client, given, waits)
+        self._connections += 1
+        try:
+            while not reading.at_end:
+                await self._fetch_page(source, reading)
+                if not reading.at_end:
+                    await reading.wait_for_room(_PAGES)
+        finally:
+            self._connections -= 1
+            await source.close()
 
-    async def _page(self, source: Source, reading: Reading, offset: int) -> Fetched | None:
-        """Return the next records. If the broker is unreachable, try again."""
+    async def _fetch_in_turn(self, source: InTurn, reading: Reading) -> None:
+        """Fetch to the end. Without an end, fetch until a connection is free for long polls."""
+        try:
+            while not reading.at_end:
+                if reading.end is None and self._connections < _CONNECTIONS:
+                    return
+                if await source.turn():
+                    await self._fetch_page(source, reading)
+                    await reading.wait_for_room(1)
+        finally:
+            await source.close()
+
+    async def close(self) -> None:
+        """Close the shared connection. End the calls of :meth:`fetch` first."""
+        await self._turns.close()
+
+    async def _fetch_page(self, source: Source, reading: Reading) -> None:
+        offset = reading.fetched
+        try:
+            found, seen = await self._page(source, reading, offset)
+        except Conflict as error:
+            if error.code == PENDING:
+                await self.continuity.check_topic()
+            elif error.code != "OFFSET_OUT_OF_RANGE" or self._reset == "error":
+                raise
+            else:
+                self._reset_to(reading, error)
+                self._told()
+            return
+        except BrokerFailed:  # the broker has no error code for a log that is gone
+            await self.continuity.check_topic()
+            await self.continuity.check_end(reading)
+            raise
+        reading.last_answer = asyncio.get_running_loop().time()
+        if reading.fetched == offset:  # otherwise seek() was called in the meantime
+            if found is not None:
+                reading.add(found)
+            reading.see(seen)
+            self._told()
+
+    async def _page(
+        self, source: Source, reading: Reading, offset: int
+    ) -> tuple[Fetched | None, int]:
+        """Return the next records and the offset after the markers that follow them.
+
+        If the broker is unreachable, try again.
+        """
         client, loop = self._client, asyncio.get_running_loop()
         since = loop.time()
         while True:
@@ -217,7 +299,7 @@ class Fetcher:
                 found = await source.page(offset, loop.time() + _WAIT_SECONDS + client.timeout)
                 client.backoff.served()
                 await self._check(source, reading, offset, found)
-                return found
+                return found, await self._past_markers(source, reading, found)
             except WireError as error:
                 host = str(client.address)
                 raise BrokerFailed(error.message, code=error.code, host=host) from error
@@ -226,6 +308,25 @@ class Fetcher:
                     raise
                 pause = client.backoff.wait(error)
             await asyncio.sleep(pause)
+
+    async def _past_markers(self, source: Source, reading: Reading, found: Fetched | None) -> int:
+        """Look for markers after a page, which the broker hides from a read-committed fetch.
+
+        This happens before the application gets the page, so that its first commit passes them.
+        """
+        if found is None or found.next is None:
+            offset, likely = reading.seen, reading.seen > 0
+        else:
+            offset, likely = found.next, found.transactional
+        matters = self._commits or isinstance(source, InTurn)
+        while likely and matters and self._isolation is None:
+            ahead = await self.continuity.peek(reading.partition, offset, 2)
+            if ahead is None or ahead.next is None:
+                break
+            if ahead.first is not None:
+                return ahead.first
+            offset, likely = ahead.next, ahead.next != offset + 1
+        return offset
 
     async def _check(
         self, source: Source, reading: Reading, offset: int, found: Fetched | None
@@ -237,7 +338,7 @@ class Fetcher:
             if reading.last is None and empty and offset:
                 reading.last = await self.continuity.mark(reading.partition, offset - 1)
             source.reconnected = False
-        elif empty and not self._push:
+        elif empty and not isinstance(source, Stream):
             await self.continuity.check_end(reading)
 
     def _reset_to(self, reading: Reading, error: Conflict) -> None:
@@ -249,4 +350,7 @@ class Fetcher:
             reading.fetched,
             offset,
         )
-        reading.seek(offset)
+        if offset > reading.fetched:
+            reading.skip_to(offset)
+        else:
+            reading.seek(offset)

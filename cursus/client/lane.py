@@ -25,10 +25,8 @@ from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, unsen
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
+from cursus.wire.reasons import wants_new_epoch
 
-#: The broker's error message contains one of these texts if the broker has no state for the
-#: producer, or has a different epoch for it.
-_SEQUENCE_REFUSED: Final = ("stale_producer_epoch", "idempotency gap", "idempotency error")
 _STOPPED: Final = "the task that sends the records was ended"
 
 
@@ -167,12 +165,15 @@ class Lane:
                 batch.first = await self._deliver(batch)
             except CursusError as error:
                 batch.error = error
-                self._epoch, self._next = self._epoch + 1, 1
             except BaseException as error:
                 batch.error = OutcomeUnknown(_STOPPED, code="sender_ended")
                 batch.error.__cause__ = error
                 raise
             finally:
+                if batch.error is not None:
+                    # The broker may have stored the batch. It would then take the next batch with
+                    # the same numbers for a repetition, and acknowledge it without storing it.
+                    self._epoch, self._next = self._epoch + 1, 1
                 awaited = bool(batch.waiters)
                 self._finish(batch)
             if awaited and not self._waiting and not self._hurry:
@@ -221,7 +222,7 @@ class Lane:
                     raise
                 doubt = failure = error
             except CursusError as error:
-                if not doubt and self._next > 1 and _wants_new_epoch(error):
+                if not doubt and self._next > 1 and wants_new_epoch(error.message):
                     self._epoch, self._next = self._epoch + 1, 1
                     payload = self._encode(batch)
                     continue
@@ -287,7 +288,3 @@ class Lane:
 def _may_be_written(error: CursusError) -> bool:
     """Check whether the records may be in the log although the broker reported an error."""
     return error.code == "broker_error" and error.fields.get("outcome") != "not_accepted"
-
-
-def _wants_new_epoch(error: CursusError) -> bool:
-    return any(text in error.message for text in _SEQUENCE_REFUSED)

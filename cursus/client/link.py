@@ -308,6 +308,12 @@ class Link(asyncio.BufferedProtocol):
         if self._transport is not None:
             self._transport.abort()
 
+    async def close(self) -> None:
+        """Close the connection immediately, and wait until it is closed."""
+        self.abort()
+        if not self.closed.done():
+            await asyncio.wait([self.closed])  # a cancelled caller must not cancel the future
+
     def _fail(self, reason: BaseException) -> None:
         if self._reason is None:
             self._reason = reason

@@ -137,12 +137,10 @@ class Membership:
             ended = CursusError("the membership in the group has ended", code="membership_ended")
             self._failed(error or ended)
 
-    async def stop(self) -> None:
-        """Accept no new assignments, and send no more heartbeats."""
+    def stop(self) -> list[asyncio.Task[None]]:
+        """Return the task that joins and sends heartbeats, for the caller to cancel."""
         self._closing = True
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        return [] if self._task is None else [self._task]
 
     async def leave(self, deadline: float) -> None:
         """Leave the group and close the connection. Call :meth:`stop` first."""
@@ -153,4 +151,5 @@ class Membership:
                 await self._client.ask(
                     Command.LEAVE_GROUP, given, timeout=left, shared=self._shared
                 )
+        self._member = None
         await self._shared.close()

@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Final, Literal, Self
 
 from cursus.client.batches import Extras
+from cursus.client.calls import exact
 from cursus.client.client import Client, Shared
 from cursus.client.errors import (
     ClientClosed,
@@ -104,6 +105,7 @@ class Producer:
         self._keyless: dict[str, Batch] = {}
         self._lost = RecordsLost("")
         self._closed = False
+        self._closing = asyncio.Lock()
         client.join(self)
 
     async def __aenter__(self) -> Self:
@@ -153,11 +155,12 @@ class Producer:
         If you do not await the delivery and the record is lost, :meth:`flush` raises an error.
         """
         # This method runs for every record, so it must be fast. _grant handles the rare cases.
-        if isinstance(value, str):
-            value = value.encode()
+        if type(value) is not bytes:  # the application may change a buffer after the call
+            value = value.encode() if isinstance(value, str) else exact(value)
         size = len(value) + _OTHER_FIELDS
         if key or partition is not None:
-            key = key.encode() if isinstance(key, str) else key
+            if type(key) is not bytes:
+                key = key.encode() if isinstance(key, str) else exact(key or b"")
             size += len(key)
             batch = self._newest(topic, key, partition)
         else:
@@ -195,7 +198,7 @@ class Producer:
             await self._wait_for_room()
         if self._closed:
             raise ClientClosed("the producer is closed", code="client_closed")
-        if self._refreshing is None:
+        if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.ensure_future(self._refresh())
         keyless = partition is None and not key
         batch = self._keyless.get(topic) if keyless else None
@@ -320,17 +323,19 @@ class Producer:
             raise error from cause
 
     async def close(self) -> None:
-        """Send all remaining records and close. Raises :class:`RecordsLost`."""
-        if self._closed:
-            return
+        """Send all remaining records and close. Raises :class:`RecordsLost`.
+
+        Waits for a close that has already begun, and reports what a cancelled one has lost.
+        """
         self._closed = True
-        try:
-            await self.flush()
-        finally:
-            self.client.leave(self)
-            if self._refreshing is not None:
-                self._refreshing.cancel()
-                await asyncio.wait([self._refreshing])
-            for lane in self._lanes.values():
-                await lane.close()
-            await self._shared.close()
+        async with self._closing:
+            try:
+                await self.flush()
+            finally:
+                if self._refreshing is not None:
+                    self._refreshing.cancel()
+                    await asyncio.wait([self._refreshing])
+                for lane in self._lanes.values():
+                    await lane.close()
+                await self._shared.close()
+                self.client.leave(self)

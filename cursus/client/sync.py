@@ -16,16 +16,19 @@ client, producer or consumer. A forked process does not have the thread, so it n
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import ssl
+import sys
 import threading
+import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import ExitStack
 from functools import wraps
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import (
     Any,
     Concatenate,
@@ -38,6 +41,7 @@ from typing import (
     Unpack,
     cast,
 )
+from weakref import WeakSet
 
 from cursus.client import client as core
 from cursus.client import consumer as consuming
@@ -45,12 +49,14 @@ from cursus.client import events
 from cursus.client import producer as producing
 from cursus.client import transaction as transacting
 from cursus.client.batches import Record
+from cursus.client.cursor import check_max_records
 from cursus.client.errors import ClientClosed
 
 _Result = TypeVar("_Result")
 _Given = ParamSpec("_Given")
 #: Maximum number of records in the queue from :meth:`Producer.put` to the event loop.
 _MOST_HANDED_OVER: Final = 20_000
+_BUFFERS: Final[tuple[type[Any], ...]] = (bytearray, memoryview)
 
 
 class ClientOptions(TypedDict, total=False):
@@ -96,9 +102,15 @@ class ConsumerOptions(TypedDict, total=False):
 class Portal:
     """An event loop that runs in a separate thread."""
 
+    #: Was this process forked from the one that runs the loop?
+    inherited = False
+
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self._process = os.getpid()
+        _portals.add(self)
+        self._ending = False
+        #: No call may begin after the last tasks were cancelled, because it would wait for ever.
+        self._beginning = threading.RLock()
         self._thread = threading.Thread(target=self._run, name="cursus-client", daemon=True)
         self._thread.start()
 
@@ -111,24 +123,21 @@ class Portal:
         """Is the caller running in the thread of the loop?"""
         return threading.current_thread() is self._thread
 
-    @property
-    def inherited(self) -> bool:
-        """Was this process forked from the one that runs the loop?"""
-        return os.getpid() != self._process
-
     def require_running(self) -> None:
         """Raise :class:`ClientClosed` unless the loop runs in this process."""
         if self.inherited:
             text = "the client belongs to the parent process; create a new client after fork"
             raise ClientClosed(text, code="forked")
-        if self.loop.is_closed():
+        if self._ending:
             raise ClientClosed("the client is closed", code="client_closed")
 
     def begin(self, work: Coroutine[Any, Any, _Result]) -> Future[_Result]:
         """Start a coroutine in the loop. Raises :class:`ClientClosed` if the loop does not run."""
         try:
-            self.require_running()
-            return asyncio.run_coroutine_threadsafe(work, self.loop)
+            self.require_running()  # a forked process may have inherited a held lock
+            with self._beginning:
+                self.require_running()
+                return asyncio.run_coroutine_threadsafe(work, self.loop)
         except ClientClosed:
             work.close()
             raise
@@ -150,20 +159,64 @@ class Portal:
             future.cancel()
             raise
 
-    def end(self, work: Coroutine[Any, Any, object]) -> None:
-        """Run a coroutine that closes something. A forked process leaves this to its parent."""
+    def end(self, work: Coroutine[Any, Any, _Result]) -> _Result | None:
+        """Run a coroutine that closes something, unless the client has closed everything.
+
+        A forked process leaves this to its parent.
+        """
         if self.inherited:
             work.close()
-        else:
-            self.call(work)
+            return None
+        try:
+            return self.call(work)
+        except ClientClosed as error:
+            if error.code != "client_closed" or not self._ending:
+                raise
+            return None
 
     def close(self) -> None:
         """Cancel all waiting calls, and stop the loop and its thread."""
-        if not self.loop.is_closed() and not self.inherited:
-            self.call(_end_others())
+        if self._ending or self.inherited:
+            return
+        with self._beginning:
+            self._ending = True
+            ended = asyncio.run_coroutine_threadsafe(_end_others(), self.loop)
+        try:
+            ended.result()
+        finally:
             self.loop.call_soon_threadsafe(self.loop.stop)
             self._thread.join()
             self.loop.close()
+
+
+_portals: Final[WeakSet[Portal]] = WeakSet()
+
+
+def _forked() -> None:
+    for portal in _portals:
+        portal.inherited = True
+
+
+os.register_at_fork(after_in_child=_forked)
+
+
+def _closer() -> object:
+    """Return the current thread, or ``None`` if the call does not come from its own flow.
+
+    A signal handler and an ``atexit`` function run in the main thread, but they know as little
+    about its work as another thread does. Python passes a handler the frame that it interrupts.
+    """
+    frame: FrameType | None = inspect.currentframe()
+    while frame is not None and frame.f_back is not None:
+        names, rest, _, values = inspect.getargvalues(frame)
+        given = [values.get(name) for name in names]
+        if rest is not None and isinstance(values.get(rest), tuple):
+            given += values[rest]
+        frame = frame.f_back
+        if any(value is frame for value in given):
+            return None
+    thread = threading.current_thread()
+    return thread if thread.is_alive() else None
 
 
 async def _end_others() -> None:
@@ -194,6 +247,9 @@ class Client:
         self.portal = Portal()
         #: The open producers, whose queues the asyncio client does not know.
         self.producers: set[Producer] = set()
+        #: The open consumers, whose reading threads the asyncio client does not know.
+        self.consumers: set[Consumer] = set()
+        self._closing = threading.RLock()
 
     def __enter__(self) -> Self:
         try:
@@ -208,12 +264,15 @@ class Client:
 
     def close(self) -> None:
         """Close the client with its producers and consumers."""
-        if not self.portal.loop.is_closed():
-            with ExitStack() as stack:
-                stack.callback(self.portal.close)
-                stack.callback(lambda: self.portal.end(self.inner.close()))
-                for producer in list(self.producers):
-                    stack.callback(producer.close)
+        if self.portal.inherited:
+            return
+        for consumer in list(self.consumers):
+            consumer.let_go(failed=sys.exception() is not None)
+        with self._closing, ExitStack() as stack:
+            stack.callback(self.portal.close)
+            stack.callback(lambda: self.portal.end(self.inner.close()))
+            for producer in list(self.producers):
+                stack.callback(producer.close)
 
     def __del__(self) -> None:
         portal = getattr(self, "portal", None)
@@ -266,8 +325,10 @@ class Producer:
         trace: TracebackType | None,
     ) -> None:
         self._closed = True
-        self._open.discard(self)
-        self.portal.end(self._end(error))
+        try:
+            self.portal.end(self._end(error))
+        finally:  # until now, a close of the client has to wait for the queue
+            self._open.discard(self)
 
     async def _end(self, error: BaseException | None) -> None:
         try:
@@ -294,6 +355,8 @@ class Producer:
         self.portal.require_running()
         if self._closed:
             raise ClientClosed("the producer is closed", code="client_closed")
+        if isinstance(value, _BUFFERS):  # the application may change it after the call
+            value = bytes(value)
         while len(self._queue) >= _MOST_HANDED_OVER:
             self._room.clear()
             self._room.wait(0.1)
@@ -353,6 +416,10 @@ class Consumer:
     def __init__(self, client: Client, topic: str, **options: Unpack[ConsumerOptions]) -> None:
         self.portal = client.portal
         self.inner = consuming.Consumer(client.inner, topic, **options)
+        self._cursor = self.inner.cursor
+        self._taking = threading.RLock()
+        self._open = client.consumers
+        self._open.add(self)
 
     def __enter__(self) -> Self:
         self.start()
@@ -364,15 +431,68 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self.let_go(failed=error is not None)
         self.portal.end(self.inner.__aexit__(kind, error, trace))
+
+    def close(self, timeout: float = consuming.CLOSE_SECONDS) -> Mapping[int, int]:
+        """Commit the processed records, leave the group and close the connections.
+
+        Waits for a close that has already begun. Returns the processed offsets that could not be
+        committed in time, by partition.
+        """
+        if self.portal.inherited:
+            self.portal.require_running()
+        self.let_go(failed=sys.exception() is not None)
+        return self.portal.end(self.inner.close(timeout)) or {}
+
+    def let_go(self, *, failed: bool) -> None:
+        """Decide about the records in hand, because the calling thread is about to close."""
+        self._open.discard(self)
+        if self._cursor.unfinished:
+            self._cursor.closed_by(_closer(), failed=failed)
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate over records until the consumer is closed or reaches the end."""
-        while (page := self.portal.call(self.inner.page())) is not None:
-            for record in page:
+        portal, taking, take = self.portal, self._taking, self._cursor.take
+        while not portal.inherited:
+            with taking:
+                record = take(threading.current_thread())
+            if record is not None:
                 yield record
-                if self.portal.inherited:
-                    break  # the next call raises the error
+            elif not self._ready(None):
+                return
+        portal.require_running()
+
+    def get(self, timeout: float | None = None) -> Record:
+        """Return the next record.
+
+        Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
+        """
+        for record in self.get_many(timeout, max_records=1):
+            return record
+        raise consuming.ended()
+
+    def get_many(
+        self, timeout: float | None = None, *, max_records: int | None = None
+    ) -> Sequence[Record]:
+        """Wait for records and return those of one partition, at most ``max_records``.
+
+        The result is empty only when the consumer has ended. Raises ``TimeoutError``.
+        """
+        check_max_records(max_records)
+        self.portal.require_running()
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while True:
+            with self._taking:
+                records = self._cursor.take_many(threading.current_thread(), max_records)
+            if records:
+                return records
+            if not self._ready(None if deadline is None else deadline - time.monotonic()):
+                return ()
+
+    def _ready(self, timeout: float | None) -> bool:
+        """The loop only waits, and this thread takes the records. So Ctrl-C loses none."""
+        return self.portal.call(self.inner.ready(timeout))
 
     def commit_soon(self) -> None:
         """Commit the offsets of processed records in the background."""
@@ -380,9 +500,6 @@ class Consumer:
         self.portal.loop.call_soon_threadsafe(self.inner.commit_soon)
 
     start = _waits(consuming.Consumer.start)
-    close = _waits(consuming.Consumer.close)
-    get = _waits(consuming.Consumer.get)
-    get_many = _waits(consuming.Consumer.get_many)
     commit = _waits(consuming.Consumer.commit)
 
 

@@ -142,6 +142,8 @@ def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
         path = chance.choice(files)
         key, before = (path.parent.name, int(path.name.split("_")[1])), path.read_bytes()
         visible = damage(path, chance)
+        after = path.read_bytes() if path.exists() else b""
+        touched = sum(before[start:end] != after[start:end] for start, end in frames_of(before))
         report = salvage_with_report(str(logs), str(tmp_path / "saved"))
         saved = saved_lines(tmp_path / "saved")
         path.write_bytes(before)
@@ -154,6 +156,8 @@ def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
         for line, place in zip(lines, places, strict=True):
             assert line.key == all_lines[place].key, seed
             assert line.offset in {None, all_lines[place].offset}, seed
+        # The record before a damaged part may be doubted, and so may one that has overtaken it.
+        assert len(lines) >= len(all_lines) - touched - 4, seed
         reported = key in {(item.topic, item.partition) for item in report.losses}
         if visible or places != list(range(len(places))):
             repaired = len(lines) == len(all_lines)

@@ -102,14 +102,18 @@ def test_the_whole_runbook(name, tmp_path, monkeypatch, request):
         assert found == ledger["commits"]
 
     with sync.Client(broker.address) as client:
-        assert set(client.topics()) >= set(ledger["topics"])
+        hidden = {"secrets"} if name.startswith("aug") else set()  # by its access list
+        assert set(ledger["topics"]).difference(client.topics()) == hidden & set(ledger["topics"])
         for topic, items in ledger["written"].items():
             with sync.Consumer(client, topic, until="end") as consumer:
                 records = list(consumer)
             if name != "aug18-roll":  # retention and compaction had removed records
                 assert Counter(it.value for it in records) == Counter(map(value_of, items))
             for place, served in ledger["served_before_stop"].items():
-                got = [(it.key, it.value) for it in records if f"{topic}/{it.partition}" == place]
-                old = {it["offset"]: (it["key"].encode(), value_of(it)) for it in served}
-                if got and name != "v010-up-to-jul04":  # that broker served only its own records
-                    assert got == [old[offset] for offset in sorted(old)]
+                if place.startswith(f"{topic}/"):
+                    got = [
+                        (it.key, it.value) for it in records if f"{topic}/{it.partition}" == place
+                    ]
+                    old = {it["offset"]: (it["key"].encode(), value_of(it)) for it in served}
+                    # Some of the old brokers did not serve all of their records.
+                    assert [it for it in got if it in old.values()] == [old[n] for n in sorted(old)]

@@ -101,7 +101,7 @@ class Segment:
             stop = int(good["offset"][row]) if row < len(good) else MAX_OFFSET + 1
             yield start, stop, end in self._later_holes
 
-    def walk(self, source: ByteSource, row: Stretch) -> Iterator[tuple[int, int, Record]]:
+    def frames_of(self, source: ByteSource, row: Stretch) -> Iterator[tuple[int, int, Record]]:
         """The position, length and record of each frame of a stretch, in file order."""
         data, start = source.pread(row.length, row.position), 0
         for offset in range(row.offset, row.offset + row.size):
@@ -302,7 +302,7 @@ def read(
             segment = segments[number]
             with evidence.open(segment.ref.path) as source:
                 for row in run:
-                    records = [record for _, _, record in segment.walk(source, row)]
+                    records = [record for _, _, record in segment.frames_of(source, row)]
                     records.sort(key=_OFFSET)
                     if list(map(_OFFSET, records)) != list(
                         range(row.offset, row.offset + row.size)
@@ -319,7 +319,7 @@ def apart(evidence: Evidence, segments: Sequence[Segment], rows: Stretches) -> S
         with evidence.open(segment.ref.path) as source:
             singles = [
                 row._replace(offset=record.offset, size=1, position=position, length=length)
-                for position, length, record in segment.walk(source, row)
+                for position, length, record in segment.frames_of(source, row)
             ]
         found.append(np.array(singles, STRETCH))
     return np.concatenate(found)

@@ -8,7 +8,7 @@ JOBS ?= 2
 # One more than the cores, because many tests wait for a process or a time-out.
 WORKERS ?= $(shell expr $(JOBS) + 1)
 
-.PHONY: setup demo browse test test-full quick test-deps lint docs fuzz incidents crash simulate soak survive bench dependencies clean
+.PHONY: setup demo browse test test-full quick test-deps lint docs fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
@@ -93,6 +93,12 @@ simulate: setup
 	@cd tests && ../$(BIN)/python -m simulation.campaign --jobs $(JOBS) $(if $(ENGINE),--engine) \
 		$(if $(BANK),--bank) $(if $(MINUTES),--minutes $(MINUTES)) \
 		$(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000) --from $(or $(FROM),1000))
+
+# 20,000 generated programs that use the client, against the simulated broker; twenty minutes.
+# PROGRAMS=250 SEED=7 repeats one part.
+programs: setup
+	@cd tests && ../$(BIN)/python -m client.judge --programs $(or $(PROGRAMS),20000) \
+		--seed $(or $(SEED),1)
 
 # Kill a storage engine 200 times and a broker 20 times, under load; then 15 minutes of mixed load
 # over TLS. With MINUTES=60 every command looks at a broker at work for so long instead, and says

@@ -238,7 +238,8 @@ class Consumer:
                 self._given_up = {n: at for n, at in self._due().items() if due.get(n) == at}
             if membership is not None:
                 await membership.leave(deadline)
-            self.client.leave(self)
+            if not self.cursor.unfinished:  # otherwise the reader may end by closing the client
+                self.client.leave(self)
         return due
 
     @staticmethod

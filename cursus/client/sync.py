@@ -447,9 +447,10 @@ class Consumer:
 
     def let_go(self, *, failed: bool) -> None:
         """Decide about the records in hand, because the calling thread is about to close."""
-        self._open.discard(self)
         if self._cursor.unfinished:
             self._cursor.closed_by(_closer(), failed=failed)
+        if not self._cursor.unfinished:
+            self._open.discard(self)
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate over records until the consumer is closed or reaches the end."""

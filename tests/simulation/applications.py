@@ -128,6 +128,11 @@ class Near(asyncio.Transport):
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Everything leaves at once."""
 
+    def pause_reading(self) -> None:
+        """The client keeps the frames of a stream that arrive early."""
+
+    resume_reading = pause_reading
+
     def is_closing(self) -> bool:
         """Is it over?"""
         return self._over

@@ -1,0 +1,435 @@
+"""Programs that Hypothesis writes for the client, and the laws that they must not break.
+
+*order*      within a partition, the program gets each record in order, without a gap
+*unfinished* no commit passes a record whose processing did not finish
+*receipt*    a receipt means that this record is at this offset
+*close*      after a normal close, all processed records are committed, and the member has left
+*once*       transactions have copied exactly the records below the committed offsets
+
+The judge keeps its own account, and reads the logs without a consumer. ``python -m client.judge``
+runs many programs.
+"""
+
+import argparse
+import inspect
+import logging
+from contextlib import suppress
+from functools import wraps
+from unittest.mock import patch
+
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from simulation.ledger import law
+
+from client.runners import Simulated, call
+from cursus import client as core
+from cursus.client import CursusError, RecordsLost, TransactionAborted, fetching
+from cursus.wire.batch import decode_batch
+from cursus.wire.frame import Command
+
+PARTITIONS = (0, 1)
+#: Seconds between automatic commits, and for a read that is expected to find nothing.
+INTERVAL, GLANCE = 0.05, 0.01
+WAYS = ("get", "wait_for", "get_many", "max_records", "loop", "page")
+#: So that the judge can also run against a release without this argument.
+HAS_MAX_RECORDS = "max_records" in inspect.signature(core.Consumer.get_many).parameters
+cancel_points = st.none() | st.integers(0, 11)
+
+
+class WorkError(Exception):
+    """The program's own work has failed."""
+
+
+def step(method):
+    @wraps(method)
+    def run(self, **arguments):
+        try:
+            self.runner.run(method(self, **arguments))
+        except BaseException:
+            self.broken = True
+            raise
+
+    return run
+
+
+class Programs(RuleBasedStateMachine):
+    """``received`` and ``processed`` count the records of ``log`` in each partition."""
+
+    def __init__(self, runner):
+        super().__init__()
+        self.runner = runner
+        self.topic, self.out, self.group = (runner.prefix + name for name in ("in", "out", "g"))
+        self.log = {partition: [] for partition in PARTITIONS}
+        self.ends, self.received, self.processed = (dict.fromkeys(PARTITIONS, 0) for _ in range(3))
+        self.receipts = {}
+        self.sent = 0
+        self.broken = self.damaged = self.closed = False
+        self.consumer = self.limit = None
+        self.client, self.outside = runner.client(), runner.client()
+
+    # -- the account -----------------------------------------------------------------------
+
+    def pending(self):
+        return sum(len(self.log[n]) - self.received[n] for n in PARTITIONS)
+
+    def finish(self):
+        self.processed = dict(self.received)
+
+    def receive(self, record):
+        partition, got = record.partition, (record.offset, record.value)
+        due = self.log[partition][self.received[partition] :][:1]
+        law("order", [got] == due, f"got {got} in partition {partition}, not {due}")
+        self.received[partition] += 1
+
+    def receive_next(self, record):
+        self.finish()
+        self.receive(record)
+
+    async def committed(self):
+        """Return the number of records below each committed offset, and check it."""
+        counts, self.offsets = {}, {}
+        for n in PARTITIONS:
+            self.offsets[n] = await call(self.outside.committed(self.group, self.topic, n))
+            counts[n] = sum(offset < self.offsets[n] for offset, _ in self.log[n])
+            fine = counts[n] <= self.processed[n] and self.offsets[n] <= self.ends[n]
+            law("unfinished", fine, f"committed {self.offsets}, but processed {self.processed}")
+        return counts
+
+    async def check_commit(self, name):
+        counts = await self.committed()
+        law(name, counts == self.processed, f"committed {counts} of {self.processed} records")
+        for n in PARTITIONS:
+            if counts[n] == len(self.log[n]) > self.first[n]:
+                law(name, self.offsets[n] == self.ends[n], f"a lag remains at {self.offsets}")
+
+    async def check_close(self):
+        if self.mode == "automatic":
+            await self.check_commit("close")
+        else:
+            await self.committed()
+        members = (await call(self.outside.group(self.group))).member_count
+        law("close", not members, "the member has not left")
+
+    async def stored(self, partition):
+        inner, found = getattr(self.outside, "inner", self.outside), {}
+        while True:
+            given = {"topic": self.out, "partition": partition, "member": "judge", "generation": 0}
+            asking = inner.ask(Command.CONSUME, given | {"offset": max(found, default=-1) + 1})
+            answer = await asking if inner is self.outside else self.outside.portal.call(asking)
+            if not (records := decode_batch(answer).records):
+                return found
+            found |= {record.offset: record.payload for record in records}
+
+    # -- the beginning and the end ---------------------------------------------------------
+
+    @initialize(
+        mode=st.sampled_from(["automatic", "automatic", "manual", "transactions"]),
+        push=st.booleans(),
+        connections=st.sampled_from([16, 1, 0]),
+        backlog=st.integers(0, 20),
+    )
+    @step
+    async def begin(self, mode, push, connections, backlog):
+        self.mode, self.push = mode, push
+        self.limit = patch.object(fetching, "_CONNECTIONS", connections, create=True)
+        self.limit.start()
+        for topic in (self.topic, self.out):
+            await call(self.outside.create_topic(topic, len(PARTITIONS)))
+        await call(self.outside.register_group(self.group, self.topic))
+        self.source = self.runner.api.Producer(self.outside)
+        self.producer = self.runner.api.Producer(self.client)
+        await self.write(0, backlog, transactional=False)
+        await self.open()
+
+    async def open(self):
+        self.first = await self.committed()
+        self.received, self.processed = dict(self.first), dict(self.first)
+        self.uncopied = []
+        self.closed = self.damaged = False
+        every = INTERVAL if self.mode == "automatic" else None
+        self.consumer = self.runner.api.Consumer(
+            self.client, self.topic, group=self.group, commit=every, push=self.push
+        )
+        await call(self.consumer.start())
+
+    def teardown(self):
+        try:
+            if self.consumer is not None and not self.broken:
+                self.runner.run(self.conclude())
+        finally:
+            with suppress(Exception):
+                self.runner.run(self.disconnect())
+            if self.limit is not None:
+                self.limit.stop()
+            errors = self.runner.end()
+        law("answer", self.broken or not errors, str(errors))
+
+    async def disconnect(self):
+        for client in (self.client, self.outside):
+            with suppress(RecordsLost):
+                await call(client.close())
+
+    async def conclude(self):
+        self.finish()
+        with suppress(RecordsLost):
+            await call(self.client.close())
+        await self.check_close()
+        stored = await self.stored(0)
+        for value, offset in self.receipts.items():
+            law("receipt", stored.get(offset) == value, f"{value} is not at {offset}: {stored}")
+        if self.mode == "transactions":
+            counts = await self.committed()
+            due = sorted(value for n in PARTITIONS for _, value in self.log[n][: counts[n]])
+            copies = sorted((await self.stored(1)).values())
+            law("once", copies == due, f"{copies} are not {due}")
+
+    # -- the world -------------------------------------------------------------------------
+
+    async def write(self, partition, count, transactional):
+        first = self.ends[partition]
+        records = [(n, b"%d-%d" % (partition, n)) for n in range(first, first + count)]
+        target = self.outside.transaction(self.topic) if transactional else self.source
+
+        async def put():
+            for _, value in records:
+                await call(target.put(self.topic, value, partition=partition))
+
+        if transactional:
+            await self.runner.within(target, put)
+        else:
+            await put()
+            await call(target.flush())
+        self.log[partition] += records
+        self.ends[partition] += count + transactional  # the marker
+
+    @rule(
+        partition=st.sampled_from(PARTITIONS), count=st.integers(1, 4), transactional=st.booleans()
+    )
+    @step
+    async def records_arrive(self, partition, count, transactional):
+        await self.write(partition, count, transactional)
+
+    @rule(cut=st.booleans())
+    @step
+    async def time_passes(self, cut):
+        if cut:
+            self.runner.cut()
+        await self.runner.sleep(1.5 * INTERVAL)
+        await self.committed()
+
+    # -- reading ---------------------------------------------------------------------------
+
+    async def take(self, way, count):
+        runner, consumer, pending = self.runner, self.consumer, self.pending()
+        seconds = runner.patience if pending else GLANCE
+        before = dict(self.received)
+        self.finish()
+        try:
+            if way == "get":
+                self.receive(await call(consumer.get(seconds)))
+            elif way == "wait_for":
+                self.receive(await runner.get_with_limit(consumer, seconds))
+            elif way in ("get_many", "max_records"):
+                limit = {"max_records": count} if way == "max_records" and HAS_MAX_RECORDS else {}
+                records = await call(consumer.get_many(seconds, **limit))
+                law("order", records and (not limit or len(records) <= count), str(records))
+                for record in records:
+                    self.receive(record)
+            elif pending:
+                loop = runner.loop_over if way == "loop" else runner.page
+                count = min(count, pending)
+                try:
+                    await runner.bounded(loop(consumer, count, self.receive_next), seconds)
+                    if pending - self.pending() < count:
+                        self.finish()  # the loop has asked its page for more
+                except BaseException:
+                    self.finish()  # the loop was waiting for the next record
+                    raise
+            else:
+                await call(consumer.get(seconds))
+        except TimeoutError:
+            law("order", not pending, f"{self.pending()} records do not arrive")
+        finally:
+            for n in PARTITIONS:
+                self.uncopied += self.log[n][before[n] : self.received[n]]
+
+    @rule(way=st.sampled_from(WAYS), count=st.integers(1, 5), cancel=cancel_points)
+    @step
+    async def read(self, way, count, cancel):
+        await self.usable()
+        await self.interrupted(self.take(way, count), cancel)
+
+    @rule(ways=st.lists(st.sampled_from(WAYS), min_size=2, max_size=3), count=st.integers(1, 3))
+    @step
+    async def read_in_several_ways(self, ways, count):
+        await self.usable()
+        for way in ways:
+            await self.take(way, count)
+
+    async def interrupted(self, work, cancel):
+        if cancel is None:
+            return await work
+        return await self.runner.cancelled(work, cancel)
+
+    async def usable(self):
+        """Close a consumer that cannot read any more, and start the next one."""
+        if self.closed or self.damaged:
+            self.finish()
+            await call(self.consumer.close())
+            await self.check_close()
+            await self.open()
+
+    # -- commits ---------------------------------------------------------------------------
+
+    @rule(cancel=cancel_points, fails=st.booleans())
+    @step
+    async def commit(self, cancel, fails):
+        await self.usable()
+        if self.mode == "transactions":
+            return await self.transact(cancel, fails)
+        self.finish()
+
+        async def commit():
+            await call(self.consumer.commit())
+
+        if not await self.interrupted(commit(), cancel):
+            await self.check_commit("close")
+
+    async def transact(self, cancel, fails):
+        transaction = self.client.transaction(self.out, consumer=self.consumer)
+        before = await self.committed()
+
+        async def copy():
+            for _, value in self.uncopied:
+                await call(transaction.put(self.out, value, partition=1))
+            if fails:
+                raise WorkError
+
+        with suppress(WorkError, TransactionAborted):
+            await self.interrupted(self.runner.within(transaction, copy), cancel)
+        state, self.uncopied = getattr(transaction, "inner", transaction).state, []
+        if state == "committed":
+            self.finish()
+            await self.check_commit("once")
+        elif state == "aborted":
+            self.received, self.processed = dict(before), dict(before)
+        else:
+            await call(self.outside.fence(self.out))  # waits for the result
+            self.damaged = True
+            self.finish()
+
+    # -- closing ---------------------------------------------------------------------------
+
+    @rule(how=st.sampled_from(["close", "twice", "with", "finally", "raise"]), cancel=cancel_points)
+    @step
+    async def close(self, how, cancel):
+        consumer = self.consumer
+
+        async def work():
+            if how in ("finally", "raise"):
+                raise WorkError
+            self.finish()
+
+        async def close():
+            if how in ("with", "raise"):
+                return await self.runner.within(consumer, work)
+            try:
+                await work()
+            finally:
+                await call(consumer.close())
+
+        again = how == "twice"
+        with suppress(WorkError):
+            again |= bool(await self.interrupted(close(), cancel))
+        if again:
+            await call(consumer.close())
+        await self.check_close()
+        await self.open()
+
+    @rule(handler=st.booleans())
+    @step
+    async def close_elsewhere(self, handler):
+        """The reader goes on in the next step: it asks again, closes, or fails."""
+        await self.runner.elsewhere(self.consumer.close, handler=handler)
+        self.closed = True
+        await self.check_close()
+
+    @rule(asks=st.booleans())
+    @step
+    async def close_elsewhere_and_here(self, asks):
+        """As after SIGTERM: the program ends without waiting for the other close."""
+        await self.usable()
+        self.finish()
+        await self.runner.elsewhere(self.consumer.close, wait=False)
+        if asks and self.runner.api is core:
+            await self.runner.loop_over(self.consumer, 1, self.receive)
+        else:
+            await call(self.consumer.close())
+        await self.check_close()
+        await self.open()
+
+    # -- publishing ------------------------------------------------------------------------
+
+    async def send(self):
+        value = b"sent-%d" % self.sent
+        self.sent += 1
+        with suppress(CursusError):
+            receipt = await call(self.producer.send(self.out, value, partition=0))
+            self.receipts[value] = receipt.offset
+
+    @rule(cancel=cancel_points)
+    @step
+    async def publish(self, cancel):
+        await self.interrupted(self.send(), cancel)
+
+    @rule(after=st.integers(0, 8), then_sends=st.booleans())
+    @step
+    async def cancel_all_tasks(self, after, then_sends):
+        await call(self.producer.put(self.out, b"in flight", partition=0))
+        await self.runner.sleep(after / 2000)
+        self.damaged |= await self.runner.cancel_all_tasks()
+        if then_sends:
+            await self.send()
+
+
+STEPS = (
+    *("records_arrive", "time_passes", "read", "read_in_several_ways", "commit"),
+    *("close", "close_elsewhere", "close_elsewhere_and_here", "publish", "cancel_all_tasks"),
+)
+
+
+def judge(programs, runner=Simulated, *, number=0, shrink=True, only=None):
+    """Run so many programs. Raises the error of the first one that breaks a law.
+
+    ``only`` names the steps of which the programs consist.
+    """
+    others = [name for name in STEPS if only is not None and name not in only]
+    machine = type("Programs", (Programs,), dict.fromkeys(others))
+    phases = [Phase.generate, Phase.shrink] if shrink else [Phase.generate]
+    chosen = settings(
+        max_examples=programs,
+        stateful_step_count=10,
+        phases=phases,
+        database=None,
+        deadline=None,
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    run_state_machine_as_test(seed(number)(lambda: machine(runner())), settings=chosen)
+
+
+def main():
+    parser = argparse.ArgumentParser(description="Run programs against the simulated broker.")
+    parser.add_argument("--programs", type=int, default=20_000)
+    parser.add_argument("--seed", type=int, default=1, help="the seed of the first 250 programs")
+    options = parser.parse_args()
+    logging.getLogger("cursus").setLevel(logging.ERROR)
+    for number, done in enumerate(range(0, options.programs, 250), options.seed):
+        count = min(250, options.programs - done)
+        judge(count, number=number)
+        print(f"seed {number}: {done + count} programs have broken no law", flush=True)
+
+
+if __name__ == "__main__":
+    main()

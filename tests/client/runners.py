@@ -1,0 +1,219 @@
+"""Where the programs of ``judge.py`` run: asyncio on a simulated broker, or sync on a real one.
+
+A step is a coroutine, and is written once. It passes each call of the client through ``call``,
+which awaits the result or, without asyncio, already has it.
+"""
+
+import asyncio
+import inspect
+import itertools
+import random
+import signal
+import time
+import types
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from unittest.mock import patch
+
+from simulation import bank
+from simulation.run import Report
+from simulation.universe import Accidents, Universe
+from simulation.visitors import SETTINGS
+
+from cursus import client as core
+from cursus.client import sync
+from cursus.settings.load import load
+
+_CONFIG = load(SETTINGS | {"consumer_session_timeout_ms": "60000"}).config
+
+
+async def call(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+class Simulated:
+    """All steps run in one task, in virtual time."""
+
+    api, patience, prefix = core, 10.0, ""
+
+    def __init__(self):
+        self.universe = Universe(random.Random(0), {}, 0.0, Accidents())
+        self.machine = bank.Machine(self.universe, Report(0))
+        self.loop = self.universe.loop
+        with patch.object(bank, "CONFIG", _CONFIG):
+            self.loop.run(self.machine.start())
+        self.machine.listens = True
+        self._steps = asyncio.Queue()
+        self._others = []
+        self._main = self.loop.create_task(self._serve())
+
+    async def _serve(self):
+        while True:
+            step, result = await self._steps.get()
+            try:
+                result.set_result(await step)
+            except Exception as error:
+                result.set_exception(error)
+
+    def run(self, step):
+        result = self.loop.create_future()
+        self._steps.put_nowait((step, result))
+        return self.loop.run_until_complete(result)
+
+    def client(self):
+        return core.Client("broker", dial=self.machine.dial, random=self.universe.rng)
+
+    async def sleep(self, seconds):
+        await asyncio.sleep(seconds)
+
+    async def loop_over(self, consumer, count, body):
+        async for record in consumer:
+            body(record)
+            if not (count := count - 1):
+                break
+
+    async def page(self, consumer, count, body):
+        for record in itertools.islice(await consumer.page() or (), count):
+            body(record)
+
+    async def bounded(self, work, seconds):
+        async with asyncio.timeout(seconds):
+            await work
+
+    async def get_with_limit(self, consumer, seconds):
+        return await asyncio.wait_for(consumer.get(), seconds)
+
+    async def within(self, manager, body):
+        async with manager:
+            await body()
+
+    async def cancelled(self, work, point):
+        """Cancel ``work`` at one of its awaits: when it begins to wait, or when the wait ends."""
+        task, (nth, late) = asyncio.current_task(), divmod(point, 2)
+
+        @types.coroutine
+        def watched():
+            steps, resume = work.__await__(), None
+            for number in itertools.count():
+                try:
+                    awaited = steps.send(None) if resume is None else steps.throw(resume)
+                except StopIteration:
+                    return
+                if number == nth and late and awaited is not None:
+                    awaited.add_done_callback(lambda _: task.cancel())
+                elif number == nth:
+                    task.cancel()
+                try:
+                    resume = yield awaited
+                except BaseException as error:
+                    resume = error
+
+        try:
+            await watched()
+        except asyncio.CancelledError:
+            return True
+        finally:
+            task.uncancel()
+        return False
+
+    async def elsewhere(self, close, *, handler=False, wait=True):
+        self._others.append(asyncio.ensure_future(close()))
+        await (self._others[-1] if wait else asyncio.sleep(0))
+
+    async def cancel_all_tasks(self):
+        """The usual recipe for a shutdown. The broker's tasks stand for another process."""
+        files = {task: task.get_coro().cr_code.co_filename for task in asyncio.all_tasks()}
+        found = [task for task, file in files.items() if "cursus/client" in file]
+        for task in sorted(found, key=lambda task: int(task.get_name().rpartition("-")[2])):
+            task.cancel()
+        if found:
+            await asyncio.wait(found)
+        return True
+
+    def cut(self):
+        for link in self.machine.links:
+            link.cut()
+
+    def end(self):
+        """Return the errors that nobody has seen."""
+        errors = [text for text in self.universe.errors if "destroyed" not in text]
+        self.machine.kill()
+        for _ in range(5):
+            for task in asyncio.all_tasks(self.loop):
+                task.cancel()
+            self.loop.run(asyncio.sleep(0))
+        self.universe.end()
+        return errors
+
+
+class Blocking:
+    """All steps run in the main thread. Only a time-out can interrupt a call."""
+
+    api, patience = sync, 60.0
+    _numbers = itertools.count()
+
+    def __init__(self, address):
+        self.prefix = f"p{next(self._numbers)}-"
+        self._address = address
+        self._threads = ThreadPoolExecutor()
+        self._others = []
+
+    def run(self, step):
+        with suppress(StopIteration):
+            step.send(None)
+            raise AssertionError("a step without asyncio has waited")
+
+    def client(self):
+        return sync.Client(self._address)
+
+    async def sleep(self, seconds):
+        time.sleep(seconds)
+
+    async def loop_over(self, consumer, count, body):
+        for record in itertools.islice(consumer, count):
+            body(record)
+
+    page = loop_over
+
+    async def bounded(self, work, seconds):
+        def late(*_):
+            raise TimeoutError
+
+        before = signal.signal(signal.SIGALRM, late)
+        signal.setitimer(signal.ITIMER_REAL, seconds)
+        try:
+            await work
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, before)
+
+    async def get_with_limit(self, consumer, seconds):
+        return consumer.get(seconds)
+
+    async def within(self, manager, body):
+        with manager:
+            await body()
+
+    async def cancelled(self, work, _point):
+        await work
+        return False
+
+    async def elsewhere(self, close, *, handler=False, wait=True):
+        if handler:
+            before = signal.signal(signal.SIGUSR1, lambda *_: close())
+            signal.raise_signal(signal.SIGUSR1)
+            signal.signal(signal.SIGUSR1, before)
+            return
+        self._others.append(self._threads.submit(close))
+        if wait:
+            self._others[-1].result()
+
+    async def cancel_all_tasks(self):
+        return False
+
+    def cut(self):
+        pass
+
+    def end(self):
+        self._threads.shutdown()
+        return [repr(other.exception()) for other in self._others if other.exception()]

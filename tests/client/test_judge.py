@@ -1,0 +1,76 @@
+"""A sample of the programs in ``judge.py``; ``make programs`` runs 20,000."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from server.running import RunningBroker
+from simulation.ledger import BrokenLawError
+
+from client.judge import judge
+from client.runners import Blocking
+from cursus.client import Consumer, lane, sync
+
+
+@pytest.fixture
+def blocking(tmp_path):
+    with RunningBroker(tmp_path / "logs") as broker:
+        yield partial(Blocking, f"127.0.0.1:{broker.port}")
+
+
+def test_programs_with_asyncio(size):
+    judge(size(60, 500))
+
+
+def test_programs_without_asyncio_on_a_real_broker(blocking, size):
+    judge(size(12, 200), blocking, shrink=False)
+
+
+def test_a_loop_that_drops_its_page_is_found(blocking, monkeypatch):
+    def by_pages(self):
+        while (page := self.portal.call(self.inner.page())) is not None:
+            yield from page.records
+
+    monkeypatch.setattr(sync.Consumer, "__iter__", by_pages)
+    monkeypatch.setattr(Blocking, "patience", 1.0)
+    with pytest.raises(BrokenLawError, match=r"^(order|close)"):
+        judge(50, blocking, shrink=False, only=["read_in_several_ways"])
+
+
+def test_a_reused_sequence_number_is_found(monkeypatch):
+    deliver = lane.Lane._deliver
+
+    async def forgetful(self, batch):
+        numbers = self._epoch, self._next
+        try:
+            return await deliver(self, batch)
+        except asyncio.CancelledError:
+            self._loop.call_soon(vars(self).update, {"_epoch": numbers[0], "_next": numbers[1]})
+            raise
+
+    monkeypatch.setattr(lane.Lane, "_deliver", forgetful)
+    with pytest.raises(BrokenLawError, match=r"^receipt"):
+        judge(50, shrink=False, only=["publish", "cancel_all_tasks"])
+
+
+def test_a_close_that_finishes_the_record_of_another_task_is_found(monkeypatch):
+    close = Consumer.close
+
+    async def finishing(self):
+        self.cursor.finish()
+        return await close(self)
+
+    monkeypatch.setattr(Consumer, "close", finishing)
+    with pytest.raises(BrokenLawError, match=r"^unfinished"):
+        judge(50, shrink=False, only=["read", "close_elsewhere"])
+
+
+def test_a_close_that_does_not_wait_for_the_first_is_found(monkeypatch):
+    shut_down = Consumer._shut_down
+
+    async def once(self, timeout):
+        return {} if self._closed else await shut_down(self, timeout)
+
+    monkeypatch.setattr(Consumer, "_shut_down", once)
+    with pytest.raises(BrokenLawError, match=r"^close"):
+        judge(50, shrink=False, only=["read", "close_elsewhere_and_here"])

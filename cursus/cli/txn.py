@@ -25,14 +25,21 @@ def txn() -> None:
 def status(transactional_id: str, target: Target, as_json: bool) -> None:
     """Print the state of the latest transaction of an ID.
 
-    The state is open, committing, committed or aborted.
+    The state is open, committing, committed or aborted. If the broker has aborted the transaction
+    after its time-out, the command says so until the broker restarts.
 
     \b
         cursus txn status transfer-17
     """
 
     async def work(client: Client) -> None:
-        show(await client.transaction_status(transactional_id), as_json)
+        from cursus.wire.reasons import timed_out
+
+        found = await client.transaction_status(transactional_id)
+        show(found, as_json)
+        if found.exceeded_timeout_ms is not None:
+            why = timed_out(found.exceeded_timeout_ms)
+            say(f"the broker has aborted transaction {transactional_id}, because {why}")
 
     run(target, work)
 

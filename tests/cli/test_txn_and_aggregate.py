@@ -5,11 +5,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from cli.conftest import Cursus
 from server.running import RunningBroker
 
-from cursus.client import Fenced, sync
+from cursus.client import Fenced, TransactionAborted, sync
 
 
 def test_aggregate(broker: RunningBroker, cursus: Cursus) -> None:
@@ -60,3 +62,43 @@ def test_txn(broker: RunningBroker, cursus: Cursus) -> None:
     assert cursus("txn", "abort", "t").status == 1
     assert cursus("txn", "status", "t", "--json").json["state"] == "committed"
     assert cursus("consume", "out", "--until", "end").out == b"y\n"
+
+
+@pytest.mark.parametrize("next_call", ["send", "commit"])
+def test_a_timeout_is_named_until_the_broker_restarts(cursus, tmp_path, caplog, next_call):
+    def status():
+        return cursus("txn", "status", "slow", "--json", "--broker", f"127.0.0.1:{broker.port}")
+
+    named = "longer than its time-out of 60000 ms"
+    with RunningBroker(tmp_path) as broker, sync.Client(f"127.0.0.1:{broker.port}") as client:
+        client.create_topic("out", 1)
+        with pytest.raises(TransactionAborted, match=named), client.transaction("slow") as slow:
+            slow.send("out", "x")
+            assert status().json["exceeded_timeout_ms"] is None
+            coordinator = broker.storage.coordinator
+            clock = coordinator._clock
+            coordinator._clock = lambda: clock() + 61 * 10**9
+            asyncio.run_coroutine_threadsafe(
+                coordinator.abort_overdue(60_000), broker.loop
+            ).result()
+            if next_call == "send":
+                slow.send("out", "y")
+        found = status()
+        assert (found.json["state"], found.json["exceeded_timeout_ms"]) == ("aborted", 60_000)
+        assert named in found.err
+        assert named in caplog.text
+    with RunningBroker(tmp_path) as broker:
+        found = status()
+        assert (found.json["state"], found.json["exceeded_timeout_ms"]) == ("aborted", None)
+
+
+def test_none_as_a_value_is_a_clear_type_error(broker):
+    with sync.Client(f"127.0.0.1:{broker.port}") as client:
+        client.create_topic("out", 1)
+        with pytest.raises(TypeError, match=r"bytes or str.*None"), client.transaction("t") as txn:
+            txn.put("out", None)
+        with (
+            pytest.raises(TypeError, match=r"bytes or str.*None"),
+            sync.Producer(client) as producer,
+        ):
+            producer.send("out", None)

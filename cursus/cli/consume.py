@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from itertools import islice
+from shlex import quote
 from typing import TYPE_CHECKING, Final, Literal
 
 import click
@@ -18,7 +18,7 @@ from cursus.cli.target import Target, partitions_option, run, target_options
 from cursus.cli.typed import unescaped
 
 if TYPE_CHECKING:
-    from cursus.client import Client, Record
+    from cursus.client import Client, Consumer, Record
 
 _FIELDS: Final = (
     "topic",
@@ -133,6 +133,12 @@ async def _group_start(
     return "earliest"
 
 
+def _held_by_others(consumer: Consumer) -> str:
+    held = consumer.held_by_others
+    which = f"partition{'s' if len(held) > 1 else ''} {', '.join(map(str, held))}"
+    return f"other members of group {consumer.group} hold {which} of {consumer.topic}"
+
+
 @click.command()
 @click.argument("topic", shell_complete=topic_names)
 @click.option(
@@ -144,7 +150,8 @@ async def _group_start(
 @click.option(
     "--until",
     type=click.Choice(["end"]),
-    help="Stop at the current end of the log. With --group: of this member's partitions.",
+    help="Stop at the current end of the log. With --group: of this member's partitions; "
+    "a warning names the others.",
 )
 @click.option("--count", type=int, help="Stop after this number of records.")
 @partitions_option
@@ -217,12 +224,18 @@ def consume(
         )
         left = sys.maxsize if count is None else count
         async with consumer:
-            while left and (page := await consumer.page()) is not None:
-                records = page.records[:left]
+            if until and consumer.held_by_others and not consumer.assignment.partitions:
+                say(f"warning: {_held_by_others(consumer)}; waiting until one becomes free")
+            while left and (records := await consumer.get_many(max_records=left)):
                 with blocking():
                     write(b"".join(map(shown, records)))
-                # Only records that were printed count as processed, and can be committed.
-                left -= sum(1 for _ in islice(page, len(records)))
+                left -= len(records)
+            if until and left and consumer.held_by_others:
+                say(
+                    f"warning: the output may be incomplete, because {_held_by_others(consumer)}. "
+                    "A killed member keeps its partitions until its session times out; "
+                    f"`cursus group describe {quote(str(group))}` lists the members"
+                )
         return 0
 
     run(target, lambda client: cancelled_by_signals(work(client)))

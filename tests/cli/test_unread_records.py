@@ -2,7 +2,7 @@
 
 import shlex
 
-from server.running import RunningBroker, wait_for
+from server.running import Client, RunningBroker, wait_for
 
 from cursus.client import sync
 
@@ -60,3 +60,23 @@ def test_lag_does_not_count_what_retention_has_deleted(tmp_path, cursus, monkeyp
         shown = cursus("offset", "get", "g", "--json")
         assert shown.json[0]["lag"] == 1
         assert "retention has deleted offsets 1 to 2 of t partition 0" in shown.err
+
+
+def test_until_end_names_the_partitions_of_other_members(broker, cursus):
+    cursus("topic", "create", "jobs", "--partitions", "4")
+    for number in range(4):
+        cursus("produce", "jobs", "--partition", str(number), stdin=b"%d" % number)
+    read = ("consume", "jobs", "--group", "night", "--until", "end")
+    with Client(broker.port) as silent:
+        me = {"topic": "jobs", "group": "night"}
+        member = silent.values("JOIN_GROUP", **me, member="killed")["member"]
+        found = cursus(*read)
+        missing = sorted({*"0123"} - {*found.out.decode().split()})
+        assert (found.status, len(missing)) == (0, 2)
+        assert f"hold partitions {', '.join(missing)} of jobs" in found.err
+        generation = broker.serving.services.members.of(
+            broker.storage.groups.get("night")
+        ).generation
+        silent.ask("LEAVE_GROUP", **me, member=member, generation=generation)
+    found = cursus(*read)
+    assert (sorted(found.out.split()), found.err) == ([b"0", b"1", b"2", b"3"], "")

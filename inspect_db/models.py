@@ -111,4 +111,7 @@ def engine(path: str) -> sa.Engine:
 
     Raises :class:`inspect_db.database.DatabaseFileError`.
     """
-    return sa.create_engine(f"sqlite:///{read_only_uri(readable_path(path))}&uri=true")
+    # SQLAlchemy decodes a URL given as text, so "#" or "?" in a path would cut off the mode.
+    file = read_only_uri(readable_path(path)).partition("?")[0]
+    options = {"mode": "ro", "uri": "true"}
+    return sa.create_engine(sa.URL.create("sqlite", database=file, query=options))

@@ -23,9 +23,9 @@ from typing import Final
 from bench.harness import Benchmark, Figures, Goal, Scale
 from bench.history_data import History, Shape
 from cursus import layout
-from inspect_db import queries_catalogue
 from inspect_db.database import open_database
 from inspect_db.documents import groups
+from inspect_db.sql import catalogue, session
 
 MIB: Final = 1 << 20
 _GROUP: Final = "group-00007"
@@ -92,7 +92,7 @@ def questions(database: Path) -> Figures:
     ):
 
         def ask(name: str, **values: str) -> object:
-            return list(queries_catalogue.run(connection, queries_catalogue.get(name), values)[1])
+            return list(session.run(connection, catalogue.get(name), values)[1])
 
         sql = "select committed_at from snapshots where group_name = ? order by revision"
         times = [str(at) for (at,) in connection.execute(sql, (_GROUP,))]

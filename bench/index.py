@@ -28,10 +28,10 @@ from bench.index_data import Shape, append, make, make_consumers
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.startup import plan
 from cursus.replay.survey.survey import survey
-from inspect_db import queries_catalogue
 from inspect_db.database import open_database, reading
 from inspect_db.digest import digest
 from inspect_db.load.writer import open_for_writing
+from inspect_db.sql import catalogue, session
 
 Result = dict[str, Any]
 #: Values for the required parameters of the queries.
@@ -296,14 +296,14 @@ def queries(records: int, runs: int, where: str | None) -> Result:
         spent: dict[str, float] = {}
         asked = {
             name: query
-            for name, query in queries_catalogue.named_queries().items()
+            for name, query in catalogue.named_queries().items()
             if not query.databases and "payloads" not in query.needs
         }
         for name, query in asked.items():
             given = {p.name: _GIVEN[p.name] for p in query.parameters if p.required}
 
             def ask(query: Any = query, given: dict[str, str] = given) -> float:
-                return seconds(lambda: list(queries_catalogue.run(connection, query, given)[1]))
+                return seconds(lambda: list(session.run(connection, query, given)[1]))
 
             spent[name] = 1000 * statistics.median(ask() for _ in range(runs))
         count = "select count(*) from records where key = 'nobody'"

@@ -9,13 +9,9 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import shlex
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
-from functools import cache
-from importlib import resources
 from typing import Final
 from urllib.parse import quote
 
@@ -26,8 +22,8 @@ from cursus.formats.display import safe_text
 from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
 from inspect_db.failure import Failure
+from inspect_db.schema import empty_database
 from inspect_db.sources import archive_on
-from inspect_db.sql_scripts import script
 from inspect_db.values import from_name
 
 #: ``pragma application_id`` of every database ("CURS").
@@ -48,43 +44,6 @@ _MAGIC: Final = b"SQLite format 3\0"
 
 class DatabaseFileError(Failure):
     """This release cannot read the file as a database. The message says what to do."""
-
-
-@cache
-def schema_scripts() -> tuple[tuple[str, str], ...]:
-    """The name and text of each script in ``schema/``, in the order in which they are executed."""
-    folder = resources.files("inspect_db") / "schema"
-    scripts = sorted(item.name for item in folder.iterdir() if item.name.endswith(".sql"))
-    return tuple((name, script("schema", name)) for name in scripts)
-
-
-@contextmanager
-def empty_database() -> Iterator[apsw.Connection]:
-    """Create a database in memory that has the schema of this release and no rows."""
-    with closing(apsw.Connection(":memory:")) as connection:
-        for _, text in schema_scripts():
-            connection.execute(text)
-        yield connection
-
-
-#: Views that were tables in earlier releases, each with its primary key. They still accept inserts.
-PACKED_TABLES: Final = {
-    "consumer_records": ("file_id", "position"),
-    "snapshots": ("file_id", "position"),
-    "snapshot_offsets": ("file_id", "position", "partition"),
-}
-
-
-def column_types(connection: apsw.Connection, table: str) -> dict[str, str]:
-    """The declared type of each column that an insert can set."""
-    sql = "select name, type from pragma_table_info(?)"
-    found = {str(name): str(declared) for name, declared in connection.execute(sql, (table,))}
-    if table not in PACKED_TABLES:
-        return found
-    stored: dict[str, str] = {}
-    for source in ("_histories", "_consumer_records", "_base_offsets"):
-        stored |= column_types(connection, source)
-    return {name: stored[name] for name in found if name in stored}
 
 
 def database_version(path: str) -> int | None:
@@ -230,72 +189,3 @@ def reading(path: str) -> Iterator[apsw.Connection]:
             yield connection
         except apsw.Error as error:
             raise Failure(f"{path}: {error}") from None
-
-
-# -- comments in the schema ------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class SchemaObject:
-    """A table or view. ``columns`` maps the name of each column to its description.
-
-    ``deprecated`` does the same for the columns that only programs for older releases need.
-    """
-
-    type: str
-    name: str
-    comment: str
-    columns: dict[str, str]
-    deprecated: dict[str, str] = field(default_factory=dict)
-
-    @property
-    def hidden(self) -> bool:
-        """Is this an internal table?
-
-        Only ``build --update`` and views use internal tables.
-        """
-        return self.name.startswith("_")
-
-
-_OBJECT: Final = re.compile(r"create (table|view) (\w+) \( -- (.+)", re.IGNORECASE)
-_COLUMN: Final = re.compile(r"    (\w+)(?: .*?)??,? -- (.+)")
-
-
-def described(statement: str) -> SchemaObject:
-    """Read the comments in the statement that creates a table or view."""
-    head, *lines = statement.splitlines()
-    found = _OBJECT.fullmatch(head)
-    if found is None:
-        raise ValueError(f"no comment after the name: {head}")
-    columns: dict[str, str] = {}
-    deprecated: dict[str, str] = {}
-    for line in lines:
-        if line.startswith(")"):
-            break
-        if match := _COLUMN.fullmatch(line):
-            (deprecated if match[2].startswith("Deprecated") else columns)[match[1]] = match[2]
-    return SchemaObject(found[1].lower(), found[2], found[3], columns, deprecated)
-
-
-def _schema_text() -> str:
-    return "\n".join(text for _, text in schema_scripts())
-
-
-@cache
-def _all_objects() -> tuple[SchemaObject, ...]:
-    statements = re.findall(
-        r"^create (?:table|view) \w+ \( -- .+?;$", _schema_text(), re.MULTILINE | re.DOTALL
-    )
-    return tuple(described(statement) for statement in statements)
-
-
-def schema_objects() -> dict[str, SchemaObject]:
-    """Every documented table and view with its comments, by name."""
-    return {item.name: item for item in _all_objects() if not item.hidden}
-
-
-@cache
-def hidden_tables() -> tuple[str, ...]:
-    """The names of the tables and views that no listing shows: internal and deprecated ones."""
-    names = re.findall(r"^create (?:table|view) (\w+)", _schema_text(), re.MULTILINE)
-    return tuple(name for name in names if name not in schema_objects())

@@ -22,8 +22,9 @@ from typing import Final
 
 import apsw
 
-from inspect_db.coverage import lacking
-from inspect_db.database import PACKED_TABLES, as_stored, described, schema_objects
+from inspect_db.database import as_stored
+from inspect_db.schema import PACKED_TABLES, described, schema_objects
+from inspect_db.schema.coverage import lacking
 from inspect_db.values import SqlValue
 
 _NOT_EVIDENCE: Final = {"build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"}

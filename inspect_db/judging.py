@@ -24,10 +24,10 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
 from inspect_db import sources
-from inspect_db.coverage import coverage_of
 from inspect_db.database import is_database_file, reading
 from inspect_db.failure import Failure
 from inspect_db.reading import Rows
+from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import from_name, from_number_or_none
 
 

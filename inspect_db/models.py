@@ -23,14 +23,13 @@ import apsw
 import sqlalchemy as sa
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
-from inspect_db.database import (
+from inspect_db.database import read_only_uri, readable_path
+from inspect_db.schema import (
     PACKED_TABLES,
     SchemaObject,
     column_types,
     empty_database,
     hidden_tables,
-    read_only_uri,
-    readable_path,
     schema_objects,
 )
 

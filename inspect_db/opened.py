@@ -10,8 +10,8 @@ from types import TracebackType
 from typing import Any, Self
 
 from inspect_db.judging import Judgement, stored_judgement
-from inspect_db.queries_catalogue import execute, get, run
-from inspect_db.questions import questioned, require_known
+from inspect_db.sql.catalogue import get
+from inspect_db.sql.session import execute, questioned, require_known, run
 from inspect_db.values import SIGNED_MAX, SqlValue, number
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from itertools import groupby
 from typing import Final
 
-from inspect_db.database import (
+from inspect_db.schema import (
     PACKED_TABLES,
     column_types,
     empty_database,
     schema_objects,
     schema_scripts,
 )
-from inspect_db.queries_catalogue import NamedQuery, named_queries
+from inspect_db.sql.catalogue import NamedQuery, named_queries
 
 
 def _cell(text: str) -> str:

@@ -85,8 +85,8 @@ class Installed:
 
     def subjects(self) -> Iterator[str]:
         """Everything that this version lists as public."""
-        from inspect_db.database import schema_objects
-        from inspect_db.queries_catalogue import named_queries
+        schema_objects = _private("schema", "database", "schema_objects")
+        named_queries = _private("sql.catalogue", "queries_catalogue", "named_queries")
 
         for program, place in PROGRAMS.items():
             if _exists(place):
@@ -134,8 +134,8 @@ class Installed:
 
     def _rows(self, sql: str, values: dict[str, Any]) -> tuple[list[str], Any]:
         """The column names and the first row of a statement."""
-        from inspect_db.queries_catalogue import execute
-        from inspect_db.questions import questioned
+        execute = _private("sql.session", "queries_catalogue", "execute")
+        questioned = _private("sql.session", "questions", "questioned")
 
         attached = [{"backup": self._database}] if "backup" in values else []
         with questioned(self._database, str(self._log_dir), *attached) as connection:
@@ -143,7 +143,7 @@ class Installed:
             return list(columns), next(iter(rows), None)
 
     def _of_query(self, name: str) -> list[str]:
-        from inspect_db.queries_catalogue import get
+        get = _private("sql.catalogue", "queries_catalogue", "get")
 
         # Where programs read the answer, a query also has the columns of earlier releases.
         has_old = "deprecated_columns" in inspect.signature(get).parameters
@@ -297,6 +297,12 @@ def accepts_calls(new: list[str], old: list[str]) -> bool:
         and all(word in new or f"{word}=" in new for word in old if word != "*")
         and all(word in old for word in new if word.isidentifier())
     )
+
+
+def _private(module: str, released: str, name: str) -> Any:
+    """A private function of the inspector. Up to 0.2.0, it was in the module ``released``."""
+    moved = (Path(resolve_name("inspect_db:__file__")).parent / "sql").is_dir()
+    return resolve_name(f"inspect_db.{module if moved else released}:{name}")
 
 
 def _exists(place: str) -> bool:

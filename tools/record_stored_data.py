@@ -26,8 +26,9 @@ from cursus.broker.runtime import Settings
 from cursus.formats import timestamps
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
-from inspect_db import digest, fixtures, load, queries_catalogue
+from inspect_db import digest, fixtures, load
 from inspect_db.database import SCHEMA_VERSION, reading
+from inspect_db.sql import catalogue, session
 
 ROOT = Path(__file__).resolve().parents[1]
 #: Named after their fixtures; ``-none`` means ``--records none``.
@@ -76,10 +77,10 @@ def store_database(name: str, kept: Path) -> None:
             writing.executescript("update build set log_dir = '/srv/cursus/log_dir'; vacuum")
         with reading(path) as connection:
             queries = {}
-            for query in queries_catalogue.named_queries().values():
+            for query in catalogue.named_queries().values():
                 given = PARAMETERS.get(query.name, {})
-                with suppress(queries_catalogue.QueryError):
-                    columns, rows = queries_catalogue.run(connection, query, given)
+                with suppress(catalogue.QueryError):
+                    columns, rows = session.run(connection, query, given)
                     queries[query.name] = {"parameters": given, "columns": columns, "rows": [*rows]}
             said = {"digest": digest.digest(connection), "queries": queries}
         (kept / f"{name}.db.xz").write_bytes(lzma.compress(Path(path).read_bytes()))

@@ -95,10 +95,10 @@ def command(
     Example:
       inspect-db build /var/lib/cursus -o DATABASE
     """
-    from inspect_db.coverage import coverage_of
     from inspect_db.database import reading
     from inspect_db.judging import stored_release
     from inspect_db.load import BuildOptions, build
+    from inspect_db.schema.coverage import coverage_of
 
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
     with _progress() as progress:

@@ -10,7 +10,7 @@ import click
 from inspect_db.cli.output import show, write_json
 
 if TYPE_CHECKING:
-    from inspect_db.queries_catalogue import NamedQuery, Parameter
+    from inspect_db.sql.catalogue import NamedQuery, Parameter
 
 
 @click.command("queries")
@@ -22,7 +22,7 @@ def command(as_json: bool) -> None:
     Example:
       inspect-db queries
     """
-    from inspect_db.queries_catalogue import named_queries
+    from inspect_db.sql.catalogue import named_queries
 
     found = named_queries().values()
     if as_json:

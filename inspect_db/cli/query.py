@@ -15,7 +15,7 @@ from inspect_db.cli.output import Format, format_options, say, write_rows
 
 def _names(_: click.Context, __: click.Parameter, typed: str) -> list[CompletionItem]:
     """The names of queries, for shell completion."""
-    from inspect_db.queries_catalogue import named_queries
+    from inspect_db.sql.catalogue import named_queries
 
     return [
         CompletionItem(query.name, help=query.question)
@@ -26,7 +26,7 @@ def _names(_: click.Context, __: click.Parameter, typed: str) -> list[Completion
 
 def _parameters(_: click.Context, __: click.Parameter, typed: str) -> list[CompletionItem]:
     """The parameters of the given query, for shell completion."""
-    from inspect_db.queries_catalogue import named_queries
+    from inspect_db.sql.catalogue import named_queries
 
     # If a line ends with an option that has no value yet, click does not parse the other words.
     words = os.environ.get("COMP_WORDS", "").split()
@@ -82,11 +82,11 @@ def command(
     if (name is None) == (sql is None):
         raise click.UsageError("give either the name of a query or --sql")
     values = parameters(given)
-    from inspect_db import missing_commits
-    from inspect_db.coverage import coverage_of
-    from inspect_db.queries_catalogue import get, run
-    from inspect_db.questions import questioned, require_known
-    from inspect_db.sql_parameters import execute_typed
+    from inspect_db.schema.coverage import coverage_of
+    from inspect_db.sql import notes
+    from inspect_db.sql.catalogue import get
+    from inspect_db.sql.parameters import execute_typed
+    from inspect_db.sql.session import questioned, require_known, run
 
     with questioned(database, evidence, parameters(attached)) as connection:
         if name is not None:
@@ -97,7 +97,7 @@ def command(
             columns, rows = execute_typed(connection, sql or "", values)
         count = write_rows(columns, rows, form)
         sys.stdout.flush()  # print the notes and the count after the table, even in a pipe
-        if name is not None and (note := missing_commits.note(connection, query, values)):
+        if name is not None and (note := notes.note(connection, query, values)):
             say(f"note: {note}")
         if coverage := coverage_of(connection):
             say(f"note: {coverage.note}")

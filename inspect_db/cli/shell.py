@@ -60,8 +60,8 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     Example:
       inspect-db shell DATABASE --evidence /var/lib/cursus
     """
-    from inspect_db.coverage import coverage_of
-    from inspect_db.questions import questioned
+    from inspect_db.schema.coverage import coverage_of
+    from inspect_db.sql.session import questioned
 
     with questioned(database, evidence, parameters(attached)) as connection:
         if coverage := coverage_of(connection):
@@ -121,8 +121,8 @@ class Shell:
 
     def _answer(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
-        from inspect_db.queries_catalogue import QueryError, execute
-        from inspect_db.questions import require_known
+        from inspect_db.sql.catalogue import QueryError
+        from inspect_db.sql.session import execute, require_known
 
         try:
             if text.startswith("."):
@@ -139,8 +139,8 @@ class Shell:
             say("interrupted")
 
     def _command(self, name: str, *words: str) -> None:
-        from inspect_db import queries_catalogue
-        from inspect_db.database import schema_objects
+        from inspect_db.schema import schema_objects
+        from inspect_db.sql import catalogue, session
 
         match name, *words:
             case (".tables",):
@@ -149,12 +149,10 @@ class Shell:
                 show([schema_objects()[table].comment, ""])
                 show_list(schema_objects()[table].columns.items())
             case (".queries",):
-                queries = queries_catalogue.named_queries().values()
+                queries = catalogue.named_queries().values()
                 show_list((query.name, query.question) for query in queries)
             case ".query", query, *given:
-                answer = queries_catalogue.run(
-                    self._connection, queries_catalogue.get(query), parameters(given)
-                )
+                answer = session.run(self._connection, catalogue.get(query), parameters(given))
                 write_rows(*answer, self._form, whole=".wide")
             case (".wide",):
                 self._form = "table" if self._form == "wide" else "wide"
@@ -169,15 +167,15 @@ class Shell:
 
 def completion_words() -> list[str]:
     """The words that the shell completes: tables, views, columns, functions and SQL keywords."""
-    from inspect_db import functions, queries_catalogue
-    from inspect_db.database import schema_objects
+    from inspect_db.schema import schema_objects
+    from inspect_db.sql import catalogue, functions
 
     words = {*_SQL_WORDS, *(name.partition(" ")[0] for name in _COMMANDS)}
     words |= {f"{name}(" for name in functions.FUNCTIONS}
     for item in schema_objects().values():
         words.add(item.name)
         words.update(item.columns)
-    return sorted(words | set(queries_catalogue.named_queries()))
+    return sorted(words | set(catalogue.named_queries()))
 
 
 def _pasted(text: str) -> str:

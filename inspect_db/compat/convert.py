@@ -17,7 +17,7 @@ from typing import Final
 
 import apsw
 
-from inspect_db.sql_scripts import script
+from inspect_db.schema import script
 
 
 def _from_2(copy: apsw.Connection) -> None:

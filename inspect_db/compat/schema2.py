@@ -19,7 +19,7 @@ from cursus.replay.interfaces import SegmentRef, SegmentScan
 from cursus.replay.verdicts import CAUSES
 from inspect_db.load.offset_runs import OffsetRuns, RecordKind
 from inspect_db.load.partition_offsets import LiveSegment, partition_offsets
-from inspect_db.sql_scripts import script
+from inspect_db.schema import script
 from inspect_db.values import from_number, from_number_or_none, number, time_text
 
 _TABLES: Final = """

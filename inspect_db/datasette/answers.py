@@ -27,15 +27,15 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, UndefinedError
 
 from cursus import __version__
 from cursus.formats.display import safe_text
-from inspect_db.compat.page_keys import add_old_keys
-from inspect_db.coverage import lacking
 from inspect_db.datasette import databases, markup, releases
 from inspect_db.datasette.addresses import Addresses, addresses_in, decode, typed_name
 from inspect_db.datasette.show import FILTERS, finalize, short
 from inspect_db.documents import Object, partial_note
 from inspect_db.documents.listing import Choice, ChoiceError
 from inspect_db.documents.nearest import nearest
+from inspect_db.documents.page_keys import add_old_keys
 from inspect_db.reading import EvidenceReader, Rows
+from inspect_db.schema.coverage import lacking
 from inspect_db.values import DIGITS, SqlName, from_name
 
 HEADERS: Final = {

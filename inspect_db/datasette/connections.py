@@ -32,16 +32,11 @@ from datasette.database import Database, QueryInterrupted, Results
 from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
-from inspect_db.coverage import coverage_of, lacking, statement_refusal
-from inspect_db.database import (
-    DatabaseFileError,
-    hidden_tables,
-    read_only_uri,
-    readable_path,
-    reading,
-)
+from inspect_db.database import DatabaseFileError, read_only_uri, readable_path, reading
 from inspect_db.datasette import csv_files
 from inspect_db.datasette.metadata import LABELS
+from inspect_db.schema import hidden_tables
+from inspect_db.schema.coverage import coverage_of, lacking, statement_refusal
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
 ANSWER: Final = 8 << 20

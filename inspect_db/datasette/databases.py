@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from inspect_db import database as database_files
-from inspect_db import functions, sources
+from inspect_db import sources
 from inspect_db.database import READABLE_VERSIONS
 from inspect_db.datasette.addresses import typed_name
 from inspect_db.datasette.connections import (
@@ -26,8 +26,9 @@ from inspect_db.datasette.connections import (
     signature,
 )
 from inspect_db.failure import Failure
-from inspect_db.queries_catalogue import QueryError, integer, moment
 from inspect_db.reading import EvidenceReader, ReadRefused
+from inspect_db.sql import functions
+from inspect_db.sql.catalogue import QueryError, integer, moment
 from inspect_db.values import SqlValue
 
 #: Name of the plugin in Datasette. It is the name of the Python distribution.

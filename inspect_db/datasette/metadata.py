@@ -20,11 +20,12 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from inspect_db.coverage import Coverage, coverage_of
-from inspect_db.database import SCHEMA_VERSION, hidden_tables, reading, schema_objects
+from inspect_db.database import SCHEMA_VERSION, reading
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.judging import stored_headline
-from inspect_db.queries_catalogue import NamedQuery, Parameter, named_queries
+from inspect_db.schema import hidden_tables, schema_objects
+from inspect_db.schema.coverage import Coverage, coverage_of
+from inspect_db.sql.catalogue import NamedQuery, Parameter, named_queries
 
 Address = Callable[[str], str]
 Given = Callable[[Parameter], str]

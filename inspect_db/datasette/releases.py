@@ -10,11 +10,11 @@ from typing import Any
 
 from datasette import Forbidden
 
-from inspect_db.coverage import coverage_of
 from inspect_db.datasette import metadata
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.datasette.connections import current_cost
-from inspect_db.queries_catalogue import NamedQuery, deprecated_queries, named_queries
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.sql.catalogue import NamedQuery, deprecated_queries, named_queries
 
 
 def stores_metadata(datasette: Any) -> bool:

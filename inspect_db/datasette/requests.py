@@ -20,11 +20,11 @@ from urllib.parse import parse_qsl, urlencode
 
 from datasette.utils import await_me_maybe, tilde_decode
 
-from inspect_db.database import schema_objects
 from inspect_db.datasette import answers, csv_files, databases, metadata
 from inspect_db.datasette.addresses import QUERY, addresses_in, query_name
 from inspect_db.datasette.connections import Cost, Lane, counted, current_cost
-from inspect_db.queries_catalogue import named_queries
+from inspect_db.schema import schema_objects
+from inspect_db.sql.catalogue import named_queries
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 _READING: Final = {"GET", "HEAD", "OPTIONS"}

@@ -18,12 +18,12 @@ from typing import Any, Final, NamedTuple
 from cursus.formats.terminal import counted, spanned
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
-from inspect_db.database import schema_objects
 from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.failure import Failure
 from inspect_db.reading import read_fully
+from inspect_db.schema import schema_objects
 from inspect_db.values import from_name, from_number
 
 #: Columns of ``records`` that say where a record is, and not what it contains.

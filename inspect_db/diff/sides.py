@@ -13,11 +13,11 @@ import apsw
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.partial import ONE_TOPIC, REPORTS
 from inspect_db import sources
-from inspect_db.coverage import coverage_of
 from inspect_db.database import reading
 from inspect_db.judging import judge, stored_judgement
 from inspect_db.load import BuildOptions, build
 from inspect_db.reading import open_directory
+from inspect_db.schema.coverage import coverage_of
 from inspect_db.sources.unpacking import private_folder
 from inspect_db.values import from_name
 

@@ -11,9 +11,9 @@ from cursus.formats import topic_manifest
 from cursus.formats.terminal import counted, spanned
 from cursus.replay import verdict_text
 from cursus.replay.interfaces import UnreadableError
-from inspect_db.column_kinds import NAMES, WORDS
 from inspect_db.diff.result import Change, Values
 from inspect_db.diff.sides import Pair, Side
+from inspect_db.schema.columns import NAMES, WORDS
 from inspect_db.values import from_name
 from inspect_db.verdict import lost_json
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from inspect_db.coverage import coverage_of, lacking
 from inspect_db.reading import Rows
+from inspect_db.schema.coverage import coverage_of, lacking
 from inspect_db.values import DIGITS, from_name, from_number
 
 #: Each list on a page shows at most this number of items. The linked table shows all items.

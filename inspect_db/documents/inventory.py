@@ -8,7 +8,6 @@ from typing import Any, Final
 import msgspec
 
 from cursus.formats import canonical_json
-from inspect_db.coverage import coverage_of
 from inspect_db.documents import (
     FINDING,
     LINES,
@@ -22,6 +21,7 @@ from inspect_db.documents import (
 from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.topics import TOPICS
 from inspect_db.reading import Rows
+from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import SqlName, from_name, name, number
 
 #: Maximum number of topics on a page, of their partitions, and of the segments of each partition.

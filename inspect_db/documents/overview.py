@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from inspect_db.coverage import coverage_of
 from inspect_db.documents import (
     FINDING,
     LINES,
@@ -24,8 +23,9 @@ from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.topics import TOPICS
 from inspect_db.documents.transactions import blocking
 from inspect_db.judging import stored_headline, stored_release
-from inspect_db.queries_catalogue import named_queries
 from inspect_db.reading import Rows
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.sql.catalogue import named_queries
 
 #: Number of rows in each short list of the first page.
 _TOP: Final = 5

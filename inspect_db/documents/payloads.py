@@ -11,8 +11,8 @@ from typing import Final
 
 from cursus.formats import record as codec
 from inspect_db.documents import Object
+from inspect_db.documents.record_fields import fields_of
 from inspect_db.reading import EvidenceReader, ReadRefused, Rows, read, read_frame
-from inspect_db.record_fields import fields_of
 
 #: A list shows at most this many bytes of a payload.
 SHOWN: Final = 1024

@@ -13,7 +13,7 @@ from cursus.formats import record as codec
 from cursus.formats.later_records import LAYOUTS
 from cursus.formats.record_generations import decode_any
 from inspect_db.documents import Object, findings_where, first, if_known, objects, transactions
-from inspect_db.functions import as_json
+from inspect_db.documents.record_fields import Field, fields_of
 from inspect_db.reading import (
     DEFAULT_LIMIT,
     EvidenceReader,
@@ -23,7 +23,7 @@ from inspect_db.reading import (
     read,
     read_frame,
 )
-from inspect_db.record_fields import Field, fields_of
+from inspect_db.sql.functions import as_json
 
 #: Number of bytes that are shown if there is no complete record at a position.
 RAW_BYTES: Final = 256

@@ -19,10 +19,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from cursus.formats.terminal import counted
-from inspect_db import column_kinds as kinds
-from inspect_db.coverage import coverage_of, lacking
-from inspect_db.database import empty_database, schema_objects
 from inspect_db.fleet.gaps import Gap, summary
+from inspect_db.schema import columns as kinds
+from inspect_db.schema import empty_database, schema_objects
+from inspect_db.schema.coverage import coverage_of, lacking
 
 #: The table that lists the exported tables of each broker, and what they lack.
 EXPORTS: Final = "exports"

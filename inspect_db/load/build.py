@@ -21,7 +21,6 @@ import apsw
 from cursus.evidence.looking import Looks, until_certain
 from cursus.evidence.walk import LogDirectoryError
 from inspect_db import sources
-from inspect_db.coverage import coverage_of
 from inspect_db.database import NO_TEMPORARY_SPACE, built_from, is_database_file
 from inspect_db.failure import Failure
 from inspect_db.load.fill import fill
@@ -29,6 +28,7 @@ from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
 from inspect_db.load.partial import restrict
 from inspect_db.load.writer import open_for_writing
+from inspect_db.schema.coverage import coverage_of
 
 #: A file system counts as full if it has no more than this number of free bytes.
 _ENOUGH: Final = 1 << 20

@@ -26,7 +26,7 @@ from cursus.replay.interfaces import Entry, Evidence, SegmentScan
 from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
 from cursus.replay.survey.survey import Survey, survey
-from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION, schema_scripts
+from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION
 from inspect_db.load.consumers import load_consumers, replay_all
 from inspect_db.load.deprecated import load_runs
 from inspect_db.load.digests import DigestingDirectory
@@ -53,7 +53,7 @@ from inspect_db.load.update import (
     from_nothing,
 )
 from inspect_db.load.writer import Writer, open_for_writing, prepare
-from inspect_db.sql_scripts import script
+from inspect_db.schema import schema_scripts, script
 
 #: Errors that can occur if another program has changed the old database.
 _SPOILED: Final = (

@@ -22,9 +22,9 @@ from inspect_db.load.options import BuildOptions, BuildResult
 from inspect_db.load.partition_offsets import NO_LOG, Reached
 from inspect_db.load.snapshots import SnapshotLoader
 from inspect_db.load.writer import Row, Writer, open_for_writing
+from inspect_db.schema import script
 from inspect_db.sources.report_replay import Replayed, log_end, replay
 from inspect_db.sources.reports import Partition, Reports, Segment
-from inspect_db.sql_scripts import script
 
 _OF_FILES: Final = dict.fromkeys(("ctime_ns", "mode", "device", "inode"), 0)
 _OF_PARTITIONS: Final = dict.fromkeys(

@@ -1,6 +1,6 @@
 """Remove from a new database everything that its evidence cannot prove.
 
-See :mod:`inspect_db.coverage`.
+See :mod:`inspect_db.schema.coverage`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 import apsw
 
-from inspect_db.coverage import Coverage
+from inspect_db.schema.coverage import Coverage
 
 
 def restrict(connection: apsw.Connection, coverage: Coverage) -> None:

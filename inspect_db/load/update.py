@@ -33,18 +33,13 @@ from cursus.replay.interfaces import Entry
 from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import Survey
-from inspect_db.database import (
-    SCHEMA_VERSION,
-    DatabaseFileError,
-    database_version,
-    empty_database,
-    open_database,
-)
+from inspect_db.database import SCHEMA_VERSION, DatabaseFileError, database_version, open_database
 from inspect_db.load.digests import BlockDigester, digest_up_to, read_blocks
 from inspect_db.load.files import Content
 from inspect_db.load.options import BuildOptions, config_text
 from inspect_db.load.scan_cache import CachedScan, CacheError, decode_scan
 from inspect_db.load.scanning import Item, ResumePoint
+from inspect_db.schema import empty_database
 from inspect_db.values import from_name, from_number, number
 
 #: Tables with the results of scans. An update keeps the rows of unchanged segments in these tables.

@@ -25,12 +25,12 @@ import apsw
 from cursus.evidence.collector import collect_rarely
 from cursus.evidence.location import Location
 from cursus.evidence.walk import LogDirectoryError
-from inspect_db.database import empty_database
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildOptions
 from inspect_db.load.records import RecordHeaders
 from inspect_db.load.scanning import Item, ScannedItem, SegmentLoader
 from inspect_db.load.writer import open_for_writing
+from inspect_db.schema import empty_database
 
 #: A worker begins a new shard after it has scanned this many bytes.
 SHARD_BYTES: Final = 48 << 20

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import apsw
 
-from inspect_db.database import column_types
+from inspect_db.schema import column_types
 from inspect_db.values import SIGNED_MAX, SIGNED_MIN, SqlValue, name, number, time_text
 
 CACHE_KIB: Final = 16_384

@@ -17,7 +17,7 @@ from cursus.formats import (
     record,
 )
 from cursus.formats.record_generations import decode_any
-from inspect_db.record_fields import fields_of
+from inspect_db.documents.record_fields import fields_of
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures/golden/later"
 VECTORS = json.loads((GOLDEN / "vectors.json").read_bytes())["records"]

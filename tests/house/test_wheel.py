@@ -20,7 +20,7 @@ import pytest
 from client import typed_examples
 from support import database_help as help_
 
-from inspect_db.queries_catalogue import named_queries
+from inspect_db.sql.catalogue import named_queries
 
 ROOT = Path(__file__).resolve().parents[2]
 #: What a Datasette in the new environment says of the plugin and of an index.

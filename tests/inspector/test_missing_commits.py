@@ -5,8 +5,8 @@ import pytest
 from support import database_help as help_
 from support.sent_evidence import said
 
-from inspect_db.missing_commits import note
-from inspect_db.queries_catalogue import get
+from inspect_db.sql.catalogue import get
+from inspect_db.sql.notes import note
 
 
 def day(number):

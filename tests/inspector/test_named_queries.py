@@ -20,8 +20,9 @@ from msgspec.structs import replace
 from support import database_help as help_
 
 from cursus.formats.record import Record, decode, encode_frame
-from inspect_db import fixtures, load, queries_catalogue
+from inspect_db import fixtures, load
 from inspect_db.database import open_database
+from inspect_db.sql import catalogue, session
 
 Rows = list[tuple[Any, ...]]
 SMALL = "small-healthy"
@@ -415,7 +416,7 @@ def one_tail_is_cut() -> Rows:
 def answer(query: str, fixture: str, columns: str, given: dict[str, str]) -> Rows:
     connection = open_database(str(database_of(fixture)))
     try:
-        names, found = queries_catalogue.run(connection, queries_catalogue.get(query), given)
+        names, found = session.run(connection, catalogue.get(query), given)
         places = [names.index(column) for column in columns.split()]
         return [tuple(row[place] for place in places) for row in found]
     finally:
@@ -436,7 +437,7 @@ def test_the_answer_is_the_known_one(item: Case) -> None:
 def test_every_query_has_a_known_answer_that_is_not_empty() -> None:
     asked = {item.query for item in CASES if item.expected is not nothing}
     questions = {path.stem for path in (help_.ROOT / "questions").glob("*.json")}
-    assert asked | questions == set(queries_catalogue.named_queries())
+    assert asked | questions == set(catalogue.named_queries())
     assert not asked & questions
 
 
@@ -456,7 +457,7 @@ def test_history_of_transactions_ends_where_the_workload_ended() -> None:
 
 def test_every_parameter_narrows() -> None:
     """A value that nothing has leaves no row: no parameter is ignored."""
-    for query in queries_catalogue.named_queries().values():
+    for query in catalogue.named_queries().values():
         if query.databases or "payloads" in query.needs:
             continue
         strange = {"name": "nobody", "integer": "4294967295", "time": "1999-01-01T00:00:00Z"}
@@ -466,7 +467,7 @@ def test_every_parameter_narrows() -> None:
                 given = required | {item.name: strange[item.kind]}
                 try:
                     rows = answer(query.name, "shop-healthy", "", given)
-                except queries_catalogue.QueryError as error:
+                except catalogue.QueryError as error:
                     assert "'nobody'" in str(error)  # noqa: PT017
                 else:
                     assert rows == [], (query.name, item.name)

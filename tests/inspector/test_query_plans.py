@@ -7,10 +7,10 @@ from contextlib import closing
 import pytest
 from support import database_help
 
-from inspect_db import queries_catalogue
 from inspect_db.database import open_database
+from inspect_db.sql import catalogue, session
 
-QUERIES = queries_catalogue.named_queries()
+QUERIES = catalogue.named_queries()
 
 
 class _Nulls(dict[str, None]):
@@ -28,7 +28,7 @@ def opened(sql: str) -> set[str]:
     """Tables of the database that the program of a statement opens."""
     with closing(open_database(str(database_help.built("shop-healthy")))) as connection:
         if "backup." in sql:
-            queries_catalogue.attach(connection, "backup", str(database_help.built("shop-healthy")))
+            session.attach(connection, "backup", str(database_help.built("shop-healthy")))
         roots = {
             int(str(root)): str(table)
             for root, table in connection.execute("select rootpage, tbl_name from sqlite_schema")

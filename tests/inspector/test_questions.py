@@ -18,7 +18,7 @@ from support.second_opinion import Directory
 
 from inspect_db import load
 from inspect_db.cli.program import cli
-from inspect_db.queries_catalogue import named_queries
+from inspect_db.sql.catalogue import named_queries
 
 #: Small directories that the accidents happen to.
 SMALL = (

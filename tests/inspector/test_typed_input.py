@@ -9,7 +9,7 @@ from support import database_help
 
 from inspect_db import fixtures
 from inspect_db.cli.program import cli
-from inspect_db.sql_parameters import execute_typed
+from inspect_db.sql.parameters import execute_typed
 
 SMALL = "small-healthy"
 SAVED = [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r")]

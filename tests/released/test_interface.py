@@ -10,8 +10,8 @@ import pytest
 from record_interface import Installed, accepts_calls, read
 
 import inspect_db
-from inspect_db import queries_catalogue
 from inspect_db.cli import build
+from inspect_db.sql import catalogue
 
 HERE = Path(__file__).parent
 RECORDS = {path.parent.name: read(path) for path in sorted(HERE.glob("*/interface.txt"))}
@@ -69,7 +69,7 @@ def test_a_removed_option_is_noticed(installed, monkeypatch):
 
 
 def test_a_removed_column_is_noticed(installed, monkeypatch):
-    queries = queries_catalogue.named_queries()
+    queries = catalogue.named_queries()
     query = queries["backup_offsets"]
     shorter = replace(query, sql=query.sql.replace("max(committed_now) as committed_now,", ""))
     monkeypatch.setitem(queries, query.name, shorter)

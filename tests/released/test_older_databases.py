@@ -24,8 +24,9 @@ from support.released_databases import (
 
 import inspect_db
 from inspect_db import digest, models
-from inspect_db.database import READABLE_VERSIONS, SCHEMA_VERSION, reading, schema_objects
+from inspect_db.database import READABLE_VERSIONS, SCHEMA_VERSION, reading
 from inspect_db.failure import Failure
+from inspect_db.schema import schema_objects
 
 every_schema = pytest.mark.parametrize("schema", SCHEMAS)
 #: These depend on the checks of the release, or on the copy of the log directory.

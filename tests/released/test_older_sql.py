@@ -10,10 +10,10 @@ from click.testing import CliRunner
 from support import database_help
 from support.released_databases import DAMAGED, FIXTURES, OLDER, SCHEMAS, recorded, stored
 
-from inspect_db import queries_catalogue
 from inspect_db.cli.program import cli
-from inspect_db.database import empty_database, reading, schema_scripts
-from inspect_db.sql_scripts import expand
+from inspect_db.database import reading
+from inspect_db.schema import empty_database, expand, schema_scripts
+from inspect_db.sql import catalogue, session
 from inspect_db.values import difference, number
 
 #: docs/older-databases.md gives the reasons for these differences.
@@ -29,8 +29,8 @@ OPAQUE = {"canonical", "shape_id", "detail"}
 
 def answer(connection, query, expected):
     """The rows of a query, with the columns and in the form of a recorded answer."""
-    found = queries_catalogue.get(query, deprecated_columns=True)
-    columns, rows = queries_catalogue.run(connection, found, expected["parameters"])
+    found = catalogue.get(query, deprecated_columns=True)
+    columns, rows = session.run(connection, found, expected["parameters"])
     assert len(set(columns)) == len(columns)
     places = [columns.index(column) for column in expected["columns"]]
     return json.loads(json.dumps([[row[at] for at in places] for row in rows], default=bytes.hex))
@@ -123,7 +123,7 @@ def test_the_first_tutorial_runs_on_a_new_build():
 )
 def test_a_parameter_of_schema_2_selects_rows(query, given, parameter, column):
     def values(given):
-        columns, rows = queries_catalogue.run(connection, queries_catalogue.get(query), given)
+        columns, rows = session.run(connection, catalogue.get(query), given)
         return Counter(row[columns.index(column)] for row in rows)
 
     with reading(str(database_help.built(DAMAGED))) as connection:
@@ -147,8 +147,8 @@ def test_macros_are_exact_for_all_unsigned_numbers():
 def test_no_sql_uses_what_sqlite_added_after_3_37():
     later = r"->|\b(right|full)( outer)? join|distinct from|\b(unixepoch|format|concat|unhex)\("
     queries = (
-        *queries_catalogue.named_queries().values(),
-        *queries_catalogue.deprecated_queries().values(),
+        *catalogue.named_queries().values(),
+        *catalogue.deprecated_queries().values(),
     )
     for name, sql in (*schema_scripts(), *((query.name, query.sql) for query in queries)):
         assert not re.search(later, re.sub("--.*", "", sql)), name

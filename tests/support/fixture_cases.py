@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from inspect_db import fixtures, sql_scripts
+from inspect_db import fixtures, schema
 
 ROOT = Path(__file__).resolve().parents[2] / "fixtures"
 FIXTURES = fixtures.find(ROOT)
@@ -52,8 +52,8 @@ def as_ordinary_user(check: Callable[[], list[str]]) -> list[str]:
     if child == 0:
         try:
             # A folder above the checkout may be closed to others. A relative path avoids it.
-            os.chdir(Path(sql_scripts.__file__).parents[1])
-            sql_scripts.resources = SimpleNamespace(files=Path)
+            os.chdir(Path(schema.__file__).parents[2])
+            schema.resources = SimpleNamespace(files=Path)
             os.setgroups([])
             os.setgid(NOBODY)
             os.setuid(NOBODY)

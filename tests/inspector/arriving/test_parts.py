@@ -14,7 +14,7 @@ from support.sent_evidence import EACH_CAPTURE, said, tarred, write_reports, zip
 import inspect_db
 from inspect_db import serving
 from inspect_db.failure import Failure
-from inspect_db.queries_catalogue import named_queries
+from inspect_db.sql.catalogue import named_queries
 
 SMALL = "small-healthy"
 LACKS = "so it lacks .* Build one from the whole log directory"

@@ -17,9 +17,10 @@ import pytest
 from support import database_help as help_
 
 from cursus.formats.record import Record, decode, encode_frame
-from inspect_db import digest, fixtures, load, models, queries_catalogue, values
+from inspect_db import digest, fixtures, load, models, values
 from inspect_db.cli import program as cli
 from inspect_db.database import DatabaseFileError, is_database_file, open_database
+from inspect_db.sql import catalogue, session
 
 NAME = "small-healthy"
 
@@ -393,7 +394,7 @@ def test_questions_without_an_answer(name: str, fixture: str) -> None:
 def answer(query: str, fixture: str, **given: str) -> list[dict[str, object]]:
     connection = open_database(str(help_.built(fixture)))
     try:
-        columns, found = queries_catalogue.run(connection, queries_catalogue.get(query), given)
+        columns, found = session.run(connection, catalogue.get(query), given)
         return [dict(zip(columns, row, strict=True)) for row in found]
     finally:
         connection.close()
@@ -434,7 +435,7 @@ def test_keys_and_their_records() -> None:
 
 
 def test_every_query_answers_a_question_and_says_how_to_read_it() -> None:
-    found = queries_catalogue.named_queries()
+    found = catalogue.named_queries()
     assert len(found) >= 30
     for query in found.values():
         assert query.question.endswith("?"), query.name

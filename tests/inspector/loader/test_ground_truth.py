@@ -14,7 +14,8 @@ from cursus.evidence.walk import LogDirectory
 from cursus.replay import verdict_text
 from inspect_db import inventory, judging, verdict
 from inspect_db.cli.program import cli
-from inspect_db.database import hidden_tables, open_database, schema_objects
+from inspect_db.database import open_database
+from inspect_db.schema import hidden_tables, schema_objects
 from inspect_db.values import from_name, from_number, number
 
 HEALTHY = ["small-healthy", "shop-healthy", "shop-killed"]

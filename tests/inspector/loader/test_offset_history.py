@@ -17,11 +17,12 @@ from cursus.evidence.inventory_documents import inventory_document
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import canonical_json, consumer_written
 from cursus.replay import snapshot_runs
-from inspect_db import load, queries_catalogue
+from inspect_db import load
 from inspect_db.digest import digest
 from inspect_db.failure import Failure
 from inspect_db.inventory import reference_inventory
 from inspect_db.load import snapshots, stored_inventory
+from inspect_db.sql import catalogue, session
 from inspect_db.values import from_number
 
 AS_OF = 63_900_000_000 * 10**9
@@ -111,10 +112,10 @@ def test_offsets_at_finds_the_highest_revision_even_if_the_clock_went_back(tmp_p
     commits[5]["payload"] = commits[5]["payload"].replace("00:00:06", "00:00:02")
     commit_histories.append(tmp_path / "log", [registration, *commits])
     with closing(apsw.Connection(str(built(tmp_path / "log")[0]))) as connection:
-        query = queries_catalogue.get("offsets_at")
+        query = catalogue.get("offsets_at")
         for second, offsets in {0: [], 1: [10], 2: [60], 5: [60], 7: [70], 9: [80]}.items():
             given = {"moment": f"2026-09-02T00:00:0{second}Z", "group": "a"}
-            assert [row[4] for row in queries_catalogue.run(connection, query, given)[1]] == offsets
+            assert [row[4] for row in session.run(connection, query, given)[1]] == offsets
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2, 3, 11])

@@ -16,15 +16,11 @@ from click.testing import CliRunner
 from support import database_help
 
 from cursus.formats import record as codec
-from inspect_db import fixtures, load, queries_catalogue
+from inspect_db import fixtures, load
 from inspect_db.cli.program import cli
-from inspect_db.database import (
-    SCHEMA_VERSION,
-    DatabaseFileError,
-    hidden_tables,
-    open_database,
-    schema_objects,
-)
+from inspect_db.database import SCHEMA_VERSION, DatabaseFileError, open_database
+from inspect_db.schema import hidden_tables, schema_objects
+from inspect_db.sql import catalogue, session
 from inspect_db.values import from_number, name, number
 
 NAMES = ("small-healthy", "values-at-the-edge")
@@ -63,7 +59,7 @@ def answers(
     cursor = plain.execute(sql, values)
     columns = [item[0] for item in cursor.description]
     found = cursor.fetchall()
-    names, rows = queries_catalogue.execute(other, sql, values)
+    names, rows = session.execute(other, sql, values)
     assert list(names) == columns
     others = list(rows)
     assert (others if ordered else sorted(others, key=repr)) == (
@@ -90,12 +86,12 @@ def test_every_table_and_view_opens(
 
 @pytest.mark.parametrize(
     "query",
-    [name for name, item in queries_catalogue.named_queries().items() if not item.databases],
+    [name for name, item in catalogue.named_queries().items() if not item.databases],
 )
 def test_every_named_query_runs(
     both: tuple[sqlite3.Connection, apsw.Connection], query: str
 ) -> None:
-    item = queries_catalogue.get(query)
+    item = catalogue.get(query)
     given = [{p.name: ASKED[p.name] for p in item.parameters if p.required}]
     given.append({p.name: ASKED[p.name] for p in item.parameters if p.name in ASKED})
     for values in given:

@@ -17,8 +17,8 @@ from support.sent_evidence import CAPTURES, private, said, write_reports  # noqa
 import inspect_db
 from cursus import layout
 from cursus.formats import record
-from inspect_db.database import schema_objects
 from inspect_db.fleet import tables
+from inspect_db.schema import schema_objects
 
 HEALTHY = "small-healthy"
 ODD = ["values-at-the-edge", "group-names-hostile", "payloads-of-all-kinds"]

@@ -17,9 +17,10 @@ import rich.console
 from support import database_help
 from support.browse_help import Site, site
 
-from inspect_db import load, queries_catalogue
-from inspect_db.database import schema_objects
-from inspect_db.queries_catalogue import named_queries
+from inspect_db import load
+from inspect_db.schema import schema_objects
+from inspect_db.sql import catalogue
+from inspect_db.sql.catalogue import named_queries
 
 SMALL = "small-healthy"
 DAMAGED = "damaged-missing-segment"
@@ -66,7 +67,7 @@ def test_views_over_all_records_are_neither_counted_nor_sampled(small: Site, vie
     assert small.json(f"/{SMALL}/files.json")["filtered_table_rows_count"] > 0
 
 
-def given(query: queries_catalogue.NamedQuery) -> dict[str, str]:
+def given(query: catalogue.NamedQuery) -> dict[str, str]:
     values = {"key": "quote-0001", "group": "billing", "moment": "2026-09-08T08:00:00Z"}
     return {item.name: values[item.name] for item in query.parameters if item.required}
 

@@ -17,9 +17,8 @@ import pytest
 from support import database_help as help_
 from support.browse_help import Site
 
-from inspect_db.database import schema_objects
 from inspect_db.datasette import pages
-from inspect_db.sql_scripts import script
+from inspect_db.schema import schema_objects, script
 from inspect_db.values import name
 
 SMALL = "small-healthy"

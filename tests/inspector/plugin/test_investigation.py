@@ -21,7 +21,7 @@ from cursus.formats.record import decode
 from inspect_db import load
 from inspect_db.datasette import addresses, chart, show
 from inspect_db.documents import record_list, timeline
-from inspect_db.sql_scripts import script
+from inspect_db.schema import script
 
 SHOP = "shop-killed"
 TRUTH = json.loads((help_.ROOT / SHOP / "expected.json").read_text("utf-8"))

@@ -28,8 +28,8 @@ from cursus.catalogue import FINDINGS
 from cursus.formats.record import Record, decode, encode_frame
 from inspect_db import verdict
 from inspect_db.datasette import addresses, answers, drawing
-from inspect_db.queries_catalogue import named_queries
-from inspect_db.record_fields import fields_of
+from inspect_db.documents.record_fields import fields_of
+from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import from_name
 
 HEALTHY = ["small-healthy", "shop-healthy", "shop-killed"]

@@ -19,7 +19,7 @@ from support import database_help
 from support.browse_help import Site
 
 from inspect_db.datasette import connections, metadata
-from inspect_db.queries_catalogue import named_queries
+from inspect_db.sql.catalogue import named_queries
 
 SMALL = "small-healthy"
 NUMBERS = "with recursive n (n) as (select 1 union all select n + 1 from n"

@@ -12,7 +12,7 @@ from typing import Final
 import apsw
 
 from cursus.replay.limited import listed
-from inspect_db.queries_catalogue import NamedQuery
+from inspect_db.sql.catalogue import NamedQuery
 from inspect_db.values import from_name
 
 _CONSEQUENCES: Final = {

@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from inspect_db.coverage import coverage_of
 from inspect_db.documents import Object, plain
 from inspect_db.reading import Rows
+from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import name, number
 
 _AT: Final = "where file_id = :file_id and position = :position"

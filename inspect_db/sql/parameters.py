@@ -22,7 +22,8 @@ from typing import Final
 
 import apsw
 
-from inspect_db.queries_catalogue import QueryError, execute
+from inspect_db.sql.catalogue import QueryError
+from inspect_db.sql.session import execute
 from inspect_db.values import DIGITS, SIGNED_MAX, SqlValue, name, number
 
 _TOKEN: Final = re.compile(

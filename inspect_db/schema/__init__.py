@@ -1,0 +1,182 @@
+"""What a database contains: the scripts that create it, and their comments.
+
+A database must work in any SQLite 3.37 without functions of our own, so expressions that many
+views need are macros. Their arguments are column names or literals.
+
+``@minus(a, b)``
+    The exact difference of two stored numbers, as :func:`inspect_db.values.difference` gives it.
+``@short_time(t)``
+    A stored time without trailing zeros, which is the form of schema 2.
+``@json_number(object, key)``
+    The stored form of an unsigned number in a JSON object.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from functools import cache
+from importlib import resources
+from typing import Final
+
+import apsw
+
+
+def _minus(a: str, b: str) -> str:
+    # Numbers that do not fit in 64 signed bits are subtracted in two halves of ten digits.
+    half = 10**10
+    high = f"iif(typeof(N) = 'text', substr(N, 1, 10), N / {half})"
+    low = f"iif(typeof(N) = 'text', substr(N, 11), N % {half})"
+    highs, lows = (f"{part.replace('N', 'x')} - {part.replace('N', 'y')}" for part in (high, low))
+    return (
+        "(select iif(typeof(a - b) <> 'real', a - b, ("
+        f"select iif(digits < '0{2**63}' or sign || digits = '-0{2**63}', "
+        "cast(sign || digits as integer), sign || digits) from ("
+        f"select sign, printf('%010d%010d', high + low / {half}, low % {half}) as digits from ("
+        f"select sign, {highs} - 1 as high, {lows} + {half} as low from ("
+        "select iif(a < b, '-', '') as sign, max(a, b) as x, min(a, b) as y))))) "
+        f"from (select {a} as a, {b} as b))"
+    )
+
+
+def _short_time(time: str) -> str:
+    return f"rtrim(rtrim({time}, '0Z'), '.') || 'Z'"
+
+
+def _json_number(document: str, key: str) -> str:
+    # json_extract rounds a large number. Given two paths, it returns the digits as "[N,null]".
+    value = f"json_extract({document}, '$.{key}')"
+    digits = f"trim(json_extract({document}, '$.{key}', '$[0]'), '[,nul]')"
+    return f"iif(typeof({value}) = 'real', substr('0' || {digits}, -20), {value})"
+
+
+_CALL: Final = re.compile(r"@(minus|short_time|json_number)\(([^()]+)\)")
+
+
+def _expand(call: re.Match[str]) -> str:
+    arguments = call[2].split(", ")
+    match call[1]:
+        case "minus":
+            return _minus(*arguments)
+        case "short_time":
+            return _short_time(*arguments)
+        case _:
+            return _json_number(*arguments)
+
+
+def expand(sql: str) -> str:
+    """Replace the macros in ``sql``."""
+    return _CALL.sub(_expand, sql)
+
+
+def script(folder: str, name: str) -> str:
+    """The SQL in a file of the package."""
+    return expand((resources.files("inspect_db") / folder / name).read_text("utf-8"))
+
+
+@cache
+def schema_scripts() -> tuple[tuple[str, str], ...]:
+    """The name and text of each script in ``schema/``, in the order in which they are executed."""
+    folder = resources.files("inspect_db") / "schema"
+    scripts = sorted(item.name for item in folder.iterdir() if item.name.endswith(".sql"))
+    return tuple((name, script("schema", name)) for name in scripts)
+
+
+@contextmanager
+def empty_database() -> Iterator[apsw.Connection]:
+    """Create a database in memory that has the schema of this release and no rows."""
+    with closing(apsw.Connection(":memory:")) as connection:
+        for _, text in schema_scripts():
+            connection.execute(text)
+        yield connection
+
+
+#: Views that were tables in earlier releases, each with its primary key. They still accept inserts.
+PACKED_TABLES: Final = {
+    "consumer_records": ("file_id", "position"),
+    "snapshots": ("file_id", "position"),
+    "snapshot_offsets": ("file_id", "position", "partition"),
+}
+
+
+def column_types(connection: apsw.Connection, table: str) -> dict[str, str]:
+    """The declared type of each column that an insert can set."""
+    sql = "select name, type from pragma_table_info(?)"
+    found = {str(name): str(declared) for name, declared in connection.execute(sql, (table,))}
+    if table not in PACKED_TABLES:
+        return found
+    stored: dict[str, str] = {}
+    for source in ("_histories", "_consumer_records", "_base_offsets"):
+        stored |= column_types(connection, source)
+    return {name: stored[name] for name in found if name in stored}
+
+
+# -- comments in the schema ------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class SchemaObject:
+    """A table or view. ``columns`` maps the name of each column to its description.
+
+    ``deprecated`` does the same for the columns that only programs for older releases need.
+    """
+
+    type: str
+    name: str
+    comment: str
+    columns: dict[str, str]
+    deprecated: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def hidden(self) -> bool:
+        """Is this an internal table?
+
+        Only ``build --update`` and views use internal tables.
+        """
+        return self.name.startswith("_")
+
+
+_OBJECT: Final = re.compile(r"create (table|view) (\w+) \( -- (.+)", re.IGNORECASE)
+_COLUMN: Final = re.compile(r"    (\w+)(?: .*?)??,? -- (.+)")
+
+
+def described(statement: str) -> SchemaObject:
+    """Read the comments in the statement that creates a table or view."""
+    head, *lines = statement.splitlines()
+    found = _OBJECT.fullmatch(head)
+    if found is None:
+        raise ValueError(f"no comment after the name: {head}")
+    columns: dict[str, str] = {}
+    deprecated: dict[str, str] = {}
+    for line in lines:
+        if line.startswith(")"):
+            break
+        if match := _COLUMN.fullmatch(line):
+            (deprecated if match[2].startswith("Deprecated") else columns)[match[1]] = match[2]
+    return SchemaObject(found[1].lower(), found[2], found[3], columns, deprecated)
+
+
+def _schema_text() -> str:
+    return "\n".join(text for _, text in schema_scripts())
+
+
+@cache
+def _all_objects() -> tuple[SchemaObject, ...]:
+    statements = re.findall(
+        r"^create (?:table|view) \w+ \( -- .+?;$", _schema_text(), re.MULTILINE | re.DOTALL
+    )
+    return tuple(described(statement) for statement in statements)
+
+
+def schema_objects() -> dict[str, SchemaObject]:
+    """Every documented table and view with its comments, by name."""
+    return {item.name: item for item in _all_objects() if not item.hidden}
+
+
+@cache
+def hidden_tables() -> tuple[str, ...]:
+    """The names of the tables and views that no listing shows: internal and deprecated ones."""
+    names = re.findall(r"^create (?:table|view) (\w+)", _schema_text(), re.MULTILINE)
+    return tuple(name for name in names if name not in schema_objects())

@@ -1,0 +1,1 @@
+"""Ask a database: named queries, SQL, their parameters and the notes on their answers."""

@@ -1,4 +1,4 @@
-"""Measure ``cursus serve`` with very many topics, and with consumers that never read.
+"""Measure ``cursus serve`` with very many topics or transactions, and consumers that never read.
 
 Each broker is a real process on 127.0.0.1.
 """
@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from hashlib import sha256
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final
@@ -35,16 +36,20 @@ TOPICS: Final = 10_000
 PARTITIONS: Final = 1
 CONSUMERS: Final = 50
 LOG_BYTES: Final = 96 << 20
+JOURNAL_BYTES: Final = 1 << 30
 
 
 def benchmarks() -> list[Benchmark]:
     """The benchmarks of this module."""
     of_topics = (Goal("library_over_scrape", at_least=5), Goal("slowest_publish_ms", at_most=50))
     of_readers = (Goal("added_mib", at_most=356), Goal("slowest_small_fetch_ms", at_most=3000))
+    of_journal = tuple(Goal(f"{at}_mib", at_most=200) for at in ("running", "restart", "expiry"))
     return [
         Benchmark("bad_day.topics", topics, of_topics),
         Benchmark("bad_day.unread", partial(unread, record_bytes=10_000), of_readers),
         Benchmark("bad_day.unread_large", partial(unread, record_bytes=12 << 20), of_readers),
+        Benchmark("bad_day.finished", partial(finished, records=10, size=10_000), of_journal),
+        Benchmark("bad_day.finished_large", partial(finished, records=1, size=2 << 20), of_journal),
     ]
 
 
@@ -108,13 +113,13 @@ class _Broker:
 
 
 @contextmanager
-def _served(log_dir: Path, checkout: Path | None) -> Iterator[_Broker]:
+def _served(log_dir: Path, checkout: Path | None, **more: str) -> Iterator[_Broker]:
     with ExitStack() as stack:
         bound = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
         port, health, metrics = (item.getsockname()[1] for item in bound)
     words = f"serve --host 127.0.0.1 --port {port} --health-port {health} --exporter-port {metrics}"
     command = [sys.executable, "-m", "cursus.cli.main", *words.split(), "--log-dir", str(log_dir)]
-    settings = {"STORAGE_MIN_FREE_PERCENT": "0", "MAX_TOPICS": "20000"}
+    settings = {"STORAGE_MIN_FREE_PERCENT": "0", "MAX_TOPICS": "20000", **more}
     with subprocess.Popen(
         command, cwd=checkout, env=os.environ | settings, stderr=subprocess.DEVNULL
     ) as process:
@@ -238,3 +243,47 @@ def unread(scale: Scale, record_bytes: int, checkout: Path | None = None) -> Fig
                 "slowest_small_fetch_ms": max(spent) * 1000,
                 "same_topic_fetch_ms": large * 1000,
             }
+
+
+# -- finished transactions -----------------------------------------------------------------
+
+
+def finished(scale: Scale, checkout: Path | None = None, *, records: int, size: int) -> Figures:
+    """Commit 1 GiB in transactions that each have their own ID, and start the broker twice.
+
+    The figures are the peaks of its memory. At the last start, the oldest IDs have expired, so the
+    broker rewrites the whole journal.
+    """
+    count = 3 if scale.quick else JOURNAL_BYTES // (records * size)
+    figures = {}
+    with scale.place() as log_dir:
+        with _served(log_dir, checkout) as broker, broker.client() as client:
+            client.ask("CREATE", topic="orders", partitions=1)
+            _commit(client, "first", records, size)
+            first = time.time()
+            for number in range(count):
+                _commit(client, f"upload-{number}", records, size)
+            figures["running_mib"] = broker.mib("VmHWM")
+            broker.stop()
+        figures["journal_mib"] = (log_dir / layout.JOURNAL).stat().st_size / 2**20
+        for at in ("restart", "expiry"):
+            age = {"TRANSACTIONAL_ID_EXPIRATION_MS": f"{(time.time() - first) * 1000:.0f}"}
+            with _served(log_dir, checkout, **(age if at == "expiry" else {})) as broker:
+                figures[f"{at}_cpu_s"] = broker.cpu_seconds()
+                with broker.client() as client:
+                    _commit(client, at, records, size)
+                figures[f"{at}_mib"] = broker.mib("VmHWM")
+                broker.stop()
+    return figures
+
+
+def _commit(client: _Client, name: str, records: int, size: int) -> None:
+    producer = f"txn-{sha256(name.encode()).hexdigest()[:16]}"
+    owner = {"transactional_id": name, "producerId": producer, "epoch": 0}
+    client.send("INIT_PRODUCER_ID", transactional_id=name)
+    client.send("BEGIN_TXN", **owner)
+    for number in range(1, records + 1):
+        client.send("TXN_PUBLISH", **owner, topic="orders", seqNum=number, message="x" * size)
+    for _ in range(records + 2):
+        client.receive()
+    client.ask("END_TXN", **owner)

@@ -38,6 +38,7 @@ from cursus.formats.terminal import counted
 from cursus.formats.timestamps import MomentClock
 from cursus.formats.transaction_journal import Message, StagedOffset, StagedRecord, Transaction
 from cursus.replay.changes.storage_state import raised
+from cursus.settings.table import DEFAULTS
 from cursus.storage.errors import StoreError
 from cursus.storage.journal_log import PendingState
 from cursus.wire import reasons
@@ -104,10 +105,18 @@ class _Staged:
 
 
 class Coordinator:
-    """The requests about transactions. A refusal is a ``StoreError`` or a ``FormatError``."""
+    """The requests about transactions. A refusal is a ``StoreError`` or a ``FormatError``.
+
+    Unfinished transactions are in memory, so together they can have at most ``max_open_bytes``.
+    """
 
     def __init__(
-        self, transactions: Transactions, topics: Topics, groups: Groups, clock: MomentClock
+        self,
+        transactions: Transactions,
+        topics: Topics,
+        groups: Groups,
+        clock: MomentClock,
+        max_open_bytes: int = DEFAULTS.transaction_max_open_bytes,
     ) -> None:
         #: The number of transactions that were aborted after a time-out.
         self.timed_out = 0
@@ -117,6 +126,9 @@ class Coordinator:
         self._groups = groups
         self._clock = clock
         self._staged: dict[str, _Staged] = {}
+        self._max_open_bytes = max_open_bytes
+        #: Bytes that can be staged before the unfinished transactions must be measured again.
+        self._room = 0
         #: The epoch and the time-out of IDs that were aborted after it. The journal has no member
         #: for the reason of an abort, so a restart forgets it.
         self._timeouts: dict[str, tuple[int, int]] = {}
@@ -221,6 +233,7 @@ class Coordinator:
         size = tj.staged_size([item])
         try:
             _require_room(len(state.messages) + 1, staged.size + size, state.offsets)
+            self._take_room(state, size)
         except StoreError:
             if first is None:
                 raise
@@ -231,6 +244,25 @@ class Coordinator:
         staged.messages, staged.size = messages, staged.size + size
         staged.note(item)
         return item.partition
+
+    def _take_room(self, state: Transaction, size: int) -> None:
+        """Refuse ``size`` more bytes if all unfinished transactions together would be too large."""
+        if size > self._room:
+            self._room = self._max_open_bytes - sum(map(self._size, self._journal.unfinished()))
+        if size > max(self._room, 0):
+            most, setting = self._max_open_bytes, "(transaction_max_open_bytes)"
+            text = f"{reasons.TRANSACTION_LIMIT} {most} bytes {setting}"
+            if self._size(state) + size <= most:  # clients repeat a transaction with this text
+                text = f"{reasons.OPEN_LIMIT} {most} bytes together {setting}; try again later"
+            raise StoreError("transaction_limit_exceeded", text)
+        self._room -= size
+
+    def _size(self, state: Transaction) -> int:
+        staged = self._staged.get(state.id)
+        if staged is not None and staged.messages is state.messages:
+            return staged.size + tj.staged_size(state.offsets)
+        # It is committing, or it was staged before a restart.
+        return self._journal.frame_bytes(state.id) if state.messages or state.offsets else 0
 
     def _index(self, state: Transaction) -> _Staged:
         staged = self._staged.get(state.id)
@@ -294,8 +326,10 @@ class Coordinator:
                     f"current={found[partition].offset} attempted={offset}",
                 )
             found[partition] = StagedOffset(topic, *member, partition, offset, group.epoch)
-        _require_room(0, self._index(state).size, list(found.values()))
-        self._journal.add_measured(self._next(state, offsets=list(found.values())))
+        staged = list(found.values())
+        _require_room(0, self._index(state).size, staged)
+        self._take_room(state, tj.staged_size(staged) - tj.staged_size(state.offsets))
+        self._journal.add_measured(self._next(state, offsets=staged))
 
     # -- ending ----------------------------------------------------------------------------
 
@@ -335,15 +369,10 @@ class Coordinator:
                 safe_text(state.id),
                 state.epoch,
                 counted(len(state.messages), "record"),
-                timeout_reason(timeout_ms),
+                reasons.timed_out(timeout_ms),
             )
         self.timed_out += len(overdue)
         return len(overdue)
-
-
-def timeout_reason(timeout_ms: int) -> str:
-    """Say why the broker aborted a transaction. The text continues a sentence after "because"."""
-    return f"it was open for longer than its time-out of {timeout_ms} ms (transaction_timeout_ms)"
 
 
 def _require_room(records: int, record_bytes: int, offsets: Sequence[StagedOffset]) -> None:

@@ -21,11 +21,12 @@ from cursus.replay.openings import (
     RemoveDirectory,
     Rename,
     Replace,
+    ReplaceJournal,
     Stamp,
     Sync,
     Write,
 )
-from cursus.storage.durable import FILE_MODE, FileSystem, write_new
+from cursus.storage.durable import FILE_MODE, FileSystem, ReadableFile, write_new
 from cursus.storage.errors import RefusedError
 
 
@@ -43,6 +44,8 @@ class Opener:
         self._left: dict[str, int | None] = {}
         #: A directory that must be synced, and the kind of change that was made in it.
         self._unsynced: tuple[str, type[Change]] | None = None
+        #: The journal as it was checked. It stays open, because a plan can replace it twice.
+        self._judged_journal: ReadableFile | None = None
 
     def carry_out(self, openings: Iterable[Opening]) -> None:
         """Make all changes in order.
@@ -51,6 +54,13 @@ class Opener:
         changed since the startup check. Raises ``OSError`` if a change fails. Changes that were
         already made remain, and the next startup checks the directory again.
         """
+        try:
+            self._carry_out(openings)
+        finally:
+            if self._judged_journal is not None:
+                self._judged_journal.close()
+
+    def _carry_out(self, openings: Iterable[Opening]) -> None:
         begun = False
         for opening in openings:
             if not begun:
@@ -77,6 +87,8 @@ class Opener:
                     return
             case Replace():
                 self._replace(change)
+            case ReplaceJournal():
+                self._replace_journal(change)
             case Rename(path, source, judged, data):
                 self._check(source, judged)
                 self._files.rename(self._path(source), self._path(path))
@@ -117,6 +129,18 @@ class Opener:
         write_new(self._files, temporary, change.data)
         self._files.rename(temporary, self._path(change.path))
         self._left[change.path] = len(change.data)
+
+    def _replace_journal(self, change: ReplaceJournal) -> None:
+        self._check(change.path, change.judged)
+        path, temporary = self._path(change.path), self._path(change.temporary)
+        if self._judged_journal is None:
+            self._judged_journal = self._files.open_read(path)
+        with self._files.create(temporary) as file:
+            for _, frame in change.copy.frames(self._judged_journal.pread):
+                file.append(frame)
+            file.fsync()
+        self._files.rename(temporary, path)
+        self._left[change.path] = change.size
 
     def _check(self, path: str, judged: Stamp | None) -> bool:
         """Check that a file has not changed since the startup check or the last change made here.

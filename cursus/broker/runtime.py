@@ -143,7 +143,9 @@ def _judged(
     with machine.evidence(log_dir) as evidence:
         there = survey(evidence)
         scans = _told(there, scan(evidence, there.segments), progress)
-        found = startup.judge(evidence, there, scans, settings.startup, machine.moment())
+        found = startup.judge(
+            evidence, there, scans, settings.startup, machine.moment(), outline=True
+        )
     stops = found.first_refusal
     if stops is None and found.verdict == "undetermined":
         # If this process cannot read a file, it cannot open the storage either.

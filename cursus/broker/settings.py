@@ -38,7 +38,8 @@ class Settings:
     """The settings of the storage. ``topic_defaults`` contains the defaults for new topics.
 
     ``open_logs`` is the number of logs that can keep their files open. By default, it depends on
-    the descriptor limit of the process.
+    the descriptor limit of the process. ``transaction_max_open_bytes`` limits the records and
+    offsets of all unfinished transactions together.
     """
 
     log: LogSettings = field(default_factory=LogSettings)
@@ -46,6 +47,7 @@ class Settings:
     topic_defaults: Mapping[str, Any] = field(default_factory=dict)
     upkeep: UpkeepSettings = field(default_factory=UpkeepSettings)
     open_logs: int | None = None
+    transaction_max_open_bytes: int = DEFAULTS.transaction_max_open_bytes
 
     def __post_init__(self) -> None:
         """Use the same index size in the plan as in the logs."""
@@ -55,12 +57,13 @@ class Settings:
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Settings:
         """Take the storage settings from a broker's configuration."""
-        log = LogSettings.from_settings(settings)
+        log, most = LogSettings.from_settings(settings), "transaction_max_open_bytes"
         return cls(
             log,
             StartupConfig.from_settings(settings),
             {"cleanup_policy": log.log_cleanup_policy} if "log_cleanup_policy" in settings else {},
             upkeep=UpkeepSettings.from_settings(settings),
+            transaction_max_open_bytes=corrected(most, settings.get(most, 0)),
         )
 
     @property

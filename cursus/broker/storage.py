@@ -132,7 +132,8 @@ class Storage:
         self.transactions = Transactions(
             journal, topics, groups, machine.moment, plan.transaction_epochs
         )
-        self.coordinator = Coordinator(self.transactions, topics, groups, machine.moment)
+        most = self.settings.transaction_max_open_bytes
+        self.coordinator = Coordinator(self.transactions, topics, groups, machine.moment, most)
 
     def _put_in_order(self, plan: Plan, state: StorageState) -> tuple[ManifestStore, JournalStore]:
         files = self.machine.files

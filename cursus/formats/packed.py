@@ -6,13 +6,16 @@ replay keeps hundreds of thousands of objects and looks at each of them only onc
 
 from __future__ import annotations
 
+import zlib
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import Any, TypeVar, overload
+from typing import Any, ClassVar, Final, TypeVar, overload
 
 import msgspec
 
 T = TypeVar("T")
+#: Fewer items are not worth the time of a compression.
+_MANY: Final = 16
 
 
 class Packed(Sequence[T]):
@@ -23,11 +26,19 @@ class Packed(Sequence[T]):
     """
 
     __slots__ = ("_count", "_data")
+    #: True if the items are small and nearly alike, so that a compression is quick and gains much.
+    repetitive: ClassVar[bool] = False
 
     def __init__(self, items: Sequence[T]) -> None:
         self._count = len(items)
         data = msgspec.msgpack.encode([self.flatten(item) for item in items])
+        if self._is_compressed:
+            data = zlib.compress(data, 1)
         self._data = bytes(memoryview(data))  # the copy has no spare capacity
+
+    @property
+    def _is_compressed(self) -> bool:
+        return self.repetitive and self._count >= _MANY
 
     @staticmethod
     @abstractmethod
@@ -43,7 +54,8 @@ class Packed(Sequence[T]):
         return self._count
 
     def __iter__(self) -> Iterator[T]:
-        return map(self.restore, msgspec.msgpack.decode(self._data))
+        data = zlib.decompress(self._data) if self._is_compressed else self._data
+        return map(self.restore, msgspec.msgpack.decode(data))
 
     def __reversed__(self) -> Iterator[T]:
         return reversed(list(self))

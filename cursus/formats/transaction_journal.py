@@ -20,6 +20,9 @@ Only the last frame of each ID is valid, even if an earlier frame has a higher e
 Readers ignore unknown members. They refuse duplicate members, and known members with different
 capitalisation (docs/spec/README.md, decisions 16 and 30).
 
+The last frame of a finished transaction still has its records. A broker keeps only their outline in
+memory (:func:`outlined`), and copies them from the old file when it rewrites the journal.
+
 Source: docs/spec/journal.md, section 1.
 """
 
@@ -28,6 +31,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal
 
@@ -45,10 +49,13 @@ from cursus.formats.typed_members import TypedReader
 
 MAX_PAYLOAD_BYTES: Final = 33_554_432
 OVERHEAD: Final = 8
+_U32: Final = struct.Struct(">I")
 #: All payloads of all versions begin with these bytes.
 PAYLOAD_START: Final = b'{"version":'
 MAX_WATERMARK: Final = 2**63
 VERSION: Final = 1
+#: States in which a transaction needs no more work, and can expire.
+FINISHED: Final = frozenset({"committed", "aborted"})
 
 FrameKind = Literal["snapshot", "delta", "watermark"]
 #: The members of a JSON object by name, for the parts that only later releases write.
@@ -119,6 +126,7 @@ class StagedOffset(msgspec.Struct, frozen=True, rename="pascal"):
     registration_epoch: Annotated[int, Member("u64", omit=True)] = field(name="registration_epoch")
 
 
+_ANY_RECORD: Final = StagedRecord("", 0, Message())
 _MESSAGES: Final = Table.of("a staged record", StagedRecord)
 _OFFSETS: Final = Table.of("a staged offset", StagedOffset)
 _STREAMS: Final = Table(
@@ -276,7 +284,7 @@ class Envelope:
 # -- reading -------------------------------------------------------------------
 
 
-def checksum(payload: bytes) -> int:
+def checksum(payload: bytes | memoryview) -> int:
     """Return the CRC-32 of a payload."""
     return zlib.crc32(payload)
 
@@ -392,6 +400,41 @@ def packed(state: Transaction) -> Transaction:
     )
 
 
+def outlined(state: Transaction) -> Transaction:
+    """Return what a broker needs of a finished transaction. Other states are not changed.
+
+    Each record keeps its topic, partition, sequence and epoch, and loses everything else. So only
+    :func:`copy_frame` can write the result.
+    """
+    if state.state not in FINISHED or not (state.messages or state.offsets):
+        return state
+    if state.messages and not is_outline(state):
+        state = structs.replace(state, messages=_Outline(state.messages))
+    if state.offsets and not isinstance(state.offsets, Packed):
+        with suppress(UnicodeEncodeError):  # a group from a program that embeds the engine
+            state = structs.replace(state, offsets=_PackedOffsets(state.offsets))
+    return state
+
+
+def is_outline(state: Transaction) -> bool:
+    """Is the content of the staged records only in the journal?"""
+    return isinstance(state.messages, _Outline)
+
+
+class _Outline(Packed[StagedRecord]):
+    __slots__ = ()
+    repetitive = True
+
+    @staticmethod
+    def flatten(item: StagedRecord) -> Sequence[Any]:
+        return item.topic, item.partition, item.message.sequence, item.message.epoch
+
+    @staticmethod
+    def restore(row: Sequence[Any]) -> StagedRecord:
+        topic, partition, sequence, epoch = row
+        return StagedRecord(topic, partition, Message(sequence=sequence, epoch=epoch))
+
+
 class _PackedRecords(Packed[StagedRecord]):
     __slots__ = ()
 
@@ -408,6 +451,7 @@ class _PackedRecords(Packed[StagedRecord]):
 
 class _PackedOffsets(Packed[StagedOffset]):
     __slots__ = ()
+    repetitive = True
 
     @staticmethod
     def flatten(item: StagedOffset) -> Sequence[Any]:
@@ -428,6 +472,8 @@ def written(state: Transaction, *, later: bool = False) -> dict[str, Writable]:
 
 def encode_payload(state: Transaction) -> bytes:
     """Encode a payload of version 1. Raises :class:`FormatError` ``journal_payload_too_large``."""
+    if is_outline(state):
+        raise ValueError(f"the records of transaction {state.id!r} are only in the journal")
     # The library writes staged records like `written`, but much faster. One record is enough to
     # give the member its place among the others.
     members: dict[str, object] = {**written(structs.replace(state, messages=state.messages[:1]))}
@@ -454,7 +500,30 @@ def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
 def encode_frame(state: Transaction) -> bytes:
     """Encode a complete frame of version 1."""
     payload = encode_payload(state)
-    return struct.pack(">I", len(payload)) + payload + struct.pack(">I", checksum(payload))
+    return b"".join((_U32.pack(len(payload)), payload, _U32.pack(checksum(payload))))
+
+
+def copy_frame(state: Transaction, stored: bytes) -> bytes:
+    """Return the frame of a finished transaction, with the records from its frame ``stored``.
+
+    ``state`` may have lost the records of deleted topics since. Raises :class:`FormatError`
+    ``file_changed_while_reading`` if ``stored`` is damaged or belongs to another transaction.
+    """
+    payload = memoryview(stored)[4:-4]
+    if stored[:4] + stored[-4:] == _U32.pack(len(payload)) + _U32.pack(checksum(payload)):
+        # If everything around the records is as it would be written now, they need no decoding.
+        around = encode_payload(structs.replace(state, messages=[_ANY_RECORD]))
+        head, _, tail = around.partition(msgspec.json.encode(_ANY_RECORD))
+        if tail and payload[: len(head)] == head and payload[-len(tail) :] == tail:
+            return stored
+        old = decode(bytes(payload)).transaction
+        if old is not None and (old.id, old.epoch) == (state.id, state.epoch):
+            topics = {item.topic for item in state.messages}
+            messages = [item for item in old.messages if item.topic in topics]
+            if len(messages) == len(state.messages):
+                return encode_frame(structs.replace(state, messages=messages))
+    text = f'the frame of transaction "{canonical_json.shorten(state.id)}" has changed on disk'
+    raise FormatError("file_changed_while_reading", text)
 
 
 # -- the journal manifest of later releases --------------------------------------

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from cursus.findings import Step
+from cursus.formats.journal_copy import JournalCopy
 from cursus.replay.interfaces import Entry
 
 
@@ -64,6 +65,22 @@ class Replace:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplaceJournal:
+    """Replace the journal atomically, like :class:`Replace`, without holding it in memory.
+
+    ``copy`` refers to the file as it was checked, even if an earlier change has replaced that file.
+    ``size`` and ``sha256`` describe the result.
+    """
+
+    path: str
+    judged: Stamp | None
+    copy: JournalCopy
+    temporary: str
+    size: int
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True)
 class Rename:
     """Rename the file ``source``, which contains ``data``, to ``path``."""
 
@@ -106,7 +123,7 @@ class Sync:
     judged: Stamp | None
 
 
-Change = Write | Replace | Rename | Remove | MakeDirectory | RemoveDirectory | Sync
+Change = Write | Replace | ReplaceJournal | Rename | Remove | MakeDirectory | RemoveDirectory | Sync
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +179,8 @@ def _outcomes(change: Change) -> Iterator[FileOutcome]:
             yield _outcome(path, 0, data, len(data))
             if leftover is not None:
                 yield _outcome(temporary, 0, b"", None)
+        case ReplaceJournal(path, size=size, sha256=sha256):
+            yield FileOutcome(path, 0, size, sha256, size)
         case Rename(path, source, _, data):
             yield _outcome(path, 0, data, len(data))
             yield _outcome(source, 0, b"", None)

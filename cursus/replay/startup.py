@@ -90,12 +90,15 @@ def judge(
     scans: Iterable[Scanned],
     config: StartupConfig | None = None,
     as_of: int = 0,
+    *,
+    outline: bool = False,
 ) -> Plan:
     """Check all five steps with existing scans.
 
-    ``scans`` has the same order as ``survey.segments``.
+    ``scans`` has the same order as ``survey.segments``. With ``outline``, the plan does not keep
+    the content of the records of finished transactions. Its findings and actions are the same.
     """
-    return _Judge(evidence, survey, iter(scans), config or StartupConfig(), as_of).run()
+    return _Judge(evidence, survey, iter(scans), config or StartupConfig(), as_of).run(outline)
 
 
 @dataclass(slots=True)
@@ -129,7 +132,7 @@ class _Judge:
         self.without_step: list[Finding] = []
         self.parts: dict[PartitionKey, _Part] = {}
 
-    def run(self) -> Plan:
+    def run(self, outline: bool) -> Plan:
         manifest, topics = self.survey.manifest, self.survey.topics
         self._walk_findings()
         self._add(manifest.findings, 1)
@@ -141,7 +144,7 @@ class _Judge:
             self._take(files, consumers)
         groups = self._consumers(manifest, consumers)
         self._at_stake()
-        journal = replay_journal(self.evidence)
+        journal = replay_journal(self.evidence, outline=outline)
         planner = self._planner(groups, journal)
         self._internal_topic(planner)
         self._journal(planner, journal, groups)

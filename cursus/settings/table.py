@@ -309,6 +309,12 @@ class Config:
         "--transaction-timeout-ms",
         "TRANSACTION_TIMEOUT_MS",
     )
+    transaction_max_open_bytes: int = _count(
+        134_217_728,
+        "Maximum size of all unfinished transactions together, in bytes of the journal.",
+        "--transaction-max-open-bytes",
+        "TRANSACTION_MAX_OPEN_BYTES",
+    )
 
     # -- consumer groups
     consumer_session_timeout_ms: int = _count(

@@ -98,7 +98,7 @@ class Journal:
     def _write(self, items: Sequence[_Item]) -> None:
         """Write states. This runs as a file job."""
         try:
-            self._store.append_all([(state, frame or encoded(state)) for state, frame in items])
+            self._store.append_all((state, frame or encoded(state)) for state, frame in items)
         except StoreError as error:
             self._episode.begin(f"requests of transactions fail: {error.message}")
             raise
@@ -122,13 +122,20 @@ class Journal:
 
     @property
     def states(self) -> Mapping[str, Transaction]:
-        """The durable state of every ID, including tombstones."""
+        """The durable state of every ID, including tombstones.
+
+        The records of a finished transaction are only outlines (``transaction_journal.outlined``).
+        """
         return MappingProxyType(self._states)
 
     @property
     def live_bytes(self) -> int:
         """The size of the last frames of all IDs."""
         return self._store.live_bytes
+
+    def frame_bytes(self, transactional_id: str) -> int:
+        """Return the size of the last durable frame of an ID, or 0."""
+        return self._store.frame_bytes(transactional_id)
 
     def latest(self, transactional_id: str) -> Transaction | None:
         """Return the latest state of an ID. The next request is checked against this state."""

@@ -13,6 +13,9 @@ renames it over the journal, and syncs the directory::
     the directory sync fails    a crash could restore the old journal, so the broker acknowledges
                                 nothing until another rename is synced
 
+A finished transaction keeps only the outline of its records in memory, so a compaction copies its
+frame from the old file.
+
 The store writes only payload version 1 (profile A). It is not thread-safe, so the queue of
 ``journal_log`` calls one method at a time.
 
@@ -22,13 +25,15 @@ Source: docs/spec/journal.md, sections 1.7, 1.8, 1.9, 2.5 and 4.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from itertools import accumulate
 from types import MappingProxyType
 from typing import Final
 
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import transaction_journal as tj
+from cursus.formats.journal_copy import JournalCopy
 from cursus.formats.timestamps import MomentClock
 from cursus.formats.transaction_journal import Transaction
 from cursus.replay.changes.storage_state import JournalState
@@ -50,6 +55,8 @@ MAX_SUPERSEDED_FRAMES: Final = 256
 MAX_SUPERSEDED_BYTES: Final = 16_777_216
 #: Up to this size of all current states, a compaction is cheap enough whenever it is due.
 SMALL_JOURNAL_BYTES: Final = 1 << 20
+#: Frames that wait together are written in pieces of about this size.
+_PIECE: Final = 4 << 20
 
 
 def compaction_due(frames: int, ids: int, size: int, live_bytes: int) -> bool:
@@ -86,6 +93,7 @@ class JournalStore:
         self._expiration_ms = expiration_ms
         self._states: dict[str, Transaction] = {}
         self._lengths: dict[str, int] = {}
+        self._positions: dict[str, int] = {}
         self._live = 0
         self._frames = 0
         self._end = 0
@@ -114,7 +122,8 @@ class JournalStore:
         :class:`StoreError`.
         """
         store = cls(files, log_dir, clock=clock, expiration_ms=expiration_ms)
-        store._states, store._lengths = dict(state.transactions), dict(state.lengths)
+        store._states = {name: tj.outlined(item) for name, item in state.transactions.items()}
+        store._lengths, store._positions = dict(state.lengths), dict(state.positions)
         store._live, store._frames = sum(state.lengths.values()), state.frames
         store._end = state.size
         try:
@@ -140,7 +149,7 @@ class JournalStore:
 
     @property
     def transactions(self) -> Mapping[str, Transaction]:
-        """The last durable state of every ID, including tombstones."""
+        """The last durable state of every ID, including tombstones. Finished ones are outlines."""
         return MappingProxyType(self._states)
 
     @property
@@ -158,6 +167,10 @@ class JournalStore:
         """The size of the last frame of each ID in bytes."""
         return self._live
 
+    def frame_bytes(self, transactional_id: str) -> int:
+        """The size of the last frame of an ID in bytes, or 0. Any thread may call this."""
+        return self._lengths.get(transactional_id, 0)
+
     def blockers(self, topic: str) -> list[str]:
         """IDs of unfinished transactions that refer to ``topic`` and prevent its deletion."""
         return [
@@ -170,8 +183,8 @@ class JournalStore:
 
     # -- changes ---------------------------------------------------------------------
 
-    def append_all(self, items: Sequence[tuple[Transaction, bytes]]) -> None:
-        """Store states durably, each in its own frame, with one write and one fsync.
+    def append_all(self, items: Iterable[tuple[Transaction, bytes]]) -> None:
+        """Store states durably, each in its own frame, with one fsync.
 
         After a :class:`StoreError`, none of the states is stored.
         """
@@ -179,18 +192,18 @@ class JournalStore:
         if self._name_uncertain or (due and compaction_pays(self._end, self._live)):
             self._rewrite(self._states)
         try:
-            self._write(b"".join(frame for _, frame in items))
+            self._tail_uncertain = True
+            written = self._write(items)
         except OSError as error:
             self.close()
-            self._tail_uncertain = True
             raise _unavailable("written", reason(error)) from error
         self._tail_uncertain = False
-        for state, frame in items:
-            self._end += len(frame)
+        for state, length in written:
             self._frames += 1
-            self._live += len(frame) - self._lengths.get(state.id, 0)
+            self._live += length - self._lengths.get(state.id, 0)
             self._states[state.id] = self._changes[state.id] = state
-            self._lengths[state.id] = len(frame)
+            self._lengths[state.id], self._positions[state.id] = length, self._end
+            self._end += length
             self._due_at = min(self._due_at, self._expires_at(state))
         self._expire_quietly()
 
@@ -267,12 +280,23 @@ class JournalStore:
 
     # -- the file ----------------------------------------------------------------------
 
-    def _write(self, frame: bytes) -> None:
+    def _write(self, items: Iterable[tuple[Transaction, bytes]]) -> list[tuple[Transaction, int]]:
+        """Append and sync frames. Return each state to keep, with the length of its frame."""
         if self._file is None:
             self._file = self._files.open(self._path)
         self._cut_back(self._file)
-        self._file.append(frame)
+        written, piece, waiting = [], [], 0
+        for state, frame in items:
+            written.append((tj.outlined(state), len(frame)))
+            piece.append(frame)
+            waiting += len(frame)
+            if waiting >= _PIECE:
+                self._file.append(b"".join(piece))
+                piece, waiting = [], 0
+        if piece:
+            self._file.append(b"".join(piece))
         self._file.fsync()
+        return written
 
     def _cut_back(self, file: WritableFile) -> None:
         if file.size != self._end:
@@ -289,14 +313,15 @@ class JournalStore:
             self._replace(states, lengths)
         except OSError as error:
             raise _unavailable("compacted", reason(error)) from error
-        # Another program wrote the state in a shorter form, and this store's form exceeds the
-        # limit.
+        # A frame is damaged, or another program wrote it in a shorter form and this store's form
+        # exceeds the limit.
         except FormatError as error:
             raise _unavailable("compacted", error.message) from error
         for name in self._states.keys() | states.keys():
             if states.get(name) is not self._states.get(name):
                 self._changes[name] = states.get(name)
         self._states, self._lengths = dict(states), lengths
+        self._positions = dict(zip(lengths, accumulate(lengths.values(), initial=0), strict=False))
         self._live = self._end = sum(lengths.values())
         self._frames = len(lengths)
         self._name_uncertain = True
@@ -309,11 +334,10 @@ class JournalStore:
         self._name_uncertain = False
 
     def _replace(self, states: Mapping[str, Transaction], lengths: dict[str, int]) -> None:
-        temporary = self._unused_name()
+        temporary, copy = self._unused_name(), JournalCopy(states, self._positions, self._lengths)
         try:
-            with self._files.create(temporary) as file:
-                for name in sorted(states, key=layout.name_order):
-                    frame = tj.encode_frame(states[name])
+            with self._files.open_read(self._path) as old, self._files.create(temporary) as file:
+                for name, frame in copy.frames(old.pread):
                     file.append(frame)
                     lengths[name] = len(frame)
                 file.fsync()

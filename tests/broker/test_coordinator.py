@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
-from support.group_storage import Storage
+from support import group_storage
+from support.group_storage import SETTINGS, Storage
 
 from cursus.broker.coordinator import Owner, Published
 from cursus.storage.errors import StoreError
@@ -52,3 +54,40 @@ def test_a_time_out_is_logged_and_remembered_for_its_epoch(storage, caplog):
     ) in caplog.messages
     storage.restart()
     assert storage.storage.inner.coordinator.exceeded_timeout_ms("slow\n") is None
+
+
+def test_open_transactions_share_one_limit_also_after_a_restart(storage, monkeypatch):
+    monkeypatch.setattr(
+        group_storage, "SETTINGS", replace(SETTINGS, transaction_max_open_bytes=50_000)
+    )
+    storage.restart()
+    owners, refusal = {}, "at most 50000 bytes together .transaction_max_open_bytes"
+
+    async def fill():
+        coordinator = storage.storage.inner.coordinator
+        owners.update({name: begun(coordinator, name) for name in "abc"})
+        stage(coordinator, owners["a"], "x" * 20_000)
+        stage(coordinator, owners["b"], "x" * 20_000)
+        with pytest.raises(StoreError, match=refusal) as refused:
+            stage(coordinator, owners["c"], "x" * 20_000)
+        assert refused.value.code == "transaction_limit_exceeded"
+        stage(coordinator, owners["a"], "x" * 20_000)  # a repetition needs no room
+        with pytest.raises(StoreError, match="a transaction can have at most 50000 bytes"):
+            stage(coordinator, owners["a"], "y" * 40_000, 2)  # no wait would help
+        assert [len(coordinator.state(name).messages) for name in "abc"] == [1, 1, 0]
+
+    async def go_on():
+        inner = storage.storage.inner
+        with pytest.raises(StoreError, match=refusal):
+            stage(inner.coordinator, owners["c"], "x" * 20_000)
+        inner.coordinator.decide(owners["a"])
+        with pytest.raises(StoreError, match=refusal):
+            stage(inner.coordinator, owners["c"], "x" * 20_000)
+        await inner.transactions.finish("a")
+        stage(inner.coordinator, owners["c"], "x" * 20_000)
+        inner.coordinator.abort(owners["b"])
+        stage(inner.coordinator, owners["c"], "y" * 20_000, 2)
+
+    storage.run(fill())
+    storage.restart()
+    storage.run(go_on())

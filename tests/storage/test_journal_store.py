@@ -384,7 +384,8 @@ def test_a_deleted_topic_is_forgotten_by_finished_transactions_only(tmp_path: Pa
     found = on_disk(tmp_path)
     assert [item.topic for item in found["done"].messages] == ["kept"]
     assert (found["gone"].offsets, found["gone"].revision) == ([], 2)
-    assert found == dict(store.transactions)
+    assert [item.message.payload for item in found["done"].messages] == ["p"]
+    assert {name: tj.outlined(item) for name, item in found.items()} == dict(store.transactions)
     assert b'"Topic":"t"' not in journal(tmp_path)
 
 

@@ -97,7 +97,8 @@ def test_a_journal_on_a_full_disk(disk: Disk) -> None:
     assert set(store.transactions) == {f"tx-{number}" for number in range(acknowledged)}
     found = plan_of(disk.place)
     assert found.first_refusal is None
-    assert dict(store.transactions).items() <= found.journal.transactions.items()
+    states = {f"tx-{number}": state(number) for number in range(acknowledged + 1)}
+    assert all(found.journal.transactions[name] == states[name] for name in store.transactions)
     with pytest.raises(StoreError):
         store.compact()
     assert not list(disk.place.glob(f"{layout.JOURNAL}.compact-*"))
@@ -105,7 +106,7 @@ def test_a_journal_on_a_full_disk(disk: Disk) -> None:
     append(store, state(acknowledged))
     store.compact()
     assert plan_of(disk.place).verdict == "starts_clean"
-    assert plan_of(disk.place).journal.transactions == dict(store.transactions)
+    assert plan_of(disk.place).journal.transactions == states
     store.close()
 
 

@@ -61,6 +61,7 @@ from cursus.replay.openings import (
     RemoveDirectory,
     Rename,
     Replace,
+    ReplaceJournal,
     Stamp,
     Sync,
     Write,
@@ -238,13 +239,12 @@ class Planner:
         text = f"the journal has {counted(len(changed), 'expired transaction')}"
         yield finding("txn_expiry_due", path, message=text, ids=changed)
         try:
-            data = self.storage.journal.rewrite(states)
+            change = journal_replaced(self._evidence, self.storage, states)
         except FormatError:
             # Another release wrote a frame that this release cannot write, for example because it
-            # would be too long. So the file is not changed.
+            # would be too long, or a running broker has replaced the file. So it is not changed.
             return
         text = f"these transactional ids have expired: {listed(changed)}"
-        change = journal_replaced(self._evidence, data)
         self.openings.append(opening(4, "expire_transaction", path, None, text, [change]))
 
     def truncations(self, decided: Iterable[Finding], *, groups_known: bool) -> Iterator[Finding]:
@@ -559,7 +559,7 @@ def resume_truncation(
     held = storage.journal.transactions
     states = {key: without_topic(state, name) for key, state in held.items()}
     if any(states[key] is not held[key] for key in held):
-        changes.append(journal_replaced(evidence, storage.journal.rewrite(states)))
+        changes.append(journal_replaced(evidence, storage, states))
     marker = layout.topic_file(name, layout.LIFECYCLE_EPOCH)
     data = checkpoints.encode_lifecycle_epoch(epoch)
     changes.append(Rename(marker, intent, Stamp.of(evidence.get(intent)), data))
@@ -601,10 +601,22 @@ def appended(evidence: Evidence, append: LogAppend) -> Write:
     return Write(append.path, judged, append.position, append.data, size)
 
 
-def journal_replaced(evidence: Evidence, data: bytes) -> Replace:
-    """Replace the whole journal. The temporary file gets a name that is not in use."""
+def journal_replaced(
+    evidence: Evidence, storage: StorageState, states: Mapping[str, Transaction]
+) -> ReplaceJournal:
+    """Replace the whole journal. The temporary file gets a name that is not in use.
+
+    Raises :class:`FormatError`.
+    """
+    try:
+        with evidence.open(layout.JOURNAL) as source:
+            copy, sha256 = storage.journal.rewrite(states, source.pread)
+    except (UnreadableError, OSError) as error:
+        text = "the transaction journal cannot be read a second time"
+        raise FormatError("file_changed_while_reading", text) from error
     number = 0
     while evidence.get(layout.journal_compaction(number)) is not None:
         number += 1
     judged = Stamp.of(evidence.get(layout.JOURNAL))
-    return Replace(layout.JOURNAL, judged, data, layout.journal_compaction(number))
+    temporary = layout.journal_compaction(number)
+    return ReplaceJournal(layout.JOURNAL, judged, copy, temporary, storage.journal.size, sha256)

@@ -8,8 +8,8 @@ Source: docs/spec/journal.md, section 2.2; docs/spec/README.md, decisions 59 and
 
 from __future__ import annotations
 
-import io
-from collections.abc import Iterable, Mapping, Sequence
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from msgspec import structs
@@ -17,12 +17,12 @@ from msgspec import structs
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import consumer_metadata as cm
-from cursus.formats import timestamps
 from cursus.formats import transaction_journal as tj
 from cursus.formats.canonical_json import UINT64
 from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.consumer_keys import partition_of
 from cursus.formats.consumer_metadata import ConsumerRecord
+from cursus.formats.journal_copy import JournalCopy, require_writable_times
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.transaction_journal import Transaction
@@ -90,41 +90,53 @@ class LogAppend:
 class JournalState:
     """The state of the transaction journal.
 
-    ``lengths`` contains the length of the last frame of each transactional ID.
+    ``lengths`` and ``positions`` describe the last frame of each transactional ID. ``judged`` is
+    the journal before any planned change.
     """
 
     transactions: dict[str, Transaction] = field(default_factory=dict)
     lengths: dict[str, int] = field(default_factory=dict)
     frames: int = 0
     size: int = 0
+    positions: dict[str, int] = field(default_factory=dict)
+    judged: JournalCopy = field(default_factory=lambda: JournalCopy({}, {}, {}))
 
     @classmethod
     def of(cls, replay: JournalReplay) -> JournalState:
         """Create the state of the journal after its torn tail has been removed."""
         lengths = {frame.transactional_id: frame.length for frame in replay.frames}
         size = replay.cut[0] if replay.cut is not None else replay.size
-        return cls(dict(replay.transactions), lengths, len(replay.frames), size)
+        judged = JournalCopy(replay.transactions, replay.positions, dict(lengths))
+        states, positions = dict(replay.transactions), dict(replay.positions)
+        return cls(states, lengths, len(replay.frames), size, positions, judged)
 
     def append(self, state: Transaction) -> bytes:
         """Add one frame. Returns the bytes to append. Raises :class:`FormatError`."""
-        frame = _frame(state)
+        require_writable_times(state)
+        frame = tj.encode_frame(state)
         self.transactions[state.id] = state
-        self.lengths[state.id] = len(frame)
+        self.lengths[state.id], self.positions[state.id] = len(frame), self.size
         self.frames += 1
         self.size += len(frame)
         return frame
 
-    def rewrite(self, states: Mapping[str, Transaction]) -> bytes:
-        """Replace the journal with one frame for each of ``states``.
+    def rewrite(
+        self, states: Mapping[str, Transaction], pread: Callable[[int, int], bytes]
+    ) -> tuple[JournalCopy, str]:
+        """Replace the journal with one frame for each of ``states``, before any :meth:`append`.
 
-        Raises :class:`FormatError`.
+        ``pread`` reads from the judged file. Returns the new journal and its SHA-256. Raises
+        :class:`FormatError`.
         """
-        data = io.BytesIO()  # needs no second copy of the journal
-        ordered = sorted(states, key=layout.name_order)
-        self.lengths = {name: data.write(_frame(states[name])) for name in ordered}
-        self.transactions = dict(states)
-        self.frames, self.size = len(ordered), data.tell()
-        return data.getvalue()
+        copy, digest = replace(self.judged, states=states), hashlib.sha256()
+        lengths, positions, size = {}, {}, 0
+        for name, frame in copy.frames(pread):
+            digest.update(frame)
+            lengths[name], positions[name] = len(frame), size
+            size += len(frame)
+        self.transactions, self.lengths, self.positions = dict(states), lengths, positions
+        self.frames, self.size = len(states), size
+        return copy, digest.hexdigest()
 
 
 @dataclass(slots=True)
@@ -208,12 +220,6 @@ class StorageState:
         if where not in self.logs:
             return []
         return [self.append(where, [Record(key=key.encode(), payload=cm.encode(record))])]
-
-
-def _frame(state: Transaction) -> bytes:
-    if not timestamps.is_writable(state.created_at) or not timestamps.is_writable(state.updated_at):
-        raise FormatError("txn_timestamps_invalid", "a time cannot be written")
-    return tj.encode_frame(state)
 
 
 def raised(counter: int, what: str) -> int:

@@ -83,6 +83,7 @@ class JournalScan:
     """
 
     size: int
+    outline: bool = False
     frames: list[JournalFrame] = field(default_factory=list)
     latest: dict[str, Transaction] = field(default_factory=dict)
     positions: dict[str, int] = field(default_factory=dict)
@@ -102,9 +103,14 @@ class _Short(Exception):
     """The file has become shorter since the start of the scan."""
 
 
-def scan_journal(source: ByteSource, size: int, profile: Profile = "A") -> JournalScan:
-    """Scan a journal of ``size`` bytes. Damage in the journal never raises an exception."""
-    scan = JournalScan(size)
+def scan_journal(
+    source: ByteSource, size: int, profile: Profile = "A", *, outline: bool = False
+) -> JournalScan:
+    """Scan a journal of ``size`` bytes. Damage in the journal never raises an exception.
+
+    With ``outline``, finished transactions do not keep the content of their records.
+    """
+    scan = JournalScan(size, outline)
     position = 0
     try:
         while position < size:
@@ -203,7 +209,9 @@ def _take(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) 
         # Not packed, because the next delta would have to unpack all records again.
         state = tj.merge(scan.latest, envelope.delta)
     elif state is not None:
-        state = tj.packed(state)
+        state = (
+            tj.outlined(state) if scan.outline and state.state in tj.FINISHED else tj.packed(state)
+        )
     if envelope.watermark is not None:
         scan.watermark = max(scan.watermark or 0, envelope.watermark)
         scan.next_epoch = max(scan.next_epoch, envelope.watermark)
@@ -345,9 +353,15 @@ def _plausible(source: ByteSource, size: int, position: int) -> int:
 
 def _payload(source: ByteSource, position: int, length: int) -> bytes | None:
     """Read the payload of the frame at ``position``. Returns ``None`` for a wrong checksum."""
-    data = _read(source, length + 4, position + 4)
-    payload = data[:length]
-    return payload if _U32.unpack(data[length:])[0] == tj.checksum(payload) else None
+    if length > _CHUNK:  # a second read is cheaper than a copy
+        payload, stored = (
+            _read(source, length, position + 4),
+            _read(source, 4, position + 4 + length),
+        )
+    else:
+        data = _read(source, length + 4, position + 4)
+        payload, stored = data[:length], data[length:]
+    return payload if _U32.unpack(stored)[0] == tj.checksum(payload) else None
 
 
 def _good_frame(source: ByteSource, position: int, length: int) -> JournalFrame | None:

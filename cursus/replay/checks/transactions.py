@@ -32,8 +32,6 @@ from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
 NEVER: Final = 2**127
 #: States of unfinished transactions. Their topics and groups are still needed.
 UNDER_WAY: Final = frozenset({"open", "committing"})
-#: States in which a transaction can expire.
-FINISHED: Final = frozenset({"committed", "aborted"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +86,11 @@ def _empty(present: bool, complete: bool, found: Iterable[Finding]) -> JournalRe
     return JournalReplay(present, complete, 0, (), (), {}, tuple(found), None)
 
 
-def replay_journal(evidence: Evidence) -> JournalReplay:
-    """Read and check the journal, without comparing it with other files."""
+def replay_journal(evidence: Evidence, *, outline: bool = False) -> JournalReplay:
+    """Read and check the journal, without comparing it with other files.
+
+    With ``outline``, finished transactions do not keep the content of their records.
+    """
     path = layout.JOURNAL
     entry = evidence.get(path)
     if entry is None:
@@ -101,8 +102,8 @@ def replay_journal(evidence: Evidence) -> JournalReplay:
         with evidence.open(path) as source:
             # A running broker may have compacted the journal since the directory was listed.
             size = source.size if evidence.in_use else entry.size
-            scan = scan_journal(source, size)
-            later = scan_journal(source, size, "B") if _is_later(scan) else None
+            scan = scan_journal(source, size, outline=outline)
+            later = scan_journal(source, size, "B", outline=outline) if _is_later(scan) else None
     except UnreadableError as error:
         return _empty(True, False, (replace(error.finding, step=4),))
     except OSError as error:
@@ -304,7 +305,7 @@ def expires_at(state: Transaction, expiration_ms: int) -> int:
 
     Source: docs/spec/journal.md, section 2.5.
     """
-    if state.state not in FINISHED and not state.expired:
+    if state.state not in tj.FINISHED and not state.expired:
         return NEVER
     period = (expiration_ms if expiration_ms > 0 else DEFAULT_EXPIRATION_MS) * 1_000_000
     return state.updated_at + period + 1
@@ -326,11 +327,12 @@ def without_topic(state: Transaction, topic: str) -> Transaction:
         raise FormatError(
             "counter_exhausted", f'the revision of "{state.id}" cannot be incremented'
         )
-    return _changed(
+    changed = _changed(
         state,
         messages=[item for item in state.messages if item.topic != topic],
         offsets=[item for item in state.offsets if item.topic != topic],
     )
+    return tj.outlined(changed) if tj.is_outline(state) else changed
 
 
 def _changed(state: Transaction, **values: object) -> Transaction:

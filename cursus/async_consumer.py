@@ -129,15 +129,15 @@ class AsyncConsumer:
         if consumer is None:
             raise StopAsyncIteration
         try:
-            while (record := consumer.cursor.take(reader)) is None:
-                if not await consumer.ready():
-                    await self._disconnect()
-                    raise StopAsyncIteration
+            record = await consumer.cursor.next(reader)
             self._assignment = consumer.assignment
             self._since_commit += 1
             if self._config.immediate_commit or self._since_commit > self._config.commit_batch_size:
                 self._since_commit = 1
                 consumer.commit_soon()
+        except StopAsyncIteration:
+            await self._disconnect()
+            raise
         except CursusError as error:
             raise official(error, refusals=False) from error
         return message(record, consumer)

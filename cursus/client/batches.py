@@ -8,7 +8,7 @@ Source: docs/spec/wire-v2.md, sections 5 and 6.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import repeat, zip_longest
 from typing import Any, Final
@@ -252,11 +252,20 @@ class Fetched:
 
 
 def _many(columns: RecordColumns, topic: str, partition: int) -> list[Record]:
-    texts = (columns.payload, columns.key, columns.producer_id)
-    numbers = (columns.sequence, columns.epoch)
-    rows = (column.values() for column in texts), (column.tolist() for column in numbers)
-    place = repeat(topic), repeat(partition), columns.offset.tolist()
-    return list(map(Record, *place, *rows[0], *rows[1]))
+    # Usually all records of a page have the same producer and epoch, and often no key.
+    producer, epoch = columns.producer_id.at(0), int(columns.epoch[0])
+    one_producer = columns.producer_id.equals(producer).all()
+    fields: list[Iterable[Any]] = [
+        repeat(topic),
+        repeat(partition),
+        columns.offset.tolist(),
+        columns.payload.values(),
+        repeat(b"") if columns.key.all_empty else columns.key.values(),
+        repeat(producer) if one_producer else columns.producer_id.values(),
+        columns.sequence.tolist(),
+        repeat(epoch) if (columns.epoch == epoch).all() else columns.epoch.tolist(),
+    ]
+    return list(map(Record, *fields))
 
 
 def _plain(columns: RecordColumns) -> bool:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Literal, NamedTuple, Self
@@ -135,7 +135,7 @@ class Consumer:
         self._readings: dict[int, Reading] = {}
         self._fetchers: dict[int, asyncio.Task[None]] = {}
         #: For the classes that wrap this one; see :meth:`ready`.
-        self.cursor = Cursor()
+        self.cursor = Cursor(self.ready)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._news = asyncio.Event()
         self._fetcher = Fetcher(
@@ -367,14 +367,14 @@ class Consumer:
 
     # -- records ---------------------------------------------------------------------------
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncIterator[Record]:
+        return self.cursor
 
     # These methods note their caller before they return a coroutine, because asyncio.wait_for()
     # and asyncio.wait() may run the coroutine in a task of its own.
 
     def __anext__(self) -> Coroutine[Any, Any, Record]:
-        return self._next(asyncio.current_task(self._loop))
+        return self.cursor.next(self.caller())
 
     def get(self, timeout: float | None = None) -> Coroutine[Any, Any, Record]:
         """Return the next record.
@@ -400,12 +400,6 @@ class Consumer:
     def caller(self) -> object:
         """Return the task that is asking for records."""
         return None if self._loop is None else asyncio.current_task(self._loop)
-
-    async def _next(self, reader: object) -> Record:
-        while (record := self.cursor.take(reader)) is None:
-            if not await self.ready():
-                raise StopAsyncIteration
-        return record
 
     async def _get(self, reader: object, timeout: float | None) -> Record:
         while (record := self.cursor.take(reader)) is None:

@@ -13,23 +13,32 @@ loop.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice
 from operator import length_hint
+from types import CoroutineType
+from typing import Any, Self
 
 from cursus.client.batches import Record
 from cursus.client.subscription import Reading
 
 
 class Cursor:
-    """Hands out the records of one page after another. ``reading`` has the current page."""
+    """Hands out the records of one page after another. ``reading`` has the current page.
 
-    __slots__ = ("_in_hand", "_reader", "reading")
+    ``ready`` waits for the next page, and returns False at the end.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("_in_hand", "_looping", "_reader", "_ready", "reading")
+
+    def __init__(self, ready: Callable[[], Awaitable[bool]]) -> None:
         self.reading: Reading | None = None
+        self._ready = ready
         self._in_hand: Reading | None = None
         self._reader: object = None
+        #: The coroutine of the reader, while ``async for`` is the only way of reading.
+        self._looping: CoroutineType[Any, Any, Any] | None = None
 
     @property
     def has_records(self) -> bool:
@@ -41,6 +50,31 @@ class Cursor:
         """Does the reader have records in hand?"""
         return self._in_hand is not None
 
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Record:
+        # The same reader goes on in the same page. Calling take() and current_task() for each
+        # record would make the loop a fifth slower.
+        reading, looping = self._in_hand, self._looping
+        if reading is self.reading and reading and looping and looping.cr_running:
+            for found in reading.rest:
+                reading.processed = reading.position
+                reading.position = found.offset + 1
+                return found
+        task = asyncio.current_task()
+        record = await self.next(task)
+        if task is not None and isinstance(coroutine := task.get_coro(), CoroutineType):
+            self._looping = coroutine
+        return record
+
+    async def next(self, reader: object) -> Record:
+        """Wait for the next record and take it. Raises ``StopAsyncIteration`` at the end."""
+        while (record := self.take(reader)) is None:
+            if not await self._ready():
+                raise StopAsyncIteration
+        return record
+
     def take(self, reader: object) -> Record | None:
         """Finish the records in hand, and return the next record if the page has one."""
         # This method runs for every record, so it repeats finish() instead of calling it.
@@ -51,7 +85,7 @@ class Cursor:
         if reading is not None:
             for record in reading.rest:
                 self._in_hand = reading
-                self._reader = reader
+                self._reader, self._looping = reader, None
                 reading.position = record.offset + 1
                 return record
         self._in_hand = None
@@ -66,7 +100,7 @@ class Cursor:
         rest = reading.rest
         records = list(rest if most is None or most >= length_hint(rest) else islice(rest, most))
         if records:
-            self._in_hand, self._reader = reading, reader
+            self._in_hand, self._reader, self._looping = reading, reader, None
             reading.position = records[-1].offset + 1
         return records
 

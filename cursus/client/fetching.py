@@ -238,7 +238,9 @@ class Fetcher:
         self._connections += 1
         try:
             while not reading.at_end:
-                await self._fetch_page(source, reading)
+                # Keep the page until the next one is there. Otherwise malloc returns its memory to
+                # the system in between, and the page faults make reading much slower.
+                _kept = await self._fetch_page(source, reading)
                 if not reading.at_end:
                     await reading.wait_for_room(_PAGES)
         finally:
@@ -261,7 +263,7 @@ class Fetcher:
         """Close the shared connection. End the calls of :meth:`fetch` first."""
         await self._turns.close()
 
-    async def _fetch_page(self, source: Source, reading: Reading) -> None:
+    async def _fetch_page(self, source: Source, reading: Reading) -> Fetched | None:
         offset = reading.fetched
         try:
             found, seen = await self._page(source, reading, offset)
@@ -273,7 +275,7 @@ class Fetcher:
             else:
                 self._reset_to(reading, error)
                 self._told()
-            return
+            return None
         except BrokerFailed:  # the broker has no error code for a log that is gone
             await self.continuity.check_topic()
             await self.continuity.check_end(reading)
@@ -284,6 +286,7 @@ class Fetcher:
                 reading.add(found)
             reading.see(seen)
             self._told()
+        return found
 
     async def _page(
         self, source: Source, reading: Reading, offset: int

@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 import threading
-from itertools import islice
+from itertools import groupby, islice
 
 import pytest
 from server.running import RunningBroker
@@ -90,6 +90,28 @@ def test_the_official_asyncio_consumer_is_closed_during_a_record(broker, ten, fa
 
     run(main())
     assert state(ten) == (committed, 0)
+
+
+def test_a_loop_that_another_task_continues_has_a_new_reader(broker, ten):
+    async def main():
+        async with Client(broker.address_text) as client, Consumer(client, "t", group="g") as c:
+            records = aiter(c)
+            assert [(await anext(records)).offset for _ in range(2)] == [0, 1]
+            assert (await asyncio.create_task(anext(records))).offset == 2
+
+    run(main())
+    assert state(ten) == (2, 0)
+
+
+def test_the_records_of_a_page_keep_their_own_producers(ten):
+    for count in (20, 1):
+        with sync.Producer(ten) as producer:
+            for _ in range(count):
+                producer.put("t", "x", key="k" * (count == 1))
+    with sync.Consumer(ten, "t") as consumer:
+        records = consumer.get_many(30)
+    assert [len(list(run)) for _, run in groupby(r.producer_id for r in records)] == [10, 20, 1]
+    assert [record.key for record in records] == [b""] * 30 + [b"k"]
 
 
 def test_a_close_at_exit_does_not_commit_the_record_that_ended_the_program(broker, ten):

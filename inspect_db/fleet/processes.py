@@ -22,13 +22,10 @@ from queue import SimpleQueue
 from typing import Final
 
 from cursus.evidence.collector import collect_rarely
+from inspect_db import children
 from inspect_db.compat import copies
 from inspect_db.fleet.board import Line, Task, examine, unreadable
 
-_PROGRAM: Final = (
-    "import ast, sys; sys.path[:] = ast.literal_eval(sys.argv[1]); "
-    "from inspect_db.fleet.processes import serve; serve()"
-)
 #: Seconds that a child has to remove its temporary files.
 _GRACE: Final = 5
 
@@ -96,7 +93,7 @@ def _child() -> Child:
             _end(child)
         return child
     return subprocess.Popen(
-        [sys.executable, "-c", _PROGRAM, repr(sys.path)],
+        children.command(__name__, "serve"),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},

@@ -13,7 +13,6 @@ import os
 import pickle
 import selectors
 import subprocess
-import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -23,6 +22,7 @@ import apsw
 
 from cursus.evidence.walk import LogDirectoryError
 from cursus.formats.display import safe_text
+from inspect_db import children
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildError, BuildOptions
 from inspect_db.load.records import RecordHeaders
@@ -36,10 +36,6 @@ SHARED_FROM: Final = 64 << 20
 #: does not have to wait for the next segment.
 _AHEAD: Final = 8 << 20
 _AHEAD_ITEMS: Final = 32
-_PROGRAM: Final = (
-    "import ast, sys; sys.path[:] = ast.literal_eval(sys.argv[1]); "
-    "from inspect_db.load.worker import main; main()"
-)
 
 
 def processes(options: BuildOptions, items: Sequence[Item]) -> int:
@@ -99,7 +95,7 @@ class _Process:
 
     def __init__(self, setup: Setup) -> None:
         self.child = subprocess.Popen(
-            [sys.executable, "-c", _PROGRAM, repr(sys.path), str(os.getpid())],
+            [*children.command("inspect_db.load.worker", "main"), str(os.getpid())],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             process_group=0,  # only the main process receives Ctrl-C

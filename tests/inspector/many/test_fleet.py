@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import socket
+import sys
 import threading
 from contextlib import closing
 
@@ -168,3 +169,17 @@ def test_an_empty_old_or_used_source_is_not_healthy(tmp_path):
     with (log / layout.LOG_DIR_LOCK).open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert line("log") == ("unconfirmed", "a broker was using it")
+
+
+@pytest.mark.parametrize("words", [["fleet", "verdict"], ["build", "--jobs", "2", "-o", "a.db"]])
+def test_no_child_imports_from_the_current_folder(words, tmp_path, capsys, monkeypatch):
+    log_dir = help_.log_dir("small-healthy")
+    said(capsys, *(words[:2] if words[0] == "fleet" else ["verdict"]), log_dir)  # our own imports
+    for name in ("ast", "types", "selectors", "msgspec", "inspect_db", "sitecustomize"):
+        (tmp_path / f"{name}.py").write_text("open('RAN', 'w').close()\n")
+    monkeypatch.chdir(tmp_path)
+    # A notebook or `python -m` searches the current folder.
+    monkeypatch.setattr(sys, "path", ["", str(tmp_path), *sys.path])
+    code, _, err = said(capsys, *words, log_dir)
+    assert code == 0, err
+    assert not (tmp_path / "RAN").exists()

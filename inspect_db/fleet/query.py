@@ -40,7 +40,7 @@ class Answer:
 def answered(folder: str, sql: str) -> Iterator[Answer]:
     """Run ``sql``. The rows can be read until the block ends. Raises :class:`Failure`."""
     folder = os.path.realpath(folder)
-    with published(folder) as tables, private_folder() as spill:
+    with published(folder) as tables, private_folder() as spill, _readable(folder) as folder:
         config: dict[str, Any] = {
             "autoinstall_known_extensions": False,
             "autoload_known_extensions": False,
@@ -50,7 +50,7 @@ def answered(folder: str, sql: str) -> Iterator[Answer]:
         words = set(re.findall(r"\w+", sql.lower()))
         named = [table for table in tables if table in words]
         try:
-            (folder + sql).encode()
+            (spill + sql).encode()
             with closing(duckdb.connect(config=config)) as connection:
                 connection.execute("set enable_progress_bar = false; set timezone = 'UTC'")
                 connection.execute("set allowed_directories = ?", [[folder, glob.escape(folder)]])
@@ -66,15 +66,43 @@ def answered(folder: str, sql: str) -> Iterator[Answer]:
                 relation = _relation(connection, sql)
                 yield Answer(relation.columns, _rows(relation), notes)
         except UnicodeEncodeError:
-            raise Failure("DuckDB needs the folder's path and the query in UTF-8") from None
+            raise Failure("DuckDB needs the query and the path of TMPDIR in UTF-8") from None
         except duckdb.Error as error:
             raise Failure(" ".join(str(error).partition("\n\nLINE")[0].split())) from None
 
 
+@contextmanager
+def _readable(folder: str) -> Iterator[str]:
+    """A path to ``folder`` that DuckDB can use in a pattern, where it splits at backslashes."""
+    if not re.search(r"[\\\udc80-\udcff]", folder):
+        yield folder
+        return
+    with private_folder() as above:
+        link = os.path.join(above, "exports")
+        os.symlink(folder, link)
+        yield link
+
+
 def _relation(connection: duckdb.DuckDBPyConnection, sql: str) -> duckdb.DuckDBPyRelation:
-    if [item.type for item in connection.extract_statements(sql)] != [duckdb.StatementType.SELECT]:
+    if not _is_query(connection, sql):
         raise Failure("--sql must be one query, such as select or describe; exports are read-only")
     return connection.sql(sql)
+
+
+def _is_query(connection: duckdb.DuckDBPyConnection, sql: str) -> bool:
+    kinds = [item.type for item in connection.extract_statements(sql)]
+    if kinds != [duckdb.StatementType.MULTI]:
+        return kinds == [duckdb.StatementType.SELECT]
+    # Every statement with PIVOT has this type, even COPY. Only a query is also a valid subquery.
+    text = bytearray(sql.encode())
+    for at, kind in duckdb.tokenize(sql):
+        if kind == duckdb.token_type.operator and text[at] == ord(";"):
+            text[at] = ord(" ")
+    try:
+        connection.extract_statements(f"from ({text.decode()}\n)")
+    except duckdb.ParserException:
+        return False
+    return True
 
 
 def _rows(relation: duckdb.DuckDBPyRelation) -> Iterator[list[Any]]:

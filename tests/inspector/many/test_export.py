@@ -166,6 +166,14 @@ def test_only_a_folder_of_exports_is_written(tmp_path, capsys):
     assert sorted(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.parametrize("name", ["CORP\\anna", "a[1]*?{b,c}'", "a\\[b]", "caf\udce9"])
+def test_a_folder_can_have_any_name_and_a_query_can_pivot(name, tmp_path, capsys):
+    said(capsys, "export", help_.built(HEALTHY), "-o", tmp_path / "exports")
+    folder = (tmp_path / "exports").rename(tmp_path / name)
+    sql = "pivot (select verdict, 'é;' as a from build) on verdict using count(*); -- ;"
+    assert asked(capsys, folder, sql) == [("é;", 1)]
+
+
 def test_a_query_only_reads_the_exports(tmp_path, capsys):
     folder = tmp_path / "exports"
     said(capsys, "export", help_.built(HEALTHY), "-o", folder)
@@ -173,6 +181,9 @@ def test_a_query_only_reads_the_exports(tmp_path, capsys):
     for sql, reason in (
         (f"copy build to '{folder}/a.csv'", "must be one query"),
         ("select 1; select 2", "must be one query"),
+        (f"copy (pivot topics on state) to '{folder}/a.csv'", "must be one query"),
+        ("create table t as pivot topics on state", "must be one query"),
+        ("pivot topics on state; drop view topics", "must be one query"),
         (f"from '{tmp_path}/other.csv'", "disabled by configuration"),
         ("select nothing from build", "nothing"),
     ):

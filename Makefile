@@ -42,8 +42,9 @@ quick: setup
 	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m 'not slow'
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
-# Chromium walks through the pages, and promtool checks the alert rules. Without them, `make test`
-# skips these tests and says so. Only promtool is taken from its package, which would start a server.
+# Chromium walks through the pages, nginx is their proxy, and promtool checks the alert rules. Without
+# them, `make test` skips these tests and says so. Only the programs of nginx and promtool are taken
+# from their packages, which would start servers.
 test-deps:
 	@{ command -v strace && command -v chromium; } >/dev/null || { apt-get -qq update && \
 		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
@@ -51,6 +52,9 @@ test-deps:
 	@command -v promtool >/dev/null || { work=$$(mktemp -d) && cd $$work && apt-get -qq update && \
 		apt-get -qq -o APT::Sandbox::User=root download prometheus && dpkg-deb -x *.deb . && \
 		install usr/bin/promtool /usr/local/bin && rm -r $$work; }
+	@command -v nginx >/dev/null || { work=$$(mktemp -d) && cd $$work && apt-get -qq update && \
+		apt-get -qq -o APT::Sandbox::User=root download nginx && dpkg-deb -x *.deb . && \
+		install usr/sbin/nginx /usr/local/bin && rm -r $$work; }
 
 lint: setup
 	@$(BIN)/ruff check .

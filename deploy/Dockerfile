@@ -7,6 +7,7 @@ WORKDIR /source
 COPY pyproject.toml constraints.txt README.md LICENSE ./
 COPY cursus ./cursus
 COPY inspect_db ./inspect_db
+COPY pytest_cursus.py ./
 RUN python -m venv /opt/cursus \
     && /opt/cursus/bin/pip install --no-cache-dir --constraint constraints.txt .
 

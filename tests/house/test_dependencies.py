@@ -15,8 +15,6 @@ ROOT = Path(__file__).resolve().parents[2]
 IMPORTED_AS = {"pyyaml": "yaml", "backports.zstd": "backports"}
 #: Datasette brings these; only its plugin uses them.
 OF_DATASETTE = {"jinja2", "markupsafe"}
-#: Only pytest itself loads the pytest plugin.
-OF_PYTEST = {"pytest"}
 #: Part of Python from 3.14.
 OF_LATER_PYTHON = {"compression"}
 
@@ -40,8 +38,8 @@ def imported() -> set[str]:
             elif isinstance(node, ast.ImportFrom) and node.module:
                 found.add(node.module)
     names = {name.partition(".")[0] for name in found}
-    return names - set(sys.stdlib_module_names) - {"cursus", "inspect_db"}
+    return names - set(sys.stdlib_module_names) - {"cursus", "inspect_db", "pytest_cursus"}
 
 
 def test_what_is_imported_is_declared_and_the_other_way_round() -> None:
-    assert imported() - OF_DATASETTE - OF_PYTEST - OF_LATER_PYTHON == declared()
+    assert imported() - OF_DATASETTE - OF_LATER_PYTHON == declared()

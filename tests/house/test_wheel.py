@@ -62,7 +62,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     source = folder / "source"
     source.mkdir()
     # A copy: building leaves folders beside the sources.
-    for name in ("pyproject.toml", "README.md", "LICENSE", "cursus", "inspect_db"):
+    code = ("cursus", "inspect_db", "pytest_cursus.py")
+    for name in ("pyproject.toml", "README.md", "LICENSE", *code):
         subprocess.run(["cp", "-r", str(ROOT / name), str(source)], check=True)
     build = f"from setuptools import build_meta; build_meta.build_wheel({str(folder)!r})"
     command = [sys.executable, "-c", build]
@@ -112,7 +113,9 @@ def test_types_of_the_wheel_accept_good_calls_and_refuse_wrong_ones(
     wheel: Path, tmp_path: Path
 ) -> None:
     with zipfile.ZipFile(wheel) as packed:
-        assert {"cursus/py.typed", "inspect_db/py.typed"} <= set(packed.namelist())
+        assert {"cursus/py.typed", "inspect_db/py.typed", "pytest_cursus.py"} <= set(
+            packed.namelist()
+        )
         packed.extractall(tmp_path / "wheel")
     assert len(typed_examples.ASYNC_EXAMPLES + typed_examples.SYNC_EXAMPLES) >= 40
     modules = ["good.py", "wrong.py"]

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
 
 import pytest
 from support.fixture_cases import ROOT
@@ -106,7 +107,7 @@ def test_cases_are_found_at_any_depth_but_not_in_a_log_directory(case, tmp_path,
     assert run(["fixture", "check", str(case.parent), "--json"]) == 1
     found = json.loads(capsys.readouterr().out)["cases"]
     assert [(item["name"], item["passed"]) for item in found] == [(NAME, True), ("team/b", False)]
-    done = pytest_in(tmp_path, "--cursus-cases", "cases")
+    done = pytest_in(tmp_path, "--cursus-cases", "cases", plugin="inspect_db.pytest_plugin")
     assert "1 failed, 1 passed" in done.stdout
     assert "FAILED cases/team::b" in done.stdout
 
@@ -116,9 +117,12 @@ def test_a_directory_without_cases_does_not_pass(tmp_path, capsys):
     assert "has no case.json" in capsys.readouterr().err
 
 
-def pytest_in(project, *words):
-    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "inspect_db.pytest_plugin", *words]
+def pytest_in(project, *words, plugin="pytest_cursus"):
+    environment = os.environ | {
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTHONPATH": str(ROOT.parent),
+    }
+    command = [sys.executable, "-m", "pytest", "-p", plugin, *words]
     return subprocess.run(
         command, cwd=project, env=environment, capture_output=True, text=True, check=False
     )
@@ -146,7 +150,19 @@ def test_pytest_runs_each_case_and_lends_copies(case, tmp_path):
 def test_the_unused_plugin_imports_nothing_heavy(tmp_path):
     (tmp_path / "test_own.py").write_text(
         "import sys\ndef test_light():\n"
-        "    assert 'inspect_db.pytest_plugin' in sys.modules\n"
-        "    assert not {'cursus', 'numpy', 'apsw', 'msgspec', 'click'} & {*sys.modules}\n"
+        "    assert 'pytest_cursus' in sys.modules\n"
+        "    assert not {'cursus', 'inspect_db', 'numpy', 'apsw', 'click'} & {*sys.modules}\n"
     )
     assert pytest_in(tmp_path).returncode == 0
+
+
+def test_a_project_keeps_its_own_module_of_our_name(case, tmp_path):
+    points = tomllib.loads((ROOT.parent / "pyproject.toml").read_text())["project"]["entry-points"]
+    (plugin,) = points["pytest11"].values()
+    (tmp_path / "inspect_db.py").write_text("TABLES = 7\n")
+    (tmp_path / "test_own.py").write_text(
+        "import inspect_db\ndef test_own():\n    assert inspect_db.TABLES == 7\n"
+    )
+    assert "1 passed" in pytest_in(tmp_path, plugin=plugin).stdout
+    done = pytest_in(tmp_path, "--cursus-cases", "cases", plugin=plugin)
+    assert "inspect_db.py hides it; rename this file" in done.stderr

@@ -35,7 +35,7 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
-_OPENERS: Final[dict[str, Callable[[IO[bytes]], Any]]] = {
+OPENERS: Final[dict[str, Callable[[IO[bytes]], Any]]] = {
     "tar": lambda file: file,
     "gz": gzip.open,
     "bz2": bz2.open,
@@ -43,7 +43,7 @@ _OPENERS: Final[dict[str, Callable[[IO[bytes]], Any]]] = {
     "zst": zstd.open,
 }
 #: The libraries report damage in many ways. gzip and bz2 also raise ``OSError``.
-_DAMAGE: Final = (
+DAMAGE: Final = (
     *(tarfile.TarError, zipfile.BadZipFile, zlib.error, lzma.LZMAError, zstd.ZstdError),
     *(struct.error, ValueError, IndexError, ArithmeticError, RecursionError, NotImplementedError),
 )
@@ -73,14 +73,14 @@ def unpack(path: str, name: str, form: str, root: str) -> set[str]:
                 return unpacking.unpack(_zip_members(archive), root)
         with (
             open(path, "rb", opener=open_untouched) as file,
-            closing(_OPENERS[form](file)) as stream,
+            closing(OPENERS[form](file)) as stream,
         ):
             return unpacking.unpack(_tar_members(_TarStream(stream)), root)
     except Refused as error:
         reason = str(error)
     except EOFError:
         reason = _CUT_OFF
-    except _DAMAGE as error:
+    except DAMAGE as error:
         reason = f"is damaged or incomplete ({error}). {_AGAIN}"
     except OSError as error:  # its file name would show the private folder
         if error.errno is None:

@@ -1,0 +1,17 @@
+"""Read all findings together: what happened, what it costs, and the way out.
+
+The startup check judges each file. This layer only reads its result, and changes nothing in it. It
+reads files again only if records may be lost. docs/recovery-contract.md has the rules of evidence.
+
+::
+
+    result     the three answers, as values
+    causes     what happened: one rule for each kind of finding
+    renames    files under a wrong name, and the directory as it would be without the renames
+    history    what the older frames of the journal prove
+    losses     what one partition has lost
+    impact     the figures for partitions, groups and aggregates
+    way_out    the commands
+    assess     chooses the route, and joins the answers
+    text       the answers for people
+"""

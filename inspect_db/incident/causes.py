@@ -1,0 +1,189 @@
+"""Name what happened. Each kind of incident has the findings that are evidence for it.
+
+Two files that disagree are from different times only if nothing else explains it. A damaged or
+shortened log also disagrees with its checkpoints, its groups and the journal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from cursus import layout
+from cursus.findings import Finding
+from cursus.formats.terminal import counted
+from cursus.replay import release
+from cursus.replay.limited import listed
+from cursus.replay.plan import Plan
+from cursus.replay.verdict_text import signs_of_loss
+from inspect_db.incident.result import Incident, Kind
+
+#: A file ends inside a write. That is a crash, unless another file shows that it was longer.
+_TORN: Final = frozenset(
+    {
+        "internal_metadata_tail_truncated",
+        "journal_frame_truncated",
+        "snapshot_record_torn",
+        "torn_record_body",
+        "torn_record_length",
+    }
+)
+_CODES: Final[Mapping[Kind, str]] = {
+    "crash": """compaction_temp_leftover hwm_checkpoint_behind_log stale_temporary_file
+        truncation_resumable txn_recovery_pending""",
+    "damaged_bytes": """compaction_marker_invalid corrupt_non_tail hwm_checkpoint_invalid
+        invalid_json journal_corrupt_non_tail journal_frame_checksum_mismatch
+        journal_frame_length_invalid lifecycle_marker_invalid manifest_json_invalid
+        manifest_trailing_content producer_checkpoint_invalid record_checksum_mismatch
+        record_epoch_out_of_range record_field_truncated record_key_mismatch record_length_corrupt
+        record_length_invalid record_partition_out_of_range record_trailing_bytes
+        snapshot_file_damaged stream_keys_hash_mismatch unsupported_record_format""",
+    "missing": """declared_topic_partition_missing declared_topic_storage_missing
+        hwm_checkpoint_ahead_of_log index_without_log internal_metadata_tail_lost
+        journal_missing_with_markers lifecycle_reset_pending log_head_missing
+        manifest_missing_with_persisted_topics partition_log_missing segment_ends_early
+        segment_offsets_gap""",
+    "different_times": """aggregate_snapshot_ahead_of_log committed_offset_behind_journal
+        committed_offset_out_of_range committed_transaction_missing_in_log lifecycle_marker_ahead
+        producer_checkpoint_ahead_of_log segment_offsets_overlap transactional_id_epoch_behind_log
+        truncation_blocked_by_transaction txn_marker_decision_conflict""",
+    "orphan": "undeclared_persisted_topic",
+}
+_KINDS: Final = {code: kind for kind, codes in _CODES.items() for code in codes.split()}
+#: The part that looks too old, if it is not the topic of the finding.
+_OLDER_PART: Final = {
+    "committed_offset_behind_journal": layout.INTERNAL_TOPIC,
+    "lifecycle_marker_ahead": layout.MANIFEST,
+    "transactional_id_epoch_behind_log": layout.JOURNAL,
+    "txn_marker_decision_conflict": layout.JOURNAL,
+}
+_OPENINGS: Final[Mapping[Kind, str]] = {
+    "damaged_bytes": "Bytes are damaged",
+    "missing": "Something is missing",
+    "different_times": "The parts are from different times, as after a mixed restore or in a copy "
+    "of a running broker",
+    "orphan": "A topic folder is left over",
+    "crash": "A broker was interrupted, by a crash or by a snapshot of its files",
+    "unknown": "The cause is unknown",
+}
+_GRAVE: Final = frozenset({"refuses", "unknown", "data_missing"})
+_QUOTED: Final = 200
+
+
+def weighty(plan: Plan) -> list[Finding]:
+    """The findings that stop a broker, or that can mean a loss."""
+    signs = set(map(id, signs_of_loss(plan.findings)))
+    return [
+        item
+        for item in plan.findings
+        if item.effect in _GRAVE or item.effect == "repairs" or id(item) in signs
+    ]
+
+
+def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
+    """The findings that show each kind of incident."""
+    grave = weighty(plan)
+    known = set(map(id, grave))
+    found: dict[Kind, list[Finding]] = {kind: [] for kind in _OPENINGS}
+    for item in plan.findings:
+        kind = _kind(item, plan)
+        harmless = kind == "damaged_bytes" or (kind == "crash" and not plan.in_use)
+        if id(item) in known or harmless:
+            found[kind].append(item)
+    broken = {_part(item) for item in (*found["damaged_bytes"], *found["missing"])}
+    found["different_times"] = [
+        item for item in found["different_times"] if not _is_explained(item, broken)
+    ]
+    if found["different_times"]:
+        found["crash"] = []  # the copy of a running broker has the same signs
+    named = any(found[kind] for kind in ("damaged_bytes", "missing", "different_times"))
+    # After a named incident, most other findings are its consequences.
+    found["unknown"] = [
+        item
+        for item in found["unknown"]
+        if item is plan.first_cause or not (named or (found["crash"] and item.effect not in _GRAVE))
+    ]
+    return {kind: items for kind, items in found.items() if items}
+
+
+def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[Incident]:
+    """Describe each kind of incident with its first finding."""
+    if plan.release.age != "current":
+        yield Incident("other_release", plan.release.notice)
+        return
+    for kind, items in found.items():
+        first = min(items, key=lambda item: (item.effect not in _GRAVE, item.severity == "info"))
+        where = first.path or "the log directory"
+        if first.position:
+            where += f" at byte {first.position}"
+        message = first.message.partition(". ")[0].rstrip(".")
+        message = message if len(message) <= _QUOTED else f"{message[:_QUOTED]}…"
+        more = f" ({counted(len(items) - 1, 'more sign')})" if len(items) > 1 else ""
+        yield Incident(kind, f"{_OPENINGS[kind]}. {where}: {message}{more}.")
+    if "different_times" not in found and (lost := unregistered(plan, found)):
+        text = f"{layout.INTERNAL_TOPIC} has no trace of {listed(lost)}"
+        yield Incident(
+            "different_times",
+            f"{_OPENINGS['different_times']}. {text}, although the journal has their commits.",
+        )
+
+
+def unregistered(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> list[str]:
+    """Groups that only the journal knows, although the consumer metadata shows no loss."""
+    if plan.in_use or any(_part(it) == layout.INTERNAL_TOPIC for it in _losses(found)):
+        return []
+    epochs = plan.consumers.highest_epochs
+    return sorted(
+        {
+            item.group
+            for state in plan.journal.transactions.values()
+            if state.state == "committed"
+            for item in state.offsets
+            if item.registration_epoch > epochs.get(item.group, 0)
+        }
+    )
+
+
+def _losses(found: Mapping[Kind, Sequence[Finding]]) -> Iterator[Finding]:
+    for kind in ("damaged_bytes", "missing", "unknown"):
+        yield from found.get(kind, ())
+
+
+def _part(item: Finding) -> str:
+    """The topic folder or the file at the top level."""
+    return item.path.partition("/")[0]
+
+
+def _kind(item: Finding, plan: Plan) -> Kind:
+    if release.is_of_format(item):
+        return "unknown"
+    if item.code in _TORN:
+        return "missing" if _was_longer(item, plan) else "crash"
+    if item.code == "declared_topic_partition_out_of_range":
+        # A broker creates the empty logs of new partitions before it declares them.
+        found = plan.partitions.get((_part(item), int(str(item.detail["partition"]))))
+        return "different_times" if found and found.log.next_offset else "crash"
+    if item.code in {"record_identity_mismatch", "record_offset_not_contiguous"}:
+        # A whole file of another partition is no damage, and compaction also skips offsets.
+        topic = plan.manifest.by_name.get(_part(item))
+        compacts = topic is None or "compact" in topic.policy.cleanup_policy
+        skips = compacts and item.code == "record_offset_not_contiguous"
+        return "damaged_bytes" if item.position and not skips else "unknown"
+    return _KINDS.get(item.code, "unknown")
+
+
+def _was_longer(item: Finding, plan: Plan) -> bool:
+    """Did a torn file once go on? A checkpoint and a marker follow only durable writes."""
+    if item.path == layout.JOURNAL:
+        return any(_OLDER_PART.get(other.code) == layout.JOURNAL for other in plan.findings)
+    for found in plan.partitions.values():
+        for scan in found.log.segments:
+            if scan.segment.path == item.path:
+                return not scan.segment.active or (found.hwm.written or 0) > scan.expected_next
+    return False
+
+
+def _is_explained(item: Finding, broken: set[str]) -> bool:
+    if item.code == "committed_transaction_missing_in_log":
+        return bool(broken - {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST})
+    return _OLDER_PART.get(item.code, item.detail.get("topic", _part(item))) in broken

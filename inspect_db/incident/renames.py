@@ -1,0 +1,333 @@
+"""Find files and folders under a wrong name, and show the directory without these renames.
+
+A name is only a hint. A log is recognised by the topic, partition and offset in its first record,
+and then the startup check reads all of it under its old name. Nothing replaces a file with content,
+and a segment that retention has removed never comes back.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from cursus import layout
+from cursus.evidence.entry_findings import findings_of_names
+from cursus.evidence.files import open_file
+from cursus.evidence.segment_scan import scan_segment
+from cursus.findings import Finding, FormatError
+from cursus.formats import record
+from cursus.formats.offset_index import Prefix
+from cursus.layout import FileKind
+from cursus.replay import startup
+from cursus.replay.interfaces import (
+    ByteSource,
+    Entry,
+    Evidence,
+    OpenSource,
+    SegmentRef,
+    SegmentScan,
+    Visit,
+)
+from cursus.replay.plan import Plan
+from cursus.replay.startup_config import StartupConfig
+from inspect_db.incident.causes import weighty
+
+#: The command that unpacks a file in place, by its ending.
+UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "zstd -qdf --rm"}
+#: A compressed log is not followed beyond this size.
+_LARGEST: Final = 4 << 30
+_CHUNK: Final = 1 << 20
+_REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
+_LOG_NAME: Final = re.compile(r"partition_[0-9]+_segment_[0-9]{20}\.log")
+_STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
+
+
+@dataclass(frozen=True, slots=True)
+class Rename:
+    """``found`` was once ``original``. Both are relative. ``packed`` is a key of ``UNPACK``."""
+
+    found: str
+    original: str
+    packed: str | None = None
+
+
+@contextmanager
+def undone(
+    evidence: Evidence, plan: Plan, config: StartupConfig | None = None
+) -> Iterator[tuple[Evidence, Plan, tuple[Rename, ...]]]:
+    """The directory and its plan without the renames, and the renames.
+
+    If no rename explains a finding, the result is the directory as it is. The plan can still refuse
+    for other reasons.
+    """
+    with ExitStack() as stack:
+        found = weighty(plan) if plan.release.age == "current" and not evidence.in_use else []
+        renames = _unique(_candidates(evidence, plan, found), evidence) if found else []
+        unpacked = {
+            it: path for it in renames if it.packed and (path := _unpack(evidence, it, stack))
+        }
+        renames = [item for item in renames if not item.packed or item in unpacked]
+        if renames:
+            view = _Undone(evidence, renames, unpacked)
+            after = startup.plan(view, config, plan.as_of)
+            if all(_is_confirmed(item, after) for item in renames):
+                yield view, after, tuple(renames)
+                return
+        yield evidence, plan, ()
+
+
+def _is_confirmed(rename: Rename, after: Plan) -> bool:
+    """Is the content at home under its old name? Damage in it does not speak against that."""
+    foreign = {"record_identity_mismatch", "segment_first_offset_mismatch"}
+    for item in weighty(after):
+        if item.code == "segment_offsets_overlap" and "/" in rename.original:
+            if os.path.dirname(item.path) == os.path.dirname(rename.original):
+                return False
+        elif f"{item.path}/".startswith(f"{rename.original}/"):
+            at_top = rename.original in {layout.MANIFEST, layout.JOURNAL}
+            if (at_top and item.effect == "refuses") or (
+                item.code in foreign and not item.position
+            ):
+                return False
+    return True
+
+
+# -- recognising ---------------------------------------------------------------------------
+
+
+def _candidates(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterator[Rename]:
+    troubled = {item.path.partition("/")[0] for item in found}
+    troubled |= {str(item.detail["topic"]) for item in found if "topic" in item.detail}
+    misnamed = {item.path for item in found if item.code == "segment_first_offset_mismatch"}
+    declared = plan.manifest.by_name
+    homeless = {name for name in declared if evidence.get(name) is None}
+    for entry in evidence.entries:
+        folder, _, name = entry.path.rpartition("/")
+        if entry.type == "directory" and homeless and entry.path not in declared:
+            litter = layout.is_litter(entry.path.partition("/")[0], directory=True)
+            if not litter and (topic := _topic_of(evidence, entry.path)) in homeless:
+                yield Rename(entry.path, str(topic))
+        elif entry.type != "file" or _REMOVED.search(name):
+            continue
+        elif entry.kind in _STRAY and not folder:
+            for original in (layout.MANIFEST, layout.JOURNAL):
+                if name.startswith(original) and original in troubled and entry.size:
+                    yield Rename(name, original, _packing(name))
+        elif (entry.kind in _STRAY and folder in troubled) or entry.path in misnamed:
+            yield from _log(evidence, entry, found)
+
+
+def _topic_of(evidence: Evidence, folder: str) -> str | None:
+    """The topic in the first readable record of the logs in a folder."""
+    for entry in evidence.children(folder):
+        is_log = entry.type == "file" and _LOG_NAME.fullmatch(os.path.basename(entry.path))
+        if is_log and (first := _first_record(evidence, entry.path)):
+            return os.fsdecode(first.topic)
+    return None
+
+
+def _log(evidence: Evidence, entry: Entry, found: Sequence[Finding]) -> Iterator[Rename]:
+    topic, _, name = entry.path.rpartition("/")
+    first = _first_record(evidence, entry.path)
+    if first is None or os.fsdecode(first.topic) != topic:
+        return
+    base = first.offset
+    if entry.kind is not FileKind.SEGMENT_LOG and (hint := _LOG_NAME.match(name)):
+        # Compaction can have removed the first records of the segment.
+        named = layout.classify((topic, hint[0]), directory=False)
+        if named.partition == first.partition:
+            base = min(base, named.base or 0)
+    log, index = (
+        layout.topic_file(topic, make(first.partition, base))
+        for make in (layout.segment_log, layout.segment_index)
+    )
+    if log == entry.path or not _is_missed(evidence, topic, first.partition, base, found):
+        return
+    yield Rename(entry.path, log, _packing(name))
+    own = entry.path.removesuffix(".log") + ".index"
+    if entry.path.endswith(".log") and evidence.get(own) is not None:
+        yield Rename(own, index)
+
+
+def _is_missed(
+    evidence: Evidence, topic: str, partition: int, base: int, found: Sequence[Finding]
+) -> bool:
+    """Before the first segment, a file can also be a spare copy of one that has expired since."""
+    files = [item for item in evidence.children(topic) if item.partition == partition]
+    if any(item.kind is FileKind.DELETED_LOG and item.base == base for item in files):
+        return False
+    bases = [
+        it.base or 0 for it in files if it.kind in {FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX}
+    ]
+    never_expires = any(
+        item.code in {"log_head_missing", "segment_first_offset_mismatch"}
+        and item.path.partition("/")[0] == topic
+        for item in found
+    )
+    return never_expires or base >= min(bases, default=0)
+
+
+def _unique(candidates: Iterable[Rename], evidence: Evidence) -> list[Rename]:
+    """Keep the renames that have no rival, and that overwrite nothing."""
+    found = list(candidates)
+    rivals = Counter(item.original for item in found)
+    found = [item for item in found if rivals[item.original] == 1]
+    while True:
+        leaving = {item.found for item in found}
+        free = [item for item in found if _has_room(evidence, item, leaving)]
+        if len(free) == len(found):
+            return free
+        found = free
+
+
+def _has_room(evidence: Evidence, rename: Rename, leaving: set[str]) -> bool:
+    paths = {rename.original, os.path.splitext(rename.found)[0]} if rename.packed else None
+    there = map(evidence.get, paths or {rename.original} - leaving)
+    return all(item is None or (item.type == "file" and not item.size) for item in there)
+
+
+def _packing(name: str) -> str | None:
+    ending = name.rpartition(".")[2]
+    return ending if ending in UNPACK else None
+
+
+class _Stream(io.RawIOBase):
+    def __init__(self, source: ByteSource) -> None:
+        self._source, self._position = source, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        count = self._source.pread_into(memoryview(buffer), self._position)
+        self._position += count
+        return count
+
+
+@contextmanager
+def _content(evidence: Evidence, path: str) -> Iterator[io.BufferedIOBase]:
+    """The unpacked bytes of a file. Raises ``OSError``, also for damage."""
+    from inspect_db.sources import archives
+
+    with evidence.open(path) as source:
+        stream = io.BufferedReader(_Stream(source))
+        try:
+            packed = _packing(path)
+            yield archives.OPENERS[packed](stream) if packed else stream
+        except (EOFError, *archives.DAMAGE) as error:
+            raise OSError(str(error)) from None
+
+
+def _first_record(evidence: Evidence, path: str) -> record.Record | None:
+    with suppress(OSError, FormatError), _content(evidence, path) as stream:
+        head = stream.read(8)
+        length = int.from_bytes(head[:4], "big")
+        if head[4:] == record.MAGIC and 4 <= length <= record.MAX_RECORD_BYTES:
+            return record.decode(head[4:] + stream.read(length - 4))
+    return None
+
+
+def _unpack(evidence: Evidence, rename: Rename, stack: ExitStack) -> str | None:
+    """Unpack a file into a private folder. The result is ``None`` if that fails."""
+    from inspect_db.sources.unpacking import private_folder
+
+    with suppress(OSError), _content(evidence, rename.found) as stream:
+        path = os.path.join(stack.enter_context(private_folder()), "unpacked")
+        with open(path, "xb") as file:
+            while file.tell() <= _LARGEST and (data := stream.read(_CHUNK)):
+                file.write(data)
+            return path if file.tell() <= _LARGEST else None
+    return None
+
+
+# -- the directory as it would be ------------------------------------------------------------
+
+
+class _Undone:
+    """Implements ``Evidence``."""
+
+    def __init__(
+        self, evidence: Evidence, renames: Sequence[Rename], unpacked: Mapping[Rename, str]
+    ) -> None:
+        self._real = evidence
+        self.log_dir, self.in_use = evidence.log_dir, evidence.in_use
+        self._unpacked = {item.original: path for item, path in unpacked.items()}
+        self._sources: dict[str, str] = {}
+        originals = {item.found: item.original for item in renames}
+        kept, moved = {}, {}
+        for entry in evidence.entries:
+            top = entry.path
+            while top and top not in originals:
+                top = os.path.dirname(top)
+            if not top:
+                kept[entry.path] = entry
+                continue
+            path = originals[top] + entry.path[len(top) :]
+            self._sources[path] = entry.path
+            moved[path] = self._entry(entry, path)
+        self._entries = dict(sorted((kept | moved).items(), key=lambda it: os.fsencode(it[0])))
+        self.entries = list(self._entries.values())
+        self._children: dict[str, list[Entry]] = {}
+        for entry in self.entries:
+            self._children.setdefault(os.path.dirname(entry.path), []).append(entry)
+        self.walk_findings = [
+            *(item for item in evidence.walk_findings if item.code == "file_unreadable"),
+            *findings_of_names(self._entries, self.in_use),
+        ]
+
+    def _entry(self, entry: Entry, path: str) -> Entry:
+        name = layout.classify(tuple(path.split("/")), directory=entry.type == "directory")
+        return replace(
+            entry,
+            path=path,
+            size=os.path.getsize(self._unpacked[path]) if path in self._unpacked else entry.size,
+            kind=name.kind,
+            topic=name.topic,
+            partition=name.partition,
+            base=name.base,
+            number=name.number,
+        )
+
+    def get(self, path: str) -> Entry | None:
+        return self._entries.get(path)
+
+    def children(self, directory: str) -> Sequence[Entry]:
+        return self._children.get(directory, [])
+
+    def open(self, path: str) -> OpenSource:
+        if path in self._unpacked:
+            return open_file(self._unpacked[path])
+        return self._real.open(self._sources.get(path, path))
+
+    def read(self, path: str, limit: int) -> bytes:
+        if path not in self._unpacked:
+            return self._real.read(self._sources.get(path, path), limit)
+        with self.open(path) as source:
+            return source.pread(min(limit + 1, source.size), 0)
+
+    def prefetch(self, segments: Iterable[Entry]) -> None:
+        self._real.prefetch([item for item in segments if item.path not in self._sources])
+
+    def scan(
+        self,
+        segment: SegmentRef,
+        visit: Visit | None = None,
+        index: Prefix | None = None,
+        *,
+        resume_from: SegmentScan | None = None,
+    ) -> SegmentScan:
+        if segment.path not in self._sources:
+            return self._real.scan(segment, visit, index, resume_from=resume_from)
+        try:
+            source = self.open(segment.path)
+        except OSError:  # the real directory reports why
+            real = replace(segment, path=self._sources[segment.path])
+            return replace(self._real.scan(real), segment=segment)
+        with source:
+            return scan_segment(source, segment, visit, index, resume_from=resume_from)

@@ -1,0 +1,71 @@
+"""The incident, the impact and the way out. JSON and the database have the same members."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+Kind = Literal[
+    "crash",
+    "other_release",
+    "damaged_bytes",
+    "renamed",
+    "missing",
+    "different_times",
+    "orphan",
+    "unknown",
+]
+Measure = Literal[
+    "destroyed",
+    "left_out",
+    "recoverable",
+    "possibly_missing",
+    "read_again",
+    "never_read",
+    "missing_versions",
+]
+Precision = Literal["exact", "at_least", "at_most", "unknown"]
+
+
+class Incident(msgspec.Struct, frozen=True):
+    """One thing that happened. ``text`` is a sentence with the evidence."""
+
+    kind: Kind
+    text: str
+
+
+class Impact(msgspec.Struct, frozen=True, kw_only=True):
+    """One figure, as it will be after the way out. Markers are not records.
+
+    Without a ``topic``, the figure is about the whole directory. A figure of groups without a
+    ``group`` is about every group.
+    """
+
+    topic: str | None = None
+    partition: int | None = None
+    group: str | None = None
+    aggregate: str | None = None
+    measure: Measure
+    records: int | None
+    precision: Precision
+
+
+class Step(msgspec.Struct, frozen=True):
+    """One step of the way out. ``command`` is one line for a POSIX shell.
+
+    ``owner`` marks the step that moves groups, and ``without`` says what happens if it is skipped.
+    """
+
+    text: str
+    command: str | None = None
+    owner: bool = False
+    without: str | None = None
+
+
+class Assessment(msgspec.Struct, frozen=True):
+    """All three are empty if nothing has happened."""
+
+    incidents: tuple[Incident, ...] = ()
+    impact: tuple[Impact, ...] = ()
+    way_out: tuple[Step, ...] = ()

@@ -35,6 +35,7 @@ GROUPS: Final = (
     "client",
     "transactions",
     "verdict",
+    "older",
     "history",
     "cases",
     "peer",

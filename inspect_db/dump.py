@@ -7,7 +7,8 @@ only for reading.
 
 Each line of ``--jsonl`` is an object with ``position``, ``length``, ``type``, ``reachable``, and
 the fields of that type. Bytes that are not UTF-8 are written as ``{"hex": "…"}``. Each problem is
-reported as a line of type ``finding``, with the same fields as in ``verdict --json``.
+reported as a line of type ``finding``, with the same fields as in ``verdict --json``. The
+``offset`` of a record is null if it is unknown, as in release 0.1.0 after a loss.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -35,18 +37,20 @@ from cursus.formats import (
     later_manifest,
     later_snapshots,
     offset_index,
+    record_older,
     timestamps,
     topic_manifest,
 )
 from cursus.formats.display import safe_bytes, safe_text
 from cursus.formats.json_members import written
-from cursus.formats.record import Record
+from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
 from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
 from cursus.replay.checks.transactions import problem_finding
-from cursus.replay.interfaces import RecordBatch, SegmentRef
+from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.survey.numbered import with_bases
 from inspect_db.failure import Failure
 from inspect_db.reading import read_fully
 
@@ -146,8 +150,12 @@ def kind_of(path: Path) -> tuple[FileKind, layout.Name]:
     for parts in ((parent.parent.name, parent.name, name), (parent.name, name), (name,)):
         found = layout.classify(parts, directory=False)
         kind = _SAME.get(found.kind, found.kind)
+        if kind is FileKind.NONCANONICAL_LOG and layout.numbered_segment(name):
+            kind = FileKind.SEGMENT_LOG
         if kind in DECODED_KINDS:
             return kind, found
+    if layout.is_earliest_log(name):
+        raise DumpError(f"{path}: an older release wrote this log, in a format that is not known")
     known = ", ".join(kind.value for kind in DECODED_KINDS)
     raise DumpError(
         f"{path}: the name does not say what this file is; use --as with one of {known}"
@@ -213,11 +221,13 @@ def _open(path: Path) -> EvidenceFile:
 
 
 def _segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emit) -> None:
-    ref = _reference(path, name, source.size)
+    ref = _as_older(source, path, _reference(path, name, source.size))
 
     def visit(batch: RecordBatch) -> None:
         for item in batch:
             values = _record_values(item.record)
+            if batch.estimated:
+                values["offset"] = None
             if ref.internal:
                 values |= _consumer_values(item.record)
             emit(Row(item.position, item.length, "record", values, batch.reachable))
@@ -251,6 +261,43 @@ def _reference(path: Path, name: layout.Name, size: int) -> SegmentRef:
         following=following,
         later_formats=True,
     )
+
+
+def _as_older(source: EvidenceFile, path: Path, ref: SegmentRef) -> SegmentRef:
+    """Complete the description of a segment if an older release wrote it."""
+    head = source.pread(8, 0)
+    if head[4:7] == b"CDM":
+        return ref
+    length = min(int.from_bytes(head[:4], "big"), OLDER_MAX_RECORD_BYTES)
+    first = record_older.decode_alone(read_fully(source, length, 4))
+    named = layout.numbered_segment(path.name)
+    if first is not None:
+        # Older records are recognised by their address, and the folder may have been renamed.
+        ref = replace(ref, topic=first[1].topic.decode(), partition=first[1].partition)
+    if named is None:
+        renamed = first is not None and first[0] == record_older.A
+        return replace(ref, number=0, estimated=True) if renamed else ref
+    ref = replace(ref, partition=named[0], number=named[1], gaps_allowed=False)
+    return _counted(path, ref)
+
+
+def _counted(path: Path, ref: SegmentRef) -> SegmentRef:
+    """Find the first offset of a numbered segment from the files before it."""
+    refs, active = [ref], True
+    with suppress(PermissionError):
+        for name in names_in(str(path.absolute().parent)):
+            named, other = layout.numbered_segment(name), path.with_name(name)
+            if named and named[0] == ref.partition and name != path.name and other.is_file():
+                refs.append(replace(ref, path=name, number=named[1], size=other.stat().st_size))
+            active &= name != layout.segment_log(ref.partition, 0)
+    refs.sort(key=lambda item: item.number or 0)
+    refs = [replace(item, active=active and item is refs[-1]) for item in refs]
+
+    def read(other: SegmentRef) -> SegmentScan:
+        with _open(path.with_name(other.path)) as source:
+            return scan_segment(source, other)
+
+    return next(item for item in with_bases(refs, read) if item.path == ref.path)
 
 
 def _following(path: Path, name: layout.Name) -> int | None:

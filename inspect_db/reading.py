@@ -30,6 +30,7 @@ from cursus.evidence.location import Location
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats import record as codec
+from cursus.formats import record_older
 from cursus.formats.display import safe_text
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.failure import Failure
@@ -301,7 +302,10 @@ def _compare(rows: Rows, found: Excerpt) -> None:
     try:
         record = codec.decode(found.data[4:])
     except FormatError:
-        record = codec.Record(offset=-1)
+        older = record_older.decode_alone(found.data[4:])
+        record = older[1] if older else codec.Record(offset=-1)
+        if older and older[0] == record_older.A:  # this layout does not store the offset
+            row = (row[0], 0, *row[2:])
     now = (len(found.data), record.offset, name_or_none(record.key), len(record.payload))
     length, offset, key, size = row
     if now != (length, from_number(offset), key, size):

@@ -88,6 +88,29 @@ def walk(
     return Walked(np.concatenate((starts, rest.starts)), rest.stop, rest.invalid)
 
 
+def walk_by_address(data: Bytes, filled: int, address: bytes, least: int) -> Walked | None:
+    """Like :func:`walk`, for older records, which have no index and come in small files.
+
+    All frames that begin with ``address`` are found at once. The result is ``None`` unless they
+    follow each other from the first byte on, up to an incomplete frame or the end of the window.
+    """
+    # The second byte is the length of the topic name, which is rare in text.
+    starts = np.flatnonzero(data[5:filled] == address[1])
+    head = address[:8] if len(address) >= 8 else address[:4]
+    words: NDArray[Any] = np.ndarray((filled,), f"u{len(head)}", data, 4, (1,))
+    starts = starts[words[starts] == np.frombuffer(head, words.dtype)[0]]
+    prefixes: NDArray[np.uint32] = np.ndarray((filled,), ">u4", data, strides=(1,))
+    lengths = prefixes[starts].astype(np.int64)
+    ends = starts + lengths + 4
+    if not len(starts) or starts[0] or (ends[:-1] != starts[1:]).any():
+        return None
+    if lengths.min() < least or lengths.max() > MAX_RECORD_BYTES:
+        return None
+    if ends[-1] > filled:
+        return Walked(starts[:-1], int(starts[-1]), False)
+    return Walked(starts, int(ends[-1]), False) if filled - ends[-1] < 4 + least else None
+
+
 def _plain(buffer: bytearray, begin: int, end: int, least: int) -> Walked:
     """Follow one frame after another.
 

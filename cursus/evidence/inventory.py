@@ -25,7 +25,7 @@ from __future__ import annotations
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Final
 
@@ -386,6 +386,7 @@ class _Collector:
         """Scan a segment, and report its problems."""
         proven = self._proven(entry, markers.get(entry.path, ()))
         ref = segment_ref(self.evidence, entry, active=active, gaps=proven and not active)
+        ref = replace(ref, skips_older=True)
         scan = self._scan(ref, self._consumer_payloads if ref.internal else None)
         if scan.end == "unreadable":
             told = scan.findings[-1].message if scan.findings else "cannot be read"

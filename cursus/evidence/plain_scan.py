@@ -324,7 +324,8 @@ class Scan:
                 position,
             )
         if batch and self.visit is not None:
-            self.visit(Batch(self.ref, batch, reachable=True, estimated=estimated))
+            older = self.count == self.older.count
+            self.visit(Batch(self.ref, batch, reachable=True, estimated=estimated, older=older))
 
     # -- the end of the valid frames -----------------------------------------------
 
@@ -436,7 +437,10 @@ class Scan:
                     message = f"it begins like a {magic} record of another build, but is damaged"
                     detail |= {"record_format": magic, "reason": other.code}
             else:
-                return self._of_another_build(foreign.generation, foreign.record is not None)
+                # The walk has read all valid older records, so this one has bytes left over.
+                if not (foreign.generation == "unversioned" and self.accepts_older):
+                    return self._of_another_build(foreign.generation, foreign.record is not None)
+                message = "its fields do not fit its length"
         self._search(self.position + 1)
         if self.older.layouts and error.code == "unsupported_record_format":
             return self._damaged("record_field_truncated", message, {})
@@ -461,10 +465,11 @@ class Scan:
     def _of_another_build(self, generation: str, decoded: bool) -> End:
         """Report records that an older or newer build wrote, from the current position onwards."""
         position = self.position
-        end = self.after_damage.walk_other_generations(position, self.topic, self.ref.partition)
-        self.after_damage.search(end)
-        lost = self._place(None).lost
         old = generation in {"unversioned", "A"}
+        if not (old and self.ref.skips_older):
+            end = self.after_damage.walk_other_generations(position, self.topic, self.ref.partition)
+            self.after_damage.search(end)
+        lost = self._place(None).lost
         self._later_formats.add((generation, decoded))
         self.findings.add(
             "unsupported_record_format",

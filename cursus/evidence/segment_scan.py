@@ -19,7 +19,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.evidence.frame_walk import LANES, Walked, walk
+from cursus.evidence.frame_walk import LANES, Walked, walk, walk_by_address
 from cursus.evidence.plain_scan import KEPT_TOPIC, Scan, VisitError
 from cursus.evidence.window import FrameWindow, OnBytes, OnHole
 from cursus.formats.compaction_marker import follows
@@ -176,6 +176,10 @@ class _ColumnScan(Scan):
 
     def _walk_window(self) -> Walked:
         frames = self.frames
+        if self.layout is not None:
+            address = self.record_prefix[4:]
+            if found := walk_by_address(frames.buffer.data, frames.filled, address, self._least):
+                return found
         guesses: Int64s | None = None
         if self.index is not None:
             start, end = frames.start, frames.start + frames.filled - 4 - MIN_RECORD_BYTES
@@ -254,8 +258,10 @@ class _ColumnScan(Scan):
         if self.index is not None and self.index.wants(end):
             self.index.records(columns.position, columns.offset, end)
         if self.visit is not None:
-            estimated = self.layout == A and self.ref.estimated
-            self.visit(ColumnBatch(self.ref, columns, reachable=True, estimated=estimated))
+            older, estimated = self.layout is not None, self.layout == A and self.ref.estimated
+            self.visit(
+                ColumnBatch(self.ref, columns, reachable=True, estimated=estimated, older=older)
+            )
 
     def _judge(self, columns: RecordColumns, *, alike: bool) -> None:
         """Create findings about records that decode correctly, in the order of the file."""

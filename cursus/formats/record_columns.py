@@ -113,6 +113,12 @@ class RecordColumns:
                 taken[item.name] = value[chosen]
         return type(self)(**taken)
 
+    def by_offset(self) -> Self:
+        """Return the rows in the order of their offsets."""
+        if (self.offset[1:] >= self.offset[:-1]).all():
+            return self
+        return self.rows(np.argsort(self.offset, kind="stable"))
+
     def record(self, row: int) -> Record:
         """Return one row as a :class:`Record`."""
         values: dict[str, Any] = {name: self.text(name).at(row) for name in VALUES}
@@ -363,8 +369,9 @@ class _Decoder:
         elif "event_id" in found:
             self._demand(found.pop("event_id").present | found.pop("payload_digest").present)
         zeros = np.zeros(count, np.int64)
-        size = np.full(count, len(begins) - 6, np.int64)
-        found["topic"] = TextColumn(self.data, self.start + (_PREFIX_AT + 2), size)
+        found["topic"] = TextColumn(
+            self.data, self.start + (_PREFIX_AT + 2), zeros + (len(begins) - 6)
+        )
         found["partition"] = np.full(count, int.from_bytes(begins[-4:], "big"), np.int64)
         absent: dict[str, Any] = dict.fromkeys(VALUES, self.empty)
         absent |= {

@@ -21,6 +21,7 @@ from typing import Any, Final, Literal
 
 from cursus.formats.record import Record
 from cursus.formats.record_fields import FIELDS, FORMS, MAX_EPOCH
+from cursus.layout import MAX_PARTITION, is_topic_name
 
 #: The optional fields of an unversioned record. A group exists only if all earlier groups exist.
 GROUPS: Final = (
@@ -92,6 +93,15 @@ def decode(
             known = {name: value for name, value in values.items() if name in FIELDS}
             return layout, Record(topic, partition, **known)
     return None
+
+
+def decode_alone(data: bytes) -> tuple[OlderLayout, Record] | None:
+    """Like :func:`decode`, if the file is unknown. The record must name a valid topic."""
+    end = 2 + int.from_bytes(data[:2], "big")
+    topic, partition = data[2:end], int.from_bytes(data[end : end + 4], "big")
+    if partition > MAX_PARTITION or not is_topic_name(topic.decode("latin-1")):
+        return None
+    return decode(data, topic, partition, (A, *UNVERSIONED))
 
 
 def _values(data: bytes, at: int, layout: OlderLayout) -> dict[str, Any] | None:

@@ -23,7 +23,7 @@ from cursus.replay.replay_rows import (
 class Batch:
     """Consecutive decoded records of one segment. Implements ``RecordBatch``."""
 
-    __slots__ = ("_records", "estimated", "reachable", "segment")
+    __slots__ = ("_records", "estimated", "older", "reachable", "segment")
 
     def __init__(
         self,
@@ -32,8 +32,10 @@ class Batch:
         *,
         reachable: bool,
         estimated: bool = False,
+        older: bool = False,
     ) -> None:
         self.estimated = estimated
+        self.older = older
         self.segment = segment
         self.reachable = reachable
         self._records = records
@@ -53,14 +55,17 @@ class Batch:
         consumers = self._consumers() if self.segment.internal else None
         if not self.reachable or self.segment.deleted:
             return RowBatch(self.segment, self.reachable, len(self), consumers)
+        items = self._records
+        if self.older:
+            items = sorted(items, key=lambda item: item.record.offset)
         return RowBatch(
             self.segment,
             self.reachable,
             len(self),
             consumers,
-            tuple(replay_rows.transaction_rows_of(self._records)),
-            replay_rows.producer_runs_of(self._records),
-            replay_rows.aggregate_events_of(self._records) if aggregates else NO_EVENTS,
+            tuple(replay_rows.transaction_rows_of(items)),
+            replay_rows.producer_runs_of(items),
+            replay_rows.aggregate_events_of(items) if aggregates else NO_EVENTS,
         )
 
     def _consumers(self) -> snapshot_runs.ConsumerBatch:
@@ -77,7 +82,7 @@ class Batch:
 class ColumnBatch:
     """Consecutive records of one segment as columns. Implements ``RecordBatch``."""
 
-    __slots__ = ("_columns", "estimated", "reachable", "segment")
+    __slots__ = ("_columns", "estimated", "older", "reachable", "segment")
 
     def __init__(
         self,
@@ -86,8 +91,10 @@ class ColumnBatch:
         *,
         reachable: bool,
         estimated: bool = False,
+        older: bool = False,
     ) -> None:
         self.estimated = estimated
+        self.older = older
         self.segment = segment
         self.reachable = reachable
         self._columns = columns
@@ -107,12 +114,13 @@ class ColumnBatch:
         consumers = snapshot_runs.of_columns(self._columns) if self.segment.internal else None
         if not self.reachable or self.segment.deleted:
             return RowBatch(self.segment, self.reachable, len(self), consumers)
+        columns = self._columns.by_offset() if self.older else self._columns
         return RowBatch(
             self.segment,
             self.reachable,
             len(self),
             consumers,
-            tuple(replay_rows.transaction_rows(self._columns)),
-            replay_rows.producer_runs(self._columns),
-            replay_rows.aggregate_events(self._columns) if aggregates else NO_EVENTS,
+            tuple(replay_rows.transaction_rows(columns)),
+            replay_rows.producer_runs(columns),
+            replay_rows.aggregate_events(columns) if aggregates else NO_EVENTS,
         )

@@ -151,7 +151,8 @@ class SegmentRef:
 
     ``number`` is set if the name has a segment number, as in older releases. The survey then counts
     the earlier records to get ``base``. ``estimated`` means that some of them are lost, so that
-    ``base`` is only a lower bound.
+    ``base`` is only a lower bound. With ``skips_older``, a scan that ends at an older record does
+    not read the rest of the file.
     """
 
     path: str
@@ -168,6 +169,7 @@ class SegmentRef:
     later_formats: bool = False
     number: int | None = None
     estimated: bool = False
+    skips_older: bool = False
 
 
 class RecordBatch(Protocol):
@@ -183,6 +185,10 @@ class RecordBatch(Protocol):
 
     @property
     def reachable(self) -> bool: ...
+
+    @property
+    def older(self) -> bool:
+        """Are these reachable records of an older release? Their order then means nothing."""
 
     @property
     def estimated(self) -> bool:
@@ -219,6 +225,7 @@ class RowBatch:
     transactions: tuple[TransactionRow, ...] = ()
     producers: ProducerRuns = NO_PRODUCERS
     aggregates: AggregateEvents = NO_EVENTS
+    older: ClassVar[bool] = False
     estimated: ClassVar[bool] = False
 
     def __len__(self) -> int:

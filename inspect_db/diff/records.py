@@ -12,11 +12,12 @@ from __future__ import annotations
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from cursus.formats.terminal import counted, spanned
-from cursus.layout import INTERNAL_TOPIC
+from cursus.layout import INTERNAL_TOPIC, numbered_segment
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
 from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare
 from inspect_db.diff.result import Change
@@ -76,6 +77,8 @@ def _segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
         ref = SegmentRef(
             path, topic, partition, int(base), size, active, False, gaps, topic == INTERNAL_TOPIC
         )
+        numbered = numbered_segment(path)
+        ref = replace(ref, later_formats=True, number=numbered[1] if numbered else None)
         undecoded, regular = more
         found[topic, partition].append(_Segment(path, content, file_id, undecoded, regular, ref))
     return found
@@ -144,11 +147,14 @@ def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
     rows = side.rows(
         "select record_offset, payload_bytes > ?1 or ?2, coalesce(substr(cast(payload as blob), 1, "
         f"    iif(payload_bytes > ?1, max(?1 - 3, 0), ?1)), x''), {fields} "
-        "from records where file_id = ?3",
+        "from records where file_id = ?3 and record_offset is not null",
         min(each.payload_bytes for each in pair.sides),
         old,
         segment.file_id,
     )
+    sql = "select count(*) from _record_rows where file_id = ? and record_offset is null"
+    if segment.ref.number is not None and next(iter(side.rows(sql, segment.file_id)))[0]:
+        pair.note(f"records of {segment.path} in {side.label}: their offsets are unknown")
     prints = ((from_number(row[0]), hash(repr(row)), bool(row[1])) for row in rows)
     while chunk := list(islice(prints, 20_000)):
         into.add(*zip(*chunk, strict=True))

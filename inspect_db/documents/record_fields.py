@@ -2,8 +2,8 @@
 
 :mod:`cursus.formats.record` describes the format. This module finds the fields in the bytes of one
 frame. In a damaged frame, it stops at the first field that would extend past the end of the frame,
-and marks the remaining bytes. Older and newer formats have the same fields in the same order. Newer
-formats have additional fields, and the oldest format has no magic.
+and marks the remaining bytes. Newer formats have additional fields, and older formats have no
+magic.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Final
 from cursus.formats import record as codec
 from cursus.formats.later_records import LAYOUTS
 from cursus.formats.record_fields import FIELDS, FORMS
+from cursus.formats.record_older import A
 
 #: The fields after each magic.
 _LAYOUTS: Final = {codec.MAGIC: tuple(FIELDS), **LAYOUTS}
@@ -36,12 +37,14 @@ class Field:
 def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
     """Find as many fields as possible in a frame, which consists of a length and a record.
 
-    ``unversioned`` means that the record is in the oldest format, which has no magic.
+    ``unversioned`` means that the record is in an older format. Layout A is recognised without it.
     """
     at, end = min(4, len(frame)), len(frame)
     yield Field("frame length", 0, at, int.from_bytes(frame[:4], "big") if at == 4 else None)
     names = tuple(FIELDS)
-    if not unversioned:
+    if _has_envelope(frame):
+        names = ("topic", "partition", *A.fields)
+    elif not unversioned:
         magic = frame[at : at + 4]
         if magic not in _LAYOUTS:
             if at < end:
@@ -67,6 +70,14 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
             yield Field(name, at, at + number, frame[at : at + number])
             at += number
     yield from _rest("left over", at, end, frame)
+
+
+def _has_envelope(frame: bytes) -> bool:
+    """Does the number after the offset give the size of the rest, as in layout A?"""
+    topic = int.from_bytes(frame[4:6], "big")
+    at = 4 + 2 + topic + 12
+    size = int.from_bytes(frame[at : at + 4], "big")
+    return 0 < topic < 256 and size > 0 and size == int.from_bytes(frame[:4], "big") - at
 
 
 def _rest(name: str, at: int, end: int, frame: bytes) -> Iterator[Field]:

@@ -17,6 +17,8 @@ from inspect_db.values import SqlName, SqlNumber, from_name, name, number
 #: A search examines about this many records for one page.
 SEARCHED: Final = 400_000
 _END: Final = 1 << 62
+#: A record that is out of order is looked for within these numbers of bytes of its usual place.
+_NEAR, _LATE = 1 << 10, 4 << 20
 _COLUMNS: Final = (
     "record_offset, state, key, payload, payload_bytes, event_type, aggregate_version, producer, "
     "transactional_id, transaction_marker, file_id, position, length"
@@ -117,7 +119,22 @@ def _place_of(rows: Rows, segments: Sequence[Object], offset: int, *, newest: bo
             (number(offset), segment["file_id"], middle),
         ).fetchone()
         low, high = (row[0] + 1, high) if row and row[1] else (low, middle)
-    return segment["file_id"], low - 1 if newest else low
+    place = segment["file_id"], low - 1 if newest else low
+    return _out_of_order(rows, segments, place, offset) or place
+
+
+def _out_of_order(rows: Rows, segments: Sequence[Object], near: Place, offset: int) -> Place | None:
+    """The place of a record that bisecting has missed. Older brokers wrote some records late."""
+    for segment in segments:
+        if segment["first_offset"] <= offset <= (segment["last_offset"] or 0):
+            here = segment["file_id"] == near[0]
+            sql = "select position from _record_rows where file_id = ? and record_offset = ? and "
+            middle = near[1] if here else 0
+            for low, high in ((middle - _NEAR, middle + _NEAR), (middle - _LATE, middle + _LATE)):
+                values = (segment["file_id"], number(offset), low, high)
+                if row := rows.execute(f"{sql}position between ? and ? limit 1", values).fetchone():
+                    return values[0], row[0]
+    return None
 
 
 def _read(
@@ -177,7 +194,8 @@ def offset_at(rows: Rows, place: Place) -> int | None:
     """The offset of the record at a place."""
     sql = "select record_offset from _record_rows where file_id = ? and position = ?"
     found = first(rows, sql, place)
-    return None if found is None else int(found["record_offset"])
+    offset = None if found is None else found["record_offset"]
+    return None if offset is None else int(offset)
 
 
 def gap_before(rows: Rows, record: Object, asked: int | None) -> Object | None:
@@ -189,6 +207,8 @@ def gap_before(rows: Rows, record: Object, asked: int | None) -> Object | None:
     """
     address, offset = (name(record["topic"]), number(record["partition"])), record["record_offset"]
     place = (record["file_id"], record["position"])
+    if offset is None:
+        return None
     if asked is not None and (asked == offset or next_record(rows, *address, asked) != place):
         asked = None
     if asked is None and (offset == 0 or record["state"] == "deleted"):

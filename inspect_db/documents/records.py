@@ -23,7 +23,7 @@ from inspect_db.reading import (
     read,
     read_frame,
 )
-from inspect_db.sql.functions import as_json
+from inspect_db.sql.functions import as_json, with_counted_offset
 
 #: Number of bytes that are shown if there is no complete record at a position.
 RAW_BYTES: Final = 256
@@ -179,7 +179,7 @@ def _bytes(
     try:
         frame = read_frame(rows, reader, file_id, position)
         if frame is not None:
-            return _frame(file, frame)
+            return _frame(rows, file, frame)
         raw = read(rows, reader, file_id, position, DEFAULT_LIMIT)
     except ReadRefused as error:
         return {"state": "refused", "reason": str(error)}
@@ -220,7 +220,7 @@ def _why_no_record(raw: Excerpt) -> str | None:
     return f"a record of {length:,} bytes was begun, and {left - 4:,} bytes are left"
 
 
-def _frame(file: Object, frame: Excerpt) -> Object:
+def _frame(rows: Rows, file: Object, frame: Excerpt) -> Object:
     topic, partition = file["topic"] or "", file["partition"]
     try:
         known = decode_any(
@@ -231,6 +231,10 @@ def _frame(file: Object, frame: Excerpt) -> Object:
         generation, decoded, reason = known.generation, known.extended or known.record, None
     except FormatError as error:
         generation, decoded, reason = None, None, f"{error.code}: {error}"
+    if decoded is not None:
+        decoded = with_counted_offset(
+            rows, file["file_id"], frame.position, frame.data[4:], decoded
+        )
     unversioned = generation == "unversioned"
     return {
         "state": "record",

@@ -131,6 +131,8 @@ def _keeps_head(log: CheckedLog, definition: TopicDefinition | None) -> bool:
 
     Source: docs/spec/README.md, decision 61.
     """
+    if log.segments and log.segments[0].segment.number is not None:
+        return True  # releases with numbered segments had no retention
     if log.internal or definition is None:
         return log.internal
     compacted = definition.policy.cleanup_policy == "compact" and definition.revision == 1

@@ -109,7 +109,8 @@ class RunCollector:
             damaged[0] |= self._reachable
             begins |= damaged
         self._reachable = reachable
-        self._end = int(position[-1]) + int(columns.length[-1])
+        last = int(position.argmax())  # older records are sorted by offset
+        self._end = int(position[last]) + int(columns.length[last])
         heads = np.flatnonzero(begins)
         tails = np.append(heads[1:], len(offset)) - 1
         none = np.zeros(len(heads), np.int64)

@@ -104,8 +104,10 @@ def insert_rows(
     segment: SegmentRef,
     columns: RecordColumns,
     payload_bytes: int,
+    *,
+    estimated: bool = False,
 ) -> None:
-    """Write one row for each record of a batch."""
+    """Write one row for each record of a batch. ``estimated`` offsets are stored as null."""
     count = len(columns)
     if not count:
         return
@@ -119,7 +121,7 @@ def insert_rows(
             "position": columns.position.tolist(),
             "length": _same_or_each(columns.length),
             "header_id": _header_numbers(connection, headers, segment, columns, keys),
-            "record_offset": _unsigned(columns.offset),
+            "record_offset": None if estimated else _unsigned(columns.offset),
             "sequence": _unsigned_or_none(columns.sequence),
             "aggregate_version": _unsigned_or_none(columns.aggregate_version),
             "key": _names(columns.key) if keys is None else None,

@@ -51,7 +51,7 @@ class LargeRecord(msgspec.Struct, frozen=True, array_like=True):
 
     length: int
     position: int
-    offset: int
+    offset: int | None
     payload: int
 
 

@@ -90,8 +90,8 @@ class _Summariser:
         sums.transactional += int(np.count_nonzero(columns.transactional_id.length))
         control = columns.control_type.length + columns.transaction_marker.length
         sums.control += int(np.count_nonzero(control))
-        self._look_at_sizes(columns)
-        self._runs.take(columns, reachable=batch.reachable)
+        self._look_at_sizes(columns, estimated=batch.estimated)
+        self._runs.take(columns.by_offset() if batch.older else columns, reachable=batch.reachable)
         if self._with_sequences:
             reachable = batch.reachable
             self._runs.take_sequences(
@@ -104,7 +104,7 @@ class _Summariser:
         self._sums.sequences = self._runs.sequences()
         return self._sums
 
-    def _look_at_sizes(self, columns: RecordColumns) -> None:
+    def _look_at_sizes(self, columns: RecordColumns, *, estimated: bool) -> None:
         """Remember the largest records. Of records with the same size, prefer the first one."""
         held, length = self._sums.largest, columns.length
         least = held[-1].length if len(held) == LARGEST else -1
@@ -115,7 +115,7 @@ class _Summariser:
         found: tuple[Any, ...] = (
             length,
             columns.position,
-            columns.offset,
+            np.full(len(length), None) if estimated else columns.offset,
             columns.payload.length,
         )
         held += map(LargeRecord, *(column[rows].tolist() for column in found))
@@ -166,6 +166,7 @@ class SegmentLoader:
                 batch.segment,
                 columns,
                 options.payload_bytes,
+                estimated=batch.estimated,
             )
         if not replay.is_empty:
             self.connection.execute(

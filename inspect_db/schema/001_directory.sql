@@ -130,7 +130,7 @@ create table segments ( -- Every segment file. The file names end in .log or .lo
 
 create index segments_by_partition on segments (topic, partition, base_offset);
 
-create table damage ( -- Ranges of offsets that consumers do not receive, because the records are missing, unreachable, or damaged.
+create table damage ( -- Ranges of offsets that consumers do not receive, because the records are missing, unreachable, or damaged. If `records.record_offset` is null, each loss counts as one offset.
     topic any not null, -- Name of the topic.
     partition any not null, -- Number of the partition.
     kind text not null, -- Kind of damage: `missing` (not on disk), `unreachable` (on disk, but no broker reads the records), or `damaged` (the records cannot be decoded).
@@ -144,7 +144,7 @@ create table largest_records ( -- The hundred largest records in the log directo
     rank integer primary key, -- Rank by size; the largest record has rank 1.
     topic any not null, -- Name of the topic.
     partition any not null, -- Number of the partition.
-    record_offset any not null, -- Offset of the record.
+    record_offset any, -- Offset of the record; null if it is unknown.
     length integer not null, -- Size of the record in bytes, including the length prefix.
     payload_bytes integer not null, -- Size of the payload in bytes.
     file_id integer not null references files (file_id), -- ID of the file.
@@ -175,7 +175,7 @@ create table _record_rows ( -- One row for each record. Use the `records` view t
     position integer not null, -- Byte position of the record in the file.
     length integer not null, -- Size of the record in bytes.
     header_id integer not null, -- ID of the row in _record_headers.
-    record_offset any not null, -- Offset of the record.
+    record_offset any, -- Offset of the record; null if it is unknown.
     sequence any, -- Sequence number of the producer; null means 0.
     aggregate_version any, -- Version of the aggregate; null means 0.
     key any, -- Key, or null.
@@ -200,7 +200,7 @@ create table _later_records ( -- The additional fields of records that later rel
 create view records ( -- Every record of the segment files.
     topic, -- Name of the topic.
     partition, -- Number of the partition.
-    record_offset, -- Offset of the record.
+    record_offset, -- Offset of the record. Release 0.1.0 did not store offsets, so it is null for its records after a loss in their partition.
     state, -- State of the record: `live` (consumers receive the record), `unreachable` (the record follows an error in a live segment), or `deleted` (the segment of the record is marked as deleted).
     key, -- Key, or null.
     payload, -- The first bytes of the payload, if the database was built with `--payload-bytes`.

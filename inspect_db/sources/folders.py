@@ -17,7 +17,7 @@ from cursus.evidence import folder
 from cursus.evidence.files import names_in, open_file
 from cursus.evidence.location import Location
 from cursus.findings import FormatError
-from cursus.formats import later_records, record
+from cursus.formats import later_records, record, record_older
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import ARCHIVES, file_type
 from inspect_db.sources.source import Place, Source
@@ -146,6 +146,7 @@ def _first_topic(path: str) -> str:
         with open_file(path) as file:
             length = int.from_bytes(file.pread(4, 0), "big")
             data = file.pread(min(length, record.MAX_RECORD_BYTES), 4)
-        return os.fsdecode(later_records.decode(data).topic)
+        older = record_older.decode_alone(data)
+        return os.fsdecode((older[1] if older else later_records.decode(data)).topic)
     except (OSError, FormatError):
         return ""

@@ -21,8 +21,10 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from cursus.findings import FormatError
-from cursus.formats import later_records
+from cursus.formats import later_records, record_older
 from cursus.formats import record as codec
 from inspect_db.reading import (
     DEFAULT_LIMIT,
@@ -60,8 +62,11 @@ def register(rows: Rows, reader: EvidenceReader | None, create: Create) -> None:
 
     def record_json(file_id: Any, position: Any, limit: Any = DEFAULT_LIMIT) -> str | None:
         limit = _limit("record_json", limit)
-        found = _decoded(body(file_id, position))
-        return as_json(found, limit) if found else None
+        data = body(file_id, position)
+        found = _decoded(data)
+        if data is None or found is None:
+            return None
+        return as_json(with_counted_offset(rows, file_id, position, data, found), limit)
 
     def record_hex(file_id: Any, position: Any, limit: Any = DEFAULT_LIMIT) -> str | None:
         limit = _limit("record_hex", limit)
@@ -85,7 +90,19 @@ def _decoded(data: bytes | None) -> codec.Record | None:
     try:
         return later_records.decode(data)
     except FormatError:
-        return None
+        older = record_older.decode_alone(data)
+        return older[1] if older else None
+
+
+def with_counted_offset(
+    rows: Rows, file_id: int, position: int, data: bytes, record: codec.Record
+) -> codec.Record:
+    """Give a record in layout A, which stores no offset, the offset from its row, or ``None``."""
+    if record_older.decode(data, record.topic, record.partition, (record_older.A,)) is None:
+        return record
+    sql = "select record_offset from _record_rows where file_id = ? and position = ?"
+    row = rows.execute(sql, (file_id, position)).fetchone()
+    return msgspec.structs.replace(record, offset=row[0] if row else None)
 
 
 def as_json(record: codec.Record, limit: int = MAX_LIMIT) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import islice, pairwise
 
 from cursus import layout
@@ -27,7 +28,7 @@ def is_older(scans: Sequence[SegmentScan]) -> bool:
 def judge_offsets(live: Sequence[SegmentScan], gone: Sequence[SegmentScan]) -> list[Finding]:
     """Check the ``live`` segments of a partition. Retention has removed the segments ``gone``."""
     found = list(_lost_files(live))
-    unknown = {item.path for item in found if item.lost is not None}
+    unknown = {item.path for item in found if item.code == "segment_offsets_gap"}
     return found + list(islice(_lost_offsets(live, gone, unknown), MAX_FINDINGS))
 
 
@@ -66,7 +67,8 @@ def _lost_files(live: Sequence[SegmentScan]) -> Iterator[Finding]:
             yield _finding("segment_offsets_gap", ref, text, Lost())
         if ref.path in short and scan.end == "clean" and after and after.segment.estimated:
             text = "the segment is too short to have been closed, so all later offsets are unknown"
-            yield _finding("segment_ends_early", ref, text)
+            item = _finding("segment_ends_early", ref, text, Lost())
+            yield item if ref.internal else replace(item, severity="warning", effect="data_missing")
         expected, end = ref.number + 1, scan.expected_next
 
 
@@ -86,7 +88,8 @@ def _lost_offsets(
     # A late record can be in a segment that retention has removed.
     runs += ((*run, -1) for scan in gone for run in _ranges(scan))
     explained = _explained(live)
-    end, owner = live[0].segment.base, 0
+    # The releases with numbered segments had no retention, so their logs begin at offset 0.
+    end, owner = (live[0].segment.base if live[0].segment.number is None else 0), 0
     highest = -1  # of live records
     for first, last, at in sorted(runs):
         ref = live[max(at, 0)].segment

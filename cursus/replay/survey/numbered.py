@@ -9,7 +9,7 @@ Source: docs/spec/older-generations.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from typing import Final
@@ -18,7 +18,7 @@ from cursus import layout
 from cursus.formats import record_older
 from cursus.formats.record import MAGIC
 from cursus.layout import FileKind
-from cursus.replay.interfaces import Entry, Evidence, SegmentRef
+from cursus.replay.interfaces import Entry, Evidence, SegmentRef, SegmentScan
 
 #: The size at which those releases began a new segment.
 _ROLL_BYTES: Final = 1 << 20
@@ -95,11 +95,14 @@ def ends_early(refs: Sequence[SegmentRef]) -> set[str]:
     }
 
 
-def with_bases(evidence: Evidence, refs: Sequence[SegmentRef]) -> Iterator[SegmentRef]:
+def with_bases(
+    refs: Sequence[SegmentRef], read: Callable[[SegmentRef], SegmentScan]
+) -> Iterator[SegmentRef]:
     """Give each of the live segments of a partition the offset at which it begins.
 
     After an upgrade in place, the first file with a base offset has the name 0, but continues the
-    numbered files. After a loss, the count continues as if one record were lost.
+    numbered files. After a loss, the count continues as if one record were lost. ``read`` scans a
+    segment.
     """
     short = ends_early(refs)
     base, estimated, expected = 0, False, 0
@@ -114,7 +117,7 @@ def with_bases(evidence: Evidence, refs: Sequence[SegmentRef]) -> Iterator[Segme
         if ref.active and not estimated:
             yield ref
             return
-        scan = evidence.scan(ref)
+        scan = read(ref)
         if scan.layouts == (record_older.B,) and scan.first_offset is not None:
             estimated = False  # this layout stores its offsets
             ref = replace(ref, base=scan.first_offset if ref.estimated else base, estimated=False)

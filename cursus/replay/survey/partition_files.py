@@ -92,7 +92,7 @@ def survey_partition(
         )
         refs.append(ref)
     if refs and refs[0].number is not None:
-        refs = list(with_bases(evidence, refs))
+        refs = list(with_bases(refs, evidence.scan))
     segments = [
         SegmentFiles(ref, None if entry.base is None else files.indexes.get(entry.base), aggregates)
         for ref, entry in zip(refs, files.logs, strict=True)

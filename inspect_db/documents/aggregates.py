@@ -12,8 +12,9 @@ from inspect_db.reading import EvidenceReader, ReadRefused, Rows, read
 from inspect_db.values import SqlName, SqlNumber, from_name
 
 _LIST: Final = Listing(
-    "key, partition, version",
-    "aggregates",
+    "key, partition, version, exists (select 1 from aggregate_gaps as g "
+    "where (g.topic, g.partition, g.key) = (a.topic, a.partition, a.key)) as has_gaps",
+    "aggregates as a",
     searched="key",
     key="key, partition",
     sorts={"key": "key", "-version": "version", "partition": "partition"},

@@ -73,7 +73,7 @@ def _parts(rows: Rows, topic: SqlName) -> Object:
         rows,
         "select partition, log_start, log_end, live_records, live_segments + deleted_segments "
         "as segments_total, damaged_offsets, missing_offsets, unreachable_records, "
-        "(select coalesce(sum(size), 0) from segments as s "
+        "data_records, unreachable_data_records, (select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes "
         f"from partitions as p where topic = ? order by partition limit {_PARTITIONS}",
         (topic,),
@@ -82,8 +82,8 @@ def _parts(rows: Rows, topic: SqlName) -> Object:
         part["segments"] = objects(
             rows,
             "select file_id, base_offset, state, active, compacted, size, first_offset, "
-            "last_offset, records, records - reachable_records as unreachable_records, ends, seam "
-            "from segments where topic = ? and partition = ? "
+            "last_offset, records, records - reachable_records as unreachable_records, ends, seam, "
+            "control_records from segments where topic = ? and partition = ? "
             f"order by base_offset desc limit {_SEGMENTS}",
             (topic, number(part["partition"])),
         )[::-1]
@@ -114,6 +114,10 @@ def directory(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
         "(select coalesce(sum(records), 0) from segments where topic = ?1) as records, "
         "(select coalesce(sum(records - reachable_records), 0) from segments where topic = ?1) "
         "as unreachable_records, "
+        "(select coalesce(sum(records - coalesce(control_records, 0)), 0) from segments "
+        "where topic = ?1) as data_records, "
+        "(select coalesce(sum(coalesce(unreachable_data_records, unreachable_records)), 0) "
+        "from partitions where topic = ?1) as unreachable_data_records, "
         "last_activity from topics join _topic_totals using (topic) where topic = ?1",
         (topic,),
     )

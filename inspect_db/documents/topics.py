@@ -26,14 +26,15 @@ PARTS: Final = 100
 _PARTITION: Final = (
     "topic, partition, log_start, log_end, next_offset, hwm_checkpoint, hwm_effective, "
     "live_segments, deleted_segments, live_records, unreachable_records, missing_offsets, "
-    "damaged_offsets, cut_position, readable"
+    "damaged_offsets, cut_position, readable, data_records, unreachable_data_records"
 )
 
 
 TOPICS: Final = Listing(
     "t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
     "t.missing_partitions, t.segments, t.lifecycle_epoch, t.marker_epoch, t.cleanup_policy, "
-    "s.bytes, s.records, s.groups, s.lag, s.last_activity, exists (select 1 from partitions as p "
+    "s.bytes, s.records, s.data_records, s.groups, s.lag, s.last_activity, "
+    "exists (select 1 from partitions as p "
     "where p.topic = t.topic and (p.damaged_offsets or p.missing_offsets "
     "or p.unreachable_records or not p.readable)) as damaged",
     "topics as t join _topic_totals as s using (topic)",
@@ -43,7 +44,7 @@ TOPICS: Final = Listing(
         "-bytes": "s.bytes",
         "name": "t.topic",
         "-partitions": "t.partitions_on_disk",
-        "-records": "s.records",
+        "-records": "s.data_records",
         "-lag": "s.lag",
         "-activity": "s.last_activity",
     },
@@ -57,8 +58,11 @@ TOPICS: Final = Listing(
 
 def unreachable(rows: Rows) -> dict[str, int]:
     """The number of unreachable records of each topic that has any."""
-    sql = "select topic, sum(unreachable_records) as records from partitions"
-    found = if_known(lambda: objects(rows, f"{sql} where unreachable_records group by topic"))
+    sql = (
+        "select topic, sum(coalesce(unreachable_data_records, unreachable_records)) as records "
+        "from partitions where unreachable_records group by topic"
+    )
+    found = if_known(lambda: objects(rows, sql))
     return {item["topic"]: item["records"] for item in found or ()}
 
 
@@ -102,6 +106,9 @@ def topic(rows: Rows, name: SqlName, page: int = 1) -> Object | None:
         **position,
         "records": total(
             rows, "select coalesce(sum(live_records), 0) from partitions where topic = ?", (name,)
+        ),
+        "data_records": total(
+            rows, "select total(data_records) from _topic_totals where topic = ?", (name,)
         ),
         "sums": sums,
         **(if_known(lambda: _groups(rows, name)) or {"groups": None, "groups_total": None}),
@@ -163,6 +170,7 @@ def partition(rows: Rows, name: SqlName, number: int | str, page: int = 1) -> Ob
             rows,
             "select s.file_id, f.path, s.base_offset, s.state, s.active, s.compacted, s.size, "
             "s.ends, s.end_position, s.first_offset, s.last_offset, s.records, "
+            "s.control_records, "
             "s.previous_last, s.seam, s.records - s.reachable_records as unreachable_records "
             f"from segments as s join files as f on f.file_id = s.file_id where {where} "
             f"order by s.state desc, s.base_offset limit {PARTS} offset {position['skipped']}",

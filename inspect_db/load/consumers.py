@@ -17,7 +17,8 @@ from cursus.replay.checks.consumer_state import (
     GroupState,
     Snapshots,
 )
-from cursus.replay.checks.later_groups import LaterReplay, LaterResult
+from cursus.replay.checks.later_groups import LaterReplay, LaterResult, with_staged
+from cursus.replay.plan import Plan
 from cursus.replay.survey.survey import Survey
 from inspect_db.load.histories import Commits, Summaries, summarise
 from inspect_db.load.later import load_later
@@ -46,6 +47,18 @@ def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> 
             replay.visit(replace(batch, reachable=True))
     replay.adopt(judged.adopted)
     return replace(replay.finish(), status=judged.status, failure=judged.failure)
+
+
+def after_startup(plan: Plan) -> ConsumerResult:
+    """The groups after a broker has finished decided commits and truncations."""
+    result = plan.consumers
+    if plan.after is None:
+        # A decided commit counts even if this broker does not start, as it does in a salvage.
+        decided = "committed" if isinstance(result, LaterResult) else "committing"
+        return with_staged(result, plan.journal, (decided,))
+    groups, epochs = plan.after.groups, plan.after.epochs
+    deleted = {name: epochs[name] for name in result.groups if name not in groups}
+    return replace(result, groups=groups, deleted=result.deleted | deleted)
 
 
 @dataclass(frozen=True, slots=True)

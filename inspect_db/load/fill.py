@@ -21,13 +21,12 @@ from cursus.evidence.location import Location
 from cursus.evidence.looking import Looks, settled
 from cursus.evidence.segment_scan import DEFAULT
 from cursus.evidence.walk import LogDirectory
-from cursus.replay.checks.later_groups import served
 from cursus.replay.interfaces import Entry, Evidence, SegmentScan
 from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
 from cursus.replay.survey.survey import Survey, survey
 from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION
-from inspect_db.load.consumers import load_consumers, replay_all
+from inspect_db.load.consumers import after_startup, load_consumers, replay_all
 from inspect_db.load.deprecated import load_runs
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.files import Content, load_files, stamp
@@ -274,11 +273,11 @@ def load_plan(
     logs = judge_logs(evidence, judged, summaries)
     load_partitions(writer, judged, logs, summaries)
     load_largest(writer, summaries)
-    load_consumers(writer, served(judged.consumers, judged.journal), logs)
+    load_consumers(writer, after_startup(judged), logs)
     load_transactions(writer, evidence, judged, summaries)
     load_producers(writer, evidence, judged, summaries)
     load_checkpoints(writer, judged)
-    load_aggregates(writer, judged)
+    load_aggregates(writer, evidence, judged)
     load_findings(writer, judged)
     load_runs(writer, judged)
 

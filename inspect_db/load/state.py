@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from cursus import layout
 from cursus.layout import FileKind
+from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
+from inspect_db.aggregate_gaps import Examined, examined
 from inspect_db.load.writer import Row, Writer
 from inspect_db.values import difference
 
@@ -68,18 +70,19 @@ def _compared(stored: int | None, actual: int | None) -> Row:
     return {"stored": stored, "actual": actual, "difference": difference(stored, actual)}
 
 
-def load_aggregates(writer: Writer, judged: Plan) -> None:
+def load_aggregates(writer: Writer, evidence: Evidence, judged: Plan) -> None:
     """Write the aggregates of event-sourcing topics, their gaps, and their snapshots."""
     held = [item.aggregates for item in judged.partitions.values() if item.live]
+    troubled = {(item.topic, item.partition): item for item in examined(evidence, judged)}
     writer.insert(
         "aggregates",
         (
             {"topic": item.topic, "partition": item.partition, "key": key, "version": version}
             for item in held
-            for key, version in item.versions.items()
+            for key, version in troubled.get((item.topic, item.partition), item).versions.items()
         ),
     )
-    writer.insert("aggregate_gaps", _gaps(judged))
+    writer.insert("aggregate_gaps", _gaps(troubled.values()))
     writer.insert(
         "aggregate_snapshots",
         (
@@ -101,15 +104,16 @@ def load_aggregates(writer: Writer, judged: Plan) -> None:
     )
 
 
-def _gaps(judged: Plan) -> Iterator[Row]:
-    found = [
-        item for item in judged.findings if item.code == "stream_index_gap" and "key" in item.detail
-    ]
-    for number, item in enumerate(found, 1):
-        columns = ("topic", "partition", "key", "expected", "found")
+def _gaps(troubled: Iterable[Examined]) -> Iterator[Row]:
+    gaps = ((item, gap) for item in troubled for gap in item.gaps)
+    for number, (item, gap) in enumerate(gaps, 1):
         yield {
             "gap_id": number,
-            "file_id": item.path,
-            "position": item.position,
-            **{column: item.detail[column] for column in columns},
+            "topic": item.topic,
+            "partition": item.partition,
+            "key": gap.key,
+            "expected": gap.first,
+            "found": min(gap.last + 1, layout.MAX_OFFSET),
+            "file_id": gap.path,
+            "position": gap.position,
         }

@@ -2,7 +2,7 @@
 -- question: Which aggregate versions are missing from event-sourcing topics?
 -- occasion: damage and backups
 -- how to read: The first missing version is `expected`. The last missing version is the one before
---   `found`.
+--   `found`. Without a `path`, the last events of the aggregate are missing.
 select
     g.topic,
     g.partition,

@@ -108,21 +108,23 @@ create table aggregates ( -- The highest version of each aggregate in the log of
     topic any not null, -- Name of the topic.
     partition any not null, -- Number of the partition.
     key any not null, -- Key of the aggregate.
-    version any not null, -- Highest version of the aggregate.
+    version any not null, -- Highest version that can be read, even after damage; 0 if all events are missing.
     primary key (topic, partition, key)
 ) strict, without rowid;
 
-create table aggregate_gaps ( -- Aggregate versions that are missing from the log.
+create table aggregate_gaps ( -- Aggregate versions that no readable record has. Later events, the stream index or a snapshot prove that they existed.
     gap_id integer primary key, -- Number of the gap, in the order in which the gaps were found.
     topic any not null, -- Name of the topic.
     partition any not null, -- Number of the partition.
     key any not null, -- Key of the aggregate.
     expected any not null, -- Version that was expected next.
-    found any not null, -- Version that was found instead.
+    found any not null, -- Version that was found instead. If the last events are missing, the version after them.
     file_id integer references files (file_id), -- ID of the segment file.
-    position integer, -- Byte position of the first record after the gap.
+    position integer, -- Byte position of the first record after the gap; null if the last events are missing.
     length integer -- Deprecated: use the `findings` table.
 ) strict;
+
+create index aggregate_gaps_by_key on aggregate_gaps (topic, partition, key);
 
 create table aggregate_snapshots ( -- Saved states of aggregates. Clients write these states, and a broker cannot rebuild them from the log.
     topic any not null, -- Name of the topic.

@@ -16,6 +16,7 @@ from support.group_storage import SETTINGS, Storage
 from support.plan_help import plan_with_records
 from support.store_help import NOW, Tape, plan_of
 
+import inspect_db
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
@@ -202,6 +203,19 @@ def test_every_crash_of_a_commit_is_carried_on(tmp_path: Path) -> None:
         assert plan_of(place).verdict == "starts_clean"
         number += 1
     assert number >= 12
+
+
+@pytest.mark.parametrize("refused", [False, True])
+def test_the_database_has_the_offsets_of_a_decided_commit(refused: bool, tmp_path: Path) -> None:
+    (tmp_path / "logs").mkdir()
+    log_dir = directory_with(tmp_path / "logs", committing())
+    if refused:
+        (log_dir / "bills" / "partition_0_segment_00000000000000000000.log").write_bytes(bytes(99))
+    inspect_db.build(log_dir, tmp_path / "a.db", as_of=NOW)
+    with inspect_db.open(tmp_path / "a.db") as database:
+        assert (database.judgement.verdict == "refuses") == refused
+        found = database.sql("select partition, committed_offset from committed_offsets").rows
+    assert found == [(0, 6), (1, 7)]
 
 
 def test_what_is_not_committing_is_not_carried_out(tmp_path: Path) -> None:

@@ -283,8 +283,13 @@ def served(
     result: ConsumerResult, journal: JournalReplay, states: Collection[str] = ("committed",)
 ) -> ConsumerResult:
     """Raise the offsets of a later release to those that transactions in these states hold."""
-    if not isinstance(result, LaterResult):
-        return result
+    return with_staged(result, journal, states) if isinstance(result, LaterResult) else result
+
+
+def with_staged(
+    result: ConsumerResult, journal: JournalReplay, states: Collection[str]
+) -> ConsumerResult:
+    """Raise the offsets of the groups to those that transactions in these states hold."""
     groups = {
         name: replace(
             group,

@@ -1,0 +1,144 @@
+"""Find the versions of aggregates that no readable record has.
+
+The startup check stops at damage, as a broker does, so it misses the gaps that damage causes. This
+module reads such partitions again, including the records after the damage. The stream index and the
+snapshots also prove versions, so they show a loss at the end of an aggregate.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+from cursus import layout
+from cursus.formats import aggregate_files
+from cursus.formats.fnv1a import fnv1a64
+from cursus.layout import FileKind
+from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
+from cursus.replay.plan import Partition, Plan
+from cursus.replay.replay_rows import aggregate_events
+
+_CHUNK = 1 << 20
+#: A larger file of keys is not read. Its keys are then known only from the log and the snapshots.
+_MOST_KEY_BYTES = 256 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """The versions ``first`` to ``last`` are missing.
+
+    ``path`` and ``position`` belong to the next version, and are ``None`` if there is none.
+    """
+
+    key: bytes
+    first: int
+    last: int
+    path: str | None = None
+    position: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Examined:
+    """``versions`` has the highest readable version of each key, or 0 if all are missing."""
+
+    topic: str
+    partition: int
+    versions: dict[bytes, int]
+    gaps: tuple[Gap, ...]
+
+
+@dataclass(slots=True)
+class _Run:
+    first: int
+    last: int
+    path: str
+    position: int
+
+
+def examined(evidence: Evidence, plan: Plan) -> Iterator[Examined]:
+    """Examine each event-sourcing partition that has an error or a warning."""
+    for partition in plan.partitions.values():
+        parts = (partition.log, partition.hwm, partition.aggregates)
+        troubled = any(item.severity != "info" for part in parts for item in part.findings)
+        if partition.aggregates.event_sourcing and troubled:
+            # Beside a broker, the index can be ahead of the scan. Other releases differ in its use.
+            indexed = not plan.in_use and plan.release.age == "current"
+            yield _examine(evidence, partition, indexed=indexed)
+
+
+def _examine(evidence: Evidence, partition: Partition, *, indexed: bool) -> Examined:
+    log, runs = partition.log, _readable(evidence, partition)
+    proven = _proven(evidence, partition, list(runs)) if indexed else {}
+    versions, gaps = {}, []
+    for key in sorted({*runs, *proven}):
+        highest = 0
+        for run in sorted(runs.get(key, ()), key=lambda run: run.first):
+            # Only the builds that let retention delete events have an intact log without its start.
+            if run.first > highest + 1 and (highest or indexed or not log.log_start):
+                gaps.append(Gap(key, highest + 1, run.first - 1, run.path, run.position))
+            highest = max(highest, run.last)
+        if proven.get(key, 0) > highest:
+            gaps.append(Gap(key, highest + 1, proven[key]))
+        versions[key] = highest
+    gaps.sort(key=lambda gap: (gap.path is None, gap.path or "", gap.position or 0))
+    return Examined(log.topic, log.partition, versions, tuple(gaps))
+
+
+def _readable(evidence: Evidence, partition: Partition) -> dict[bytes, list[_Run]]:
+    """The runs of consecutive versions of each key, in the order of the log."""
+    runs: dict[bytes, list[_Run]] = defaultdict(list)
+
+    def take(batch: RecordBatch) -> None:
+        if not len(batch):
+            return
+        events = aggregate_events(batch.columns())
+        columns = (events.key.tolist(), events.version.tolist(), events.position.tolist())
+        for code, version, position in zip(*columns, strict=True):
+            known = runs[events.keys[code]]
+            if known and known[-1].last + 1 == version:
+                known[-1].last = version
+            else:
+                known.append(_Run(version, version, batch.segment.path, position))
+
+    for scan in partition.log.segments:
+        evidence.scan(scan.segment, take)
+    return runs
+
+
+def _proven(evidence: Evidence, partition: Partition, keys: list[bytes]) -> dict[bytes, int]:
+    """The highest version of each key in the stream index and the snapshots."""
+    log, found = partition.log, dict[bytes, int]()
+    for row in partition.aggregates.snapshots:
+        if row.current and row.key:
+            found[row.key] = row.version
+    names = {fnv1a64(key): key for key in (*keys, *found)}
+    path = layout.aggregate_path(log.topic, log.partition, FileKind.AGGREGATE_KEYS)
+    with suppress(UnreadableError):
+        if (entry := evidence.get(path)) and entry.type == "file" and entry.size <= _MOST_KEY_BYTES:
+            listed, _ = aggregate_files.decode_keys(evidence.read(path, _MOST_KEY_BYTES))
+            names |= {fnv1a64(item.key): item.key for item in listed if item.key}
+    last: dict[int, int] = {}
+    for key_hash, version in _index(evidence, log.topic, log.partition):
+        # The index lists every version, so an entry that skips one is damaged and proves nothing.
+        if key_hash in names and version == last.get(key_hash, 0) + 1:
+            last[key_hash] = version
+    for key_hash, version in last.items():
+        found[names[key_hash]] = max(version, found.get(names[key_hash], 0))
+    return found
+
+
+def _index(evidence: Evidence, topic: str, partition: int) -> Iterator[tuple[int, int]]:
+    path = layout.aggregate_path(topic, partition, FileKind.AGGREGATE_INDEX)
+    entry = evidence.get(path)
+    if entry is None or entry.type != "file":
+        return
+    with suppress(UnreadableError, OSError), evidence.open(path) as file:
+        for start in range(0, file.size, _CHUNK):
+            data = file.pread(_CHUNK, start)
+            whole = len(data) - len(data) % aggregate_files.INDEX_ENTRY_BYTES
+            if not any(data):
+                return  # the rest of the file can be a very large hole
+            for key_hash, version, _, _ in aggregate_files.INDEX_ENTRY.iter_unpack(data[:whole]):
+                yield key_hash, version

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from inspect_db.opened import Database
 
 _FOLDERS = pytest.StashKey[list[Path]]()
+_NOT_CHECKED = "cursus_not_checked"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -78,19 +79,29 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
         session.ihook.pytest_collectreport(report=pytest.CollectReport("", "passed", None, cases))
 
 
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Name the members of each case that passed without being compared."""
+    for report in terminalreporter.stats.get("passed", ()):
+        if members := dict(getattr(report, "user_properties", ())).get(_NOT_CHECKED):
+            terminalreporter.write_line(f"{report.nodeid}: not checked: {members}")
+
+
 class CaseItem(pytest.Item):
     """The test of one case."""
 
     def runtest(self) -> None:
         """Fail with the differences, and without a traceback."""
+        from cursus.formats.display import safe_text
         from inspect_db.fixtures.checking import check
 
         outcome = check(self.path)
         if not outcome.passed:
             pytest.fail("\n".join(outcome.lines()), pytrace=False)
-        if outcome.not_checked:
-            sentences = "; ".join(map(repr, outcome.not_checked))
-            self.warn(pytest.PytestWarning(f"not checked: {sentences}"))
+        if outcome.members:  # not a warning, which fails a true case under `-W error`
+            self.user_properties.append((_NOT_CHECKED, safe_text(", ".join(outcome.members))))
+        if outcome.sentences:
+            sentences = "; ".join(map(repr, outcome.sentences))
+            self.warn(pytest.PytestWarning(f"must_not is not checked: {sentences}"))
 
     def reportinfo(self) -> tuple[Path, int, str]:
         """The file and the headline of a failure."""

@@ -128,8 +128,10 @@ def check(directory: str, as_json: bool) -> int:
             click.echo(f"{'passed' if outcome.passed else 'FAILED'}  {safe_text(outcome.name)}")
             for line in outcome.lines():
                 click.echo(f"  {line}")
-            for text in outcome.not_checked:
+            for text in outcome.sentences:
                 click.echo(f"  not checked: must_not {safe_text(repr(text))}")
+            if outcome.members:
+                click.echo(f"  not checked: {safe_text(', '.join(outcome.members))}")
     failed = sum(not outcome.passed for outcome in outcomes)
     if as_json:
         cases = [

@@ -116,7 +116,7 @@ MUST_NOT: dict[str, Callable[[Result], bool]] = {
 def test_the_inspector_says_what_the_case_says(fixture: fixtures.Fixture) -> None:
     outcome = check(fixture.folder, MUST_NOT)
     assert not outcome.differences, "\n".join(outcome.differences)
-    assert not outcome.not_checked
+    assert not outcome.sentences
 
 
 def test_there_are_fixtures() -> None:

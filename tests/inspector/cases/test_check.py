@@ -97,7 +97,10 @@ def test_the_command_goes_on_after_a_broken_case(case, capsys):
         (NAME, True),
     ]
     assert run(["fixture", "check", str(case)]) == 0
-    assert capsys.readouterr().out == f"passed  {NAME}\n1 case: 1 passed, 0 failed\n"
+    assert (
+        capsys.readouterr().out
+        == f"passed  {NAME}\n  not checked: fault\n1 case: 1 passed, 0 failed\n"
+    )
 
 
 def test_cases_are_found_at_any_depth_but_not_in_a_log_directory(case, tmp_path, capsys):

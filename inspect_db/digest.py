@@ -27,7 +27,10 @@ from inspect_db.schema import PACKED_TABLES, described, schema_objects
 from inspect_db.schema.coverage import lacking
 from inspect_db.values import SqlValue
 
-_NOT_EVIDENCE: Final = {"build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"}
+_NOT_EVIDENCE: Final = {
+    *("build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"),
+    *("incidents", "impact", "way_out"),
+}
 _LEFT_OUT: Final = {
     "files": {
         *("modified_at", "mtime_ns", "changed_at", "ctime_ns", "mode", "device", "inode"),

@@ -26,6 +26,7 @@ from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
 from inspect_db import sources
 from inspect_db.database import is_database_file, reading
 from inspect_db.failure import Failure
+from inspect_db.incident.result import Assessment, Impact, Incident, Step
 from inspect_db.reading import Rows
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import from_name, from_number_or_none
@@ -37,7 +38,8 @@ class Judgement:
 
     ``as_of`` is the assumed startup time, in nanoseconds since 0001-01-01. ``holds_nothing`` is
     true if the directory has neither a manifest nor a partition. ``built_at`` is the build time of
-    the database that contains the result, or ``None`` if a directory was checked.
+    the database that contains the result, or ``None`` if a directory was checked. ``assessment``
+    has the incident, the impact and the way out, or is ``None`` if nobody has worked them out.
     """
 
     log_dir: str
@@ -49,6 +51,7 @@ class Judgement:
     findings: tuple[Finding, ...]
     holds_nothing: bool
     built_at: str | None = None
+    assessment: Assessment | None = None
 
     @classmethod
     def of(cls, plan: Plan) -> Judgement:
@@ -170,6 +173,43 @@ def stored_judgement(rows: Rows) -> Judgement:
         findings=findings,
         holds_nothing=not holds_something,
         built_at=built_at,
+        assessment=stored_assessment(rows),
+    )
+
+
+def stored_assessment(rows: Rows) -> Assessment | None:
+    """The result is ``None`` for a database before schema 6, or of a part of a directory."""
+    (version,) = rows.execute("select schema_version from build").fetchone()
+    if version < 6 or coverage_of(rows) is not None:
+        return None
+
+    def name(value: Any) -> str | None:
+        return None if value is None else from_name(value)
+
+    incidents = rows.execute("select kind, text from incidents order by number").fetchall()
+    impact = rows.execute(
+        "select topic, partition, group_name, aggregate, measure, records, precision "
+        "from impact order by number"
+    ).fetchall()
+    steps = rows.execute("select text, command, owner, without_it from way_out order by step")
+    return Assessment(
+        tuple(Incident(kind, from_name(text)) for kind, text in incidents),
+        tuple(
+            Impact(
+                topic=name(topic),
+                partition=partition,
+                group=name(group),
+                aggregate=name(key),
+                measure=measure,
+                records=from_number_or_none(records),
+                precision=precision,
+            )
+            for topic, partition, group, key, measure, records, precision in impact
+        ),
+        tuple(
+            Step(from_name(text), command, bool(owner), name(without))
+            for text, command, owner, without in steps
+        ),
     )
 
 

@@ -1,4 +1,4 @@
-"""Format a verdict as JSON for programs, and as text for people.
+"""The verdict with its incident, as JSON for programs and as text for people.
 
 The JSON format is stable::
 
@@ -8,23 +8,36 @@ The JSON format is stable::
                   "files": [{"path", "keeps", "written", "sha256", "size"}]}],
      "findings": [{"code", "severity", "effect", "step", "path", "position", "length",
                    "message", "lost": {"bytes", "records", "first_offset", "last_offset"} | null,
-                   "action"}]}
+                   "action"}],
+     "incidents": [{"kind", "text"}],
+     "impact": [{"topic", "partition", "group", "aggregate", "measure", "records", "precision"}],
+     "way_out": [{"text", "command", "owner", "without"}]}
 
 ``findings`` at the top level lists the findings of all steps, then the findings without a step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
+import msgspec
+
+from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from cursus.replay import verdict_text
 from cursus.replay.openings import Action, FileOutcome
+from cursus.replay.plan import Plan
 from cursus.replay.release import Release
-from inspect_db.judging import Judgement
+from cursus.replay.startup_config import StartupConfig
+from inspect_db.failure import Failure
+from inspect_db.incident import causes, text
+from inspect_db.incident.result import Assessment
+from inspect_db.judging import Judgement, examined, judge
+from inspect_db.sources import Source
 
 EXIT_CODES: Final[Mapping[str, int]] = {
     "starts_clean": 0,
@@ -33,6 +46,44 @@ EXIT_CODES: Final[Mapping[str, int]] = {
     "refuses": 5,
     "undetermined": 6,
 }
+
+
+def assessed(
+    source: Source,
+    config: StartupConfig | None = None,
+    as_of: int = 0,
+    *,
+    settings: Mapping[str, Any] | None = None,
+    fill_from: Sequence[str] = (),
+) -> Judgement:
+    """Like :func:`inspect_db.judging.judge`, with the assessment. Raises :class:`Failure`.
+
+    ``settings`` are from the broker's configuration file. ``fill_from`` names backups.
+    """
+    if source.kind in {"database", "reports"}:
+        if fill_from:
+            raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
+        return judge(source, config, as_of)
+    with examined(source.log_directory(), config, as_of) as (evidence, plan):
+        found = assessment(evidence, plan, config, settings, fill_from)
+        return replace(Judgement.of(plan), assessment=found)
+
+
+def assessment(
+    evidence: LogDirectory,
+    plan: Plan,
+    config: StartupConfig | None = None,
+    settings: Mapping[str, Any] | None = None,
+    fill_from: Sequence[str] = (),
+) -> Assessment:
+    """The incident, the impact and the way out. If nothing has happened, nothing is read."""
+    if not any(causes.incidents(plan, causes.evidence_of(plan))):
+        return Assessment()
+    from inspect_db.incident.assess import assess
+    from inspect_db.incident.way_out import Setting
+
+    at = Setting(plan.log_dir, settings or {}, fill_from, archived=evidence.location.is_copy)
+    return assess(evidence, plan, config, at)
 
 
 # -- JSON ----------------------------------------------------------------------------
@@ -122,6 +173,15 @@ def verdict_json(judged: Judgement) -> dict[str, Any]:
         ],
         "actions": [action_json(action) for action in judged.actions],
         "findings": [finding_json(item) for item in judged.findings],
+        **assessment_json(judged.assessment),
+    }
+
+
+def assessment_json(found: Assessment | None) -> dict[str, Any]:
+    """The members ``incidents``, ``impact`` and ``way_out``. They are null if they are unknown."""
+    return {
+        name: None if found is None else list(map(msgspec.structs.asdict, getattr(found, name)))
+        for name in Assessment.__struct_fields__
     }
 
 
@@ -138,4 +198,15 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
         yield f"From a database that was built at {judged.built_at} from {log_dir}."
         yield "The directory may be different now."
         yield ""
-    yield from verdict_text.page(judged, everything=everything)
+    found = judged.assessment
+    yield from verdict_text.opening(judged, doubtful=found is not None and bool(found.impact))
+    if found is None:
+        yield from verdict_text.details(judged, everything=everything)
+        if judged.built_at is not None and judged.verdict != "starts_clean":
+            yield from ("", text.NOT_STORED)
+        return
+    yield from text.lines(found, everything=everything)
+    if everything or any(item.kind == "unknown" for item in found.incidents):
+        yield from verdict_text.details(judged, everything=everything)
+    else:
+        yield from verdict_text.briefly(judged)

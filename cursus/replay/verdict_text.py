@@ -4,8 +4,8 @@ The page begins with the verdict and its first cause, including the position, th
 advice. After that, it lists the five steps and all other findings. Names from the log directory are
 shown with escapes for invisible characters.
 
-``inspect-db verdict`` prints this page, and wraps long lines on a terminal. A broker that refuses
-to start writes the same page to its log.
+A broker that refuses to start writes this page to its log. ``inspect-db verdict`` puts the incident
+between its parts, and prints only :func:`briefly` unless it has ``--all``.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from cursus.replay.verdicts import StepOutcome, Verdict
 MESSAGE: Final = 400
 #: Maximum number of findings with the same code that are shown without ``--all``.
 PLACES: Final = 3
+#: Maximum number of lines of :func:`briefly`.
+KINDS: Final = 4
 HEADLINES: Final[Mapping[str, tuple[str, str]]] = {
     "starts_clean": ("STARTS CLEAN", "a broker starts on this directory."),
     "starts_with_repairs": (
@@ -165,28 +167,67 @@ def lost_text(lost: Lost | None) -> str:
 
 def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     """Return the lines of the page."""
+    yield from opening(judged)
+    yield from details(judged, everything=everything)
+
+
+def opening(judged: Judged, *, doubtful: bool = False) -> Iterator[str]:
+    """Return the headline and the directory. ``doubtful`` means that the start is not clean."""
     release = Release.of(judged.findings)
     if release.notice:
         yield safe_text(release.notice)
         yield ""
     word, sentence = headline(judged.verdict, judged.findings)
+    if judged.verdict == "starts_clean" and doubtful:
+        word, sentence = DOUBTFUL
+    elif judged.verdict == "starts_clean" and judged.holds_nothing and word != DOUBTFUL[0]:
+        word, sentence = EMPTY
     if release.notice:
         sentence = sentence.replace("a broker", "a broker of this release")
-    signs = signs_of_loss(judged.findings) if judged.verdict == "starts_clean" else []
-    if judged.verdict == "starts_clean" and judged.holds_nothing and not signs:
-        word, sentence = EMPTY
     yield f"{word}: {sentence}"
     yield ""
     yield f"  {safe_text(judged.log_dir)}"
     yield f"  judged as of {timestamps.canonical(judged.as_of)}; {_use(judged.in_use)}"
-    cause = judged.first_cause or min(signs, key=_weight, default=None)
-    if cause is not None:
+
+
+def briefly(judged: Judged) -> Iterator[str]:
+    """Return one line for each kind of error and warning. The first cause is first."""
+    release, cause = Release.of(judged.findings), judged.first_cause
+    yield from _never_stored(release)
+    signs = signs_of_loss(judged.findings)
+    items = [item for item in judged.findings if item.severity != "info"]
+    items += [item for item in signs if item.severity == "info"]
+    if release.age == "older":
+        items = [
+            item for item in items if "older_release" in item.detail and not is_of_format(item)
+        ]
+    groups = sorted(_by_code(items), key=lambda group: not any(it is cause for it in group))
+    if groups:
         yield ""
-        yield from _cause(cause, "First sign" if signs else "First cause")
+        yield "Findings (--all explains them)"
+    for group in groups[:KINDS]:
+        times = f", {len(group):,} times, first" if len(group) > 1 else ""
+        yield f"  {group[0].severity:<8}{group[0].code}{times} in {place(group[0], length=False)}"
+    if len(groups) > KINDS:
+        yield f"  … and {counted(sum(map(len, groups[KINDS:])), 'more finding')}"
+
+
+def _never_stored(release: Release) -> Iterator[str]:
     if release.never_stored:
         yield ""
         yield "That release never stored"
         yield from (f"  {text}" for text in release.never_stored)
+
+
+def details(judged: Judged, *, everything: bool = False) -> Iterator[str]:
+    """Return the first cause, the steps, the other findings and the actions."""
+    release = Release.of(judged.findings)
+    signs = signs_of_loss(judged.findings) if judged.verdict == "starts_clean" else []
+    cause = judged.first_cause or min(signs, key=_weight, default=None)
+    if cause is not None:
+        yield ""
+        yield from _cause(cause, "First sign" if signs else "First cause")
+    yield from _never_stored(release)
     rest = [item for item in judged.findings if item is not cause]
     if release.age == "older" and not everything:
         # Every segment has a finding about its format, and these would hide real damage.

@@ -18,6 +18,9 @@ if TYPE_CHECKING:
     from cursus.settings.load import Loaded
     from inspect_db.judging import Judgement
 
+#: The key of ``context.meta`` under which ``--config`` leaves the result of :func:`settings_of`.
+SETTINGS: Final = "cursus.settings"
+
 
 def _as_of(_: click.Context, __: click.Parameter, value: str | None) -> int:
     """Convert a time to nanoseconds since 0001-01-01. The default is the current time."""
@@ -38,6 +41,7 @@ def _config(context: click.Context, _: click.Parameter, value: str | None) -> St
     if value is None:
         return StartupConfig()
     loaded = broker_config(value, strict=context.command.name == "verdict")
+    context.meta[SETTINGS] = _given(loaded)
     return StartupConfig.from_config(loaded.config)
 
 
@@ -82,7 +86,10 @@ def broker_config(path: str, *, strict: bool = False) -> Loaded:
 
 def settings_of(path: str) -> Mapping[str, Any]:
     """Return the effective value of each setting that a file sets. See :func:`broker_config`."""
-    loaded = broker_config(path)
+    return _given(broker_config(path))
+
+
+def _given(loaded: Loaded) -> Mapping[str, Any]:
     given = (key for key, source in loaded.sources.items() if source != "default")
     return {key: getattr(loaded.config, key) for key in given}
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from inspect_db.cli.options import as_of_option, config_option, evidence_argument, judgement_of
+from inspect_db.cli import options
 from inspect_db.cli.output import show, write_json
 
 if TYPE_CHECKING:
@@ -14,19 +14,34 @@ if TYPE_CHECKING:
 
 
 @click.command("verdict")
-@evidence_argument
+@options.evidence_argument
 @click.option("--json", "as_json", is_flag=True, help="Print the whole verdict as JSON.")
-@click.option("--all", "everything", is_flag=True, help="Print all findings and all actions.")
-@config_option
-@as_of_option
+@click.option(
+    "--all", "everything", is_flag=True, help="Also print all findings and startup actions."
+)
+@click.option(
+    "--fill-from",
+    metavar="COPY",
+    type=options.PATH,
+    multiple=True,
+    help="Take lost records from this backup or archive into account. Can be repeated.",
+)
+@options.config_option
+@options.as_of_option
 def command(
-    log_dir: tuple[str, ...], as_json: bool, everything: bool, config: StartupConfig, as_of: int
+    log_dir: tuple[str, ...],
+    as_json: bool,
+    everything: bool,
+    fill_from: tuple[str, ...],
+    config: StartupConfig,
+    as_of: int,
 ) -> int:
     """Check whether a broker would start on LOG_DIR.
 
-    This command checks the five startup steps of a broker. It reports the first problem
-    and its position, lists the lost data, and says what to do. LOG_DIR can also be a tar or zip
-    archive, JSON reports of `cursus-storage`, or a database.
+    This command checks the five startup steps of a broker. It says what happened, counts the
+    records that are lost or read again, and prints the commands that lose least. It changes
+    nothing. LOG_DIR can also be a tar or zip archive, JSON reports of `cursus-storage`, or a
+    database.
 
     The exit code is 0 if the broker starts and has nothing to repair, 3 if it repairs files and
     then starts, 4 if it starts but data is missing, and 5 if it refuses to start. The exit code is
@@ -36,12 +51,22 @@ def command(
     \b
     Example:
       inspect-db verdict /var/lib/cursus
+      inspect-db verdict /var/lib/cursus --fill-from /backups/monday.tar.gz
     """
-    from inspect_db import verdict
+    from inspect_db import sources, verdict
+    from inspect_db.incident.text import Command
 
-    judged = judgement_of(log_dir, config, as_of)
+    settings = click.get_current_context().meta.get(options.SETTINGS)
+    with sources.opened(log_dir) as source:
+        if source.kind == "database":
+            options.refuse_other_judgement()
+        judged = verdict.assessed(source, config, as_of, settings=settings, fill_from=fill_from)
     if as_json:
         write_json(verdict.verdict_json(judged))
     else:
-        show(verdict.page(judged, everything=everything))
+        for line in verdict.page(judged, everything=everything):
+            if isinstance(line, Command):
+                click.echo(line)
+            else:
+                show([line])
     return verdict.EXIT_CODES[judged.verdict]

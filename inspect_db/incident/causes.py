@@ -51,7 +51,7 @@ _CODES: Final[Mapping[Kind, str]] = {
 }
 _KINDS: Final = {code: kind for kind, codes in _CODES.items() for code in codes.split()}
 #: The part that looks too old, if it is not the topic of the finding.
-_OLDER_PART: Final = {
+OLDER_PART: Final = {
     "committed_offset_behind_journal": layout.INTERNAL_TOPIC,
     "lifecycle_marker_ahead": layout.MANIFEST,
     "transactional_id_epoch_behind_log": layout.JOURNAL,
@@ -90,7 +90,7 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
         harmless = kind == "damaged_bytes" or (kind == "crash" and not plan.in_use)
         if id(item) in known or harmless:
             found[kind].append(item)
-    broken = {_part(item) for item in (*found["damaged_bytes"], *found["missing"])}
+    broken = {part(item) for item in (*found["damaged_bytes"], *found["missing"])}
     found["different_times"] = [
         item for item in found["different_times"] if not _is_explained(item, broken)
     ]
@@ -130,7 +130,7 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
 
 def unregistered(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> list[str]:
     """Groups that only the journal knows, although the consumer metadata shows no loss."""
-    if plan.in_use or any(_part(it) == layout.INTERNAL_TOPIC for it in _losses(found)):
+    if plan.in_use or any(part(it) == layout.INTERNAL_TOPIC for it in _losses(found)):
         return []
     epochs = plan.consumers.highest_epochs
     return sorted(
@@ -144,12 +144,17 @@ def unregistered(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> list[st
     )
 
 
+def was_running(plan: Plan) -> bool:
+    """Do the files show a broker at work?"""
+    return any(_kind(item, plan) == "crash" for item in plan.findings)
+
+
 def _losses(found: Mapping[Kind, Sequence[Finding]]) -> Iterator[Finding]:
     for kind in ("damaged_bytes", "missing", "unknown"):
         yield from found.get(kind, ())
 
 
-def _part(item: Finding) -> str:
+def part(item: Finding) -> str:
     """The topic folder or the file at the top level."""
     return item.path.partition("/")[0]
 
@@ -161,11 +166,11 @@ def _kind(item: Finding, plan: Plan) -> Kind:
         return "missing" if _was_longer(item, plan) else "crash"
     if item.code == "declared_topic_partition_out_of_range":
         # A broker creates the empty logs of new partitions before it declares them.
-        found = plan.partitions.get((_part(item), int(str(item.detail["partition"]))))
+        found = plan.partitions.get((part(item), int(str(item.detail["partition"]))))
         return "different_times" if found and found.log.next_offset else "crash"
     if item.code in {"record_identity_mismatch", "record_offset_not_contiguous"}:
         # A whole file of another partition is no damage, and compaction also skips offsets.
-        topic = plan.manifest.by_name.get(_part(item))
+        topic = plan.manifest.by_name.get(part(item))
         compacts = topic is None or "compact" in topic.policy.cleanup_policy
         skips = compacts and item.code == "record_offset_not_contiguous"
         return "damaged_bytes" if item.position and not skips else "unknown"
@@ -175,7 +180,7 @@ def _kind(item: Finding, plan: Plan) -> Kind:
 def _was_longer(item: Finding, plan: Plan) -> bool:
     """Did a torn file once go on? A checkpoint and a marker follow only durable writes."""
     if item.path == layout.JOURNAL:
-        return any(_OLDER_PART.get(other.code) == layout.JOURNAL for other in plan.findings)
+        return any(OLDER_PART.get(other.code) == layout.JOURNAL for other in plan.findings)
     for found in plan.partitions.values():
         for scan in found.log.segments:
             if scan.segment.path == item.path:
@@ -186,4 +191,4 @@ def _was_longer(item: Finding, plan: Plan) -> bool:
 def _is_explained(item: Finding, broken: set[str]) -> bool:
     if item.code == "committed_transaction_missing_in_log":
         return bool(broken - {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST})
-    return _OLDER_PART.get(item.code, item.detail.get("topic", _part(item))) in broken
+    return OLDER_PART.get(item.code, item.detail.get("topic", part(item))) in broken

@@ -30,7 +30,7 @@ from inspect_db.load.consumers import after_startup, load_consumers, replay_all
 from inspect_db.load.deprecated import load_runs
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.files import Content, load_files, stamp
-from inspect_db.load.findings import load_build, load_changes, load_findings
+from inspect_db.load.findings import load_assessment, load_build, load_changes, load_findings
 from inspect_db.load.largest import load_largest
 from inspect_db.load.logs import judge_logs, load_partitions, load_topics
 from inspect_db.load.options import BuildOptions, BuildResult, Progress
@@ -53,6 +53,7 @@ from inspect_db.load.update import (
 )
 from inspect_db.load.writer import Writer, open_for_writing, prepare
 from inspect_db.schema import schema_scripts, script
+from inspect_db.verdict import assessment
 
 #: Errors that can occur if another program has changed the old database.
 _SPOILED: Final = (
@@ -162,6 +163,8 @@ class _Fill:
         load_files(writer, evidence, start.contents, hashes=options.hashes)
         consumers = replay_all(names, known, judged.consumers)
         load_plan(writer, evidence, replace(judged, consumers=consumers), known.summaries)
+        if evidence.location.topic is None:
+            load_assessment(writer, assessment(evidence, judged, options.config))
         document, refusal = inventory_to_store(evidence, known)
         changed, appeared = _changed(evidence.location, evidence.entries)
         _forget_scans(writer, read_again.intersection(changed))

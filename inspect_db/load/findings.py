@@ -14,9 +14,10 @@ from cursus.formats import timestamps
 from cursus.replay.plan import Plan
 from cursus.replay.verdict_text import Judged
 from inspect_db.database import SCHEMA_VERSION
+from inspect_db.incident.result import Assessment
 from inspect_db.load.options import BuildOptions, config_text
 from inspect_db.load.writer import Row, Writer
-from inspect_db.verdict import finding_row, outcome_json
+from inspect_db.verdict import assessment_json, finding_row, outcome_json
 
 
 def load_findings(writer: Writer, judged: Judged) -> None:
@@ -49,6 +50,20 @@ def load_findings(writer: Writer, judged: Judged) -> None:
         ),
     )
     writer.insert("findings", _rows(judged.findings, 1))
+
+
+def load_assessment(writer: Writer, found: Assessment) -> None:
+    """Write the incident, the impact and the way out."""
+    columns = {"group": "group_name", "without": "without_it"}
+    for table, items in assessment_json(found).items():
+        order = "step" if table == "way_out" else "number"
+        writer.insert(
+            table,
+            (
+                {order: number} | {columns.get(key, key): value for key, value in item.items()}
+                for number, item in enumerate(items, 1)
+            ),
+        )
 
 
 def _rows(findings: Iterable[Finding], start: int) -> Iterator[Row]:

@@ -44,6 +44,31 @@ create table recovery_actions ( -- Changes that a broker would make to the direc
     detail text not null -- Values used in the message, as a JSON object.
 ) strict;
 
+create table incidents ( -- What happened to the log directory. The table is empty if no file shows an incident, or if `build.schema_version` is below 6.
+    number integer primary key, -- Order of the rows.
+    kind text not null, -- `crash`, `other_release`, `damaged_bytes`, `renamed`, `missing`, `different_times`, `orphan`, or `unknown`.
+    text any not null -- What happened, and the evidence for it.
+) strict;
+
+create table impact ( -- What is lost or repeated after the way out, without any backup. Markers are not records. The table is empty if `build.schema_version` is below 6.
+    number integer primary key, -- Order of the rows.
+    topic any, -- Name of the topic; null if the figure is about the whole directory.
+    partition integer, -- Number of the partition; null for a figure of a group, which covers the whole topic.
+    group_name any, -- Name of the group. With `read_again` and `never_read`, null means every group.
+    aggregate any, -- Key of the aggregate, for `missing_versions`.
+    measure text not null, -- `destroyed`, `left_out`, `recoverable`, `possibly_missing`, `read_again`, `never_read`, or `missing_versions`.
+    records any, -- The number; null if it is unknown.
+    precision text not null -- `exact`, `at_least`, `at_most`, or `unknown`.
+) strict;
+
+create table way_out ( -- The steps that lose least, for the directory as it was during the build. The table is empty if `build.schema_version` is below 6.
+    step integer primary key, -- Number of the step.
+    text any not null, -- What the step does.
+    command text, -- One line for a POSIX shell; null if the step has no command.
+    owner integer not null, -- 1 for the step of the application's owner, which moves the groups.
+    without_it any -- What happens if the owner's step is skipped; null for other steps.
+) strict;
+
 create view events ( -- All events with a timestamp. These are offset commits, registrations and tombstones of groups, and changes to transactions.
     at, -- Timestamp of the record, or time at which the transaction changed, in UTC.
     event, -- Type of the event: `offset_snapshot`, `group_registration`, `group_tombstone`, or a change to a transaction, such as `transaction_committed`.

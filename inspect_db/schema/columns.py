@@ -15,7 +15,7 @@ NAMES: Final = frozenset(
         *("group_name", "instance_id", "inventory_error", "log_dir", "marker", "member", "message"),
         *("named_topic", "part", "partitioner", "path", "payload_digest", "problem", "producer"),
         *("state", "topic", "transaction_marker", "transaction_state", "transactional_id", "type"),
-        "who",
+        *("aggregate", "text", "who", "without_it"),
     }
 )
 #: Text that the build chooses.

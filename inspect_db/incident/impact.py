@@ -1,0 +1,121 @@
+"""The figures for partitions, groups and aggregates, as they will be after the way out."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from cursus.formats.topic_pattern import topic_matches
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.plan import Plan
+from inspect_db.incident.losses import Count, Loss
+from inspect_db.incident.result import Impact, Measure
+
+
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """A group, and where it will continue. If it is not ``exact``, it had read further."""
+
+    name: str
+    topic: str
+    offsets: Mapping[PartitionKey, int]
+    exact: bool
+
+    def reads(self, topic: str) -> bool:
+        """Does the group consume this topic?"""
+        return any(topic_matches(pattern, topic) for pattern in self.topic.split(","))
+
+
+def row(measure: Measure, count: Count, **subject: Any) -> Iterator[Impact]:
+    """The best statement about a count. A count of exactly 0 has none."""
+    if not count:
+        return
+    if count.high is not None:
+        exact = count.low == count.high
+        yield Impact(
+            measure=measure,
+            records=count.high,
+            precision="exact" if exact else "at_most",
+            **subject,
+        )
+    elif count.low:
+        yield Impact(measure=measure, records=count.low, precision="at_least", **subject)
+    else:
+        yield Impact(measure=measure, records=None, precision="unknown", **subject)
+
+
+def of_partition(loss: Loss, *, restored: bool) -> Iterator[Impact]:
+    """``restored`` means that the way out restores a salvage."""
+    subject = {"topic": loss.key[0], "partition": loss.key[1]}
+    destroyed, beyond = loss.destroyed(), loss.beyond
+    if beyond and destroyed and destroyed.low == destroyed.high:
+        # The records after the last known offset would be destroyed as well.
+        destroyed = Count(destroyed.low, None)
+        beyond = Count(0, beyond.high or 0)
+    yield from row("destroyed", destroyed, **subject)
+    yield from row("possibly_missing", beyond, **subject)
+    if restored:
+        yield from row("left_out", loss.left_out(), **subject)
+    yield from row("recoverable", Count(loss.filled, loss.filled), **subject)
+
+
+def of_aggregates(loss: Loss, proven: Mapping[bytes, int]) -> Iterator[Impact]:
+    """``proven`` has the highest version that any file shows for each key."""
+    missing = {}
+    for key in sorted({*loss.versions, *proven}):
+        count, highest = loss.versions.get(key, (0, 0))
+        missing[key] = max(highest, proven.get(key, 0)) - count
+    # A last version can be lost without a trace, unless the known ones account for all holes.
+    exact = not loss.beyond and sum(missing.values()) == loss.destroyed().high
+    for key, count in missing.items():
+        subject = {"topic": loss.key[0], "partition": loss.key[1], "aggregate": os.fsdecode(key)}
+        if count:
+            yield from row("missing_versions", Count(count, count if exact else None), **subject)
+
+
+def of_group(
+    reader: Reader,
+    plan: Plan,
+    keys: Sequence[PartitionKey],
+    losses: Mapping[PartitionKey, Loss],
+    *,
+    restored: bool,
+) -> Iterator[Impact]:
+    """The records that a group gets twice or never, for each of its topics."""
+    again: dict[str, Count] = {}
+    never: dict[str, Count] = {}
+    for key in (key for key in keys if reader.reads(key[0])):
+        topic, start, loss = key[0], reader.offsets.get(key, 0), losses.get(key)
+        lost = Count()
+        if loss is not None:
+            lost = loss.destroyed(start) + Count(0, loss.beyond.high)
+            lost += loss.left_out(start) if restored else Count()
+        never[topic] = never.get(topic, Count()) + (lost if reader.exact else Count(0, lost.high))
+        if not reader.exact:
+            most = unread(plan, key, start, loss)
+            again[topic] = again.get(topic, Count()) + Count(0, most)
+    for topic, lost in never.items():
+        yield from row("read_again", again.get(topic, Count()), topic=topic, group=reader.name)
+        yield from row("never_read", lost, topic=topic, group=reader.name)
+
+
+def unread(plan: Plan, key: PartitionKey, start: int, loss: Loss | None) -> int:
+    """An upper bound of the records from the offset ``start`` on, with the decided commits."""
+    due = sum(
+        (item.topic, item.partition) == key
+        for state in plan.journal.transactions.values()
+        if state.state == "committing"
+        for item in state.messages
+    )
+    found = plan.partitions.get(key)
+    markers = [item.offset for item in found.transactions.markers.values()] if found else []
+    later = sum(offset >= start for offset in markers)
+    if loss is not None:
+        holes = sum(max(0, stop - max(first, start)) for first, stop in loss.holes)
+        return min(loss.saved, max(0, loss.end - start - later - holes) + due)
+    if found is None:
+        return due
+    log = found.log
+    return max(0, min(log.record_count - len(markers), log.next_offset - start - later)) + due

@@ -8,7 +8,7 @@ Programs with an event loop use :class:`cursus.broker.runtime.Runtime`.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Self, TypeVar
 
 from cursus.broker.aggregates import PartitionAggregates
@@ -21,18 +21,39 @@ from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep
 from cursus.formats.record import Record
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.transaction_journal import Transaction, is_outline
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.plan import Plan
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.callers_loop import CallersLoop
 from cursus.storage.compaction import CompactionResult
 from cursus.storage.door import inline_door
+from cursus.storage.journal_log import Journal
 from cursus.storage.log_queue import Told
 from cursus.storage.manifest_store import TopicChange
 from cursus.storage.retention import RetentionResult
 
 T = TypeVar("T")
+
+
+class _Transactions(Mapping[str, Transaction]):
+    """The engine keeps only an outline of a finished transaction, so a look-up reads the rest."""
+
+    def __init__(self, journal: Journal, loop: CallersLoop) -> None:
+        self._journal, self._loop = journal, loop
+
+    def __getitem__(self, name: str) -> Transaction:
+        state = self._journal.states[name]
+        return (self._loop.run(self._journal.whole(name)) or state) if is_outline(state) else state
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._journal.states
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._journal.states)
+
+    def __len__(self) -> int:
+        return len(self._journal.states)
 
 
 class BlockingRuntime:
@@ -133,7 +154,7 @@ class BlockingStorage:
     @property
     def transactions(self) -> Mapping[str, Transaction]:
         """The last state of every transactional ID."""
-        return self.inner.transactions.journal.states
+        return _Transactions(self.inner.transactions.journal, self._loop)
 
     def partition(self, topic: str, partition: int) -> BlockingLog:
         """Return the log of a partition.

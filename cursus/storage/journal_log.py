@@ -246,6 +246,12 @@ class Journal:
         """Rewrite the journal with the last state of each ID."""
         await self._queue.alone(self._store.compact)
 
+    async def whole(self, transactional_id: str) -> Transaction | None:
+        """Return the durable state of an ID with the content of its records, from the file."""
+        read = partial(self._store.whole, transactional_id)
+        found: Transaction | None = await self._queue.alone(read)
+        return found
+
     async def expire(self, now: int | None = None) -> tuple[str, ...]:
         """Turn old finished transactions into tombstones, and remove old tombstones.
 

@@ -229,6 +229,20 @@ class JournalStore:
         """Rewrite the journal with the last state of each ID. Raises :class:`StoreError`."""
         self._rewrite(self._states)
 
+    def whole(self, transactional_id: str) -> Transaction | None:
+        """The last state of an ID with the content of its records. Raises :class:`StoreError`."""
+        state = self._states.get(transactional_id)
+        if state is None or not tj.is_outline(state):
+            return state
+        try:
+            with self._files.open_read(self._path) as file:
+                stored = file.pread(self._lengths[state.id], self._positions[state.id])
+            return tj.decode(tj.copy_frame(state, stored)[4:-4]).transaction
+        except OSError as error:
+            raise _unavailable("read", reason(error)) from error
+        except FormatError as error:
+            raise _unavailable("read", error.message) from error
+
     def expire(self, now: int | None = None) -> tuple[str, ...]:
         """Turn expired finished transactions into tombstones, and remove old tombstones.
 

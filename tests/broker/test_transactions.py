@@ -218,6 +218,13 @@ def test_the_database_has_the_offsets_of_a_decided_commit(refused: bool, tmp_pat
     assert found == [(0, 6), (1, 7)]
 
 
+def test_a_finished_transaction_still_shows_its_records(tmp_path: Path) -> None:
+    with closing(Storage(directory_with(tmp_path, committing()))) as storage:
+        finished = storage.storage.transactions["tx"]
+    assert finished.state == "committed"
+    assert list(finished.messages) == list(committing().messages)
+
+
 def test_what_is_not_committing_is_not_carried_out(tmp_path: Path) -> None:
     with closing(Storage(directory_with(tmp_path, committing()))) as storage:
         for name in ("nobody", "tx"):

@@ -15,7 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 #: ``partial`` is set if the fingerprint does not cover the whole record.
-_RECORD: Final = np.dtype([("offset", "u8"), ("fingerprint", "i8"), ("partial", "?")])
+_RECORD: Final = np.dtype(
+    [("offset", "u8"), ("fingerprint", "i8"), ("marker", "?"), ("partial", "?")]
+)
 #: A window has about this many records.
 WINDOW: Final = 400_000
 #: Compaction can leave millions of ranges. Later ones are only counted.
@@ -35,11 +37,13 @@ class Fingerprints:
         offsets: Sequence[int] | NDArray[np.uint64],
         fingerprints: Sequence[int],
         partial: Sequence[bool] | bool = False,
+        marker: Sequence[bool] | NDArray[np.bool_] | bool = False,
     ) -> None:
         """Add one or more records."""
         chunk = np.empty(len(offsets), _RECORD)
         chunk["offset"] = np.asarray(offsets, np.uint64)
         chunk["fingerprint"], chunk["partial"] = fingerprints, partial
+        chunk["marker"] = marker
         low, high = int(chunk["offset"].min()), int(chunk["offset"].max())
         self.chunks.append((low, high, len(chunk), self._file.tell()))
         self._file.write(chunk.tobytes())
@@ -58,17 +62,22 @@ class Fingerprints:
 
 @dataclass(slots=True)
 class Offsets:
-    """A set of offsets: its size, its highest member, and its first ranges (both ends included)."""
+    """A set of offsets: its size, its highest member, and its first ranges (both ends included).
+
+    ``data`` is the number of offsets that have a record other than a transaction marker.
+    """
 
     count: int = 0
+    data: int = 0
     last: int = -1
     ranges: list[list[int]] = field(default_factory=list)
 
-    def add(self, offsets: NDArray[np.uint64]) -> None:
-        """Add offsets that are higher than all earlier ones."""
-        if not len(offsets):
+    def add(self, records: NDArray[Any]) -> None:
+        """Add records whose offsets are higher than all earlier ones."""
+        if not len(records):
             return
-        offsets = np.sort(offsets)
+        self.data += len(np.unique(records["offset"][~records["marker"]]))
+        offsets = np.sort(records["offset"])
         steps = np.diff(offsets)
         self.count += 1 + int(np.count_nonzero(steps))
         self.last = int(offsets[-1])
@@ -99,11 +108,10 @@ def compare(first: Fingerprints, second: Fingerprints) -> Outcome:
     for start, end in pairwise(_boundaries([*first.chunks, *second.chunks])):
         a, b = first.between(start, end), second.between(start, end)
         (offset_in_b, in_b), (offset_in_a, in_a) = _found(a, b), _found(b, a)
-        of_a, of_b = a["offset"], b["offset"]
-        found.only_a.add(of_a[~offset_in_b])
-        found.only_b.add(of_b[~offset_in_a])
-        found.different.add(np.append(of_a[offset_in_b & ~in_b], of_b[offset_in_a & ~in_a]))
-        found.unproven.add(of_a[in_b & a["partial"]])
+        found.only_a.add(a[~offset_in_b])
+        found.only_b.add(b[~offset_in_a])
+        found.different.add(np.append(a[offset_in_b & ~in_b], b[offset_in_a & ~in_a]))
+        found.unproven.add(a[in_b & a["partial"]])
     return found
 
 

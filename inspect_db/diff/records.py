@@ -126,7 +126,9 @@ def _read_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
             ends = (columns.position - first + columns.length).tolist()
             data = read_fully(file, ends[-1], first)
             # The hash of bytes is SipHash with 64 bits.
-            into.add(columns.offset, [hash(data[a:b]) for a, b in zip(starts, ends, strict=True)])
+            prints = [hash(data[a:b]) for a, b in zip(starts, ends, strict=True)]
+            marker = columns.control_type.present | columns.transaction_marker.present
+            into.add(columns.offset, prints, marker=marker)
 
     try:
         with side.directory.open(segment.path) as file:
@@ -145,7 +147,9 @@ def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
     fields = ", ".join(name for name in schema_objects()["records"].columns if name not in left_out)
     # A build drops an incomplete character, of up to three bytes, from a shortened payload.
     rows = side.rows(
-        "select record_offset, payload_bytes > ?1 or ?2, coalesce(substr(cast(payload as blob), 1, "
+        "select record_offset, payload_bytes > ?1 or ?2, "
+        "    coalesce(transaction_marker, control_type) is not null, "
+        "    coalesce(substr(cast(payload as blob), 1, "
         f"    iif(payload_bytes > ?1, max(?1 - 3, 0), ?1)), x''), {fields} "
         "from records where file_id = ?3 and record_offset is not null",
         min(each.payload_bytes for each in pair.sides),
@@ -155,7 +159,7 @@ def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
     sql = "select count(*) from _record_rows where file_id = ? and record_offset is null"
     if segment.ref.number is not None and next(iter(side.rows(sql, segment.file_id)))[0]:
         pair.note(f"records of {segment.path} in {side.label}: their offsets are unknown")
-    prints = ((from_number(row[0]), hash(repr(row)), bool(row[1])) for row in rows)
+    prints = ((from_number(row[0]), hash(repr(row)), bool(row[1]), bool(row[2])) for row in rows)
     while chunk := list(islice(prints, 20_000)):
         into.add(*zip(*chunk, strict=True))
 
@@ -170,8 +174,13 @@ def _described(topic: str, partition: int, found: Outcome) -> Iterator[Change]:
         if offsets.count:
             key: dict[str, Any] = {"topic": topic, "partition": partition}
             key |= {"first_offset": offsets.ranges[0][0], "last_offset": offsets.last}
-            values = {"records": offsets.count, "ranges": offsets.ranges}
-            what = words.format(counted(offsets.count, "record"))
+            values = {
+                "records": offsets.count,
+                "data_records": offsets.data,
+                "ranges": offsets.ranges,
+            }
+            amounts = {"record": offsets.data, "transaction marker": offsets.count - offsets.data}
+            what = words.format(" and ".join(counted(n, noun) for noun, n in amounts.items() if n))
             message = f"{topic}/{partition} {what}: {_ranges(offsets, MAX_RANGES)}"
             yield Change(subject, key, values if in_a else None, values if in_b else None, message)
 

@@ -53,6 +53,7 @@ def record_list(
     found = first(
         rows,
         "select topic, partition, log_start, log_end, live_records, unreachable_records, "
+        "data_records, unreachable_data_records, "
         "(select event_sourcing from topics where topic = ?1) as event_sourcing, "
         "(select records = 'all' or records = 'internal' and ?1 = '__consumer_offsets' "
         "from build) as stored "

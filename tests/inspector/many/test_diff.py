@@ -84,7 +84,7 @@ def test_every_fixture_equals_its_copy(name, tmp_path):
         (
             "missing-segment",
             "segment_offsets_gap",
-            "orders/0 loses 165 records: offsets 336 to 500",
+            "orders/0 loses 160 records and 5 transaction markers: offsets 336 to 500",
         ),
         (
             "older-offsets",
@@ -121,7 +121,11 @@ def test_one_changed_payload_byte_is_found(copy, capsys, private):  # noqa: F811
     found = json.loads(out)
     assert (code, found["result"], found["not_compared"]) == (3, "different", [])
     records, file = found["changes"]
-    assert records["a"] == records["b"] == {"records": 1, "ranges": [[offset, offset]]}
+    assert (
+        records["a"]
+        == records["b"]
+        == {"records": 1, "data_records": 1, "ranges": [[offset, offset]]}
+    )
     assert file["key"] == {"path": CLOSED}
     assert tree(copy) == before
 
@@ -222,7 +226,9 @@ def test_parts_of_a_directory_are_never_equal_to_it(tmp_path, capsys):
     line = "group billing goes back from 444 to 109 on payments/0"
     assert line in messages(diff(inventory, older), "offset")
     found = diff(healthy / "orders", help_.log_dir("damaged-missing-segment"))
-    assert messages(found, "records") == ["orders/0 loses 165 records: offsets 336 to 500"]
+    assert messages(found, "records") == [
+        "orders/0 loses 160 records and 5 transaction markers: offsets 336 to 500"
+    ]
 
 
 def test_other_files_count_and_links_are_not_followed(copy, tmp_path):

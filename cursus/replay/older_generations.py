@@ -5,17 +5,17 @@ Source: docs/spec/older-generations.md.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Final
 
 import msgspec
 
 from cursus import layout
-from cursus.findings import Finding, FormatError
+from cursus.findings import Finding, FormatError, finding
 from cursus.formats import consumer_metadata, topic_manifest
 from cursus.formats.consumer_keys import SNAPSHOT
-from cursus.formats.consumer_metadata import ConsumerRecord
+from cursus.formats.consumer_metadata import ConsumerRecord, quoted
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.survey.manifest import ManifestReplay
@@ -116,6 +116,35 @@ def migrated_groups(evidence: Evidence, manifest: ManifestReplay) -> tuple[Consu
     except (UnreadableError, FormatError, msgspec.MsgspecError, RecursionError):
         return ()
     return tuple(item for item in records if item.type != SNAPSHOT)
+
+
+def losses(
+    generations: Collection[str],
+    manifest: ManifestReplay,
+    logs: Mapping[tuple[str, int], CheckedLog],
+    committed: Mapping[tuple[str, str, int], int],
+) -> Iterator[Finding]:
+    """Report the logs that an older manifest or unversioned commits prove to be lost or cut."""
+    topics = {topic for topic, _ in logs}
+    gone = dict.fromkeys(manifest.names_as_evidence, "the manifest declares it")
+    # Where a deletion removed the files, a commit may be from an earlier topic of the same name.
+    kept_all = all(_DELETIONS in GENERATIONS[name].never_stored for name in generations)
+    for (group, topic, partition), offset in sorted(committed.items()) if kept_all else ():
+        log, has = logs.get((topic, partition)), f"group {quoted(group)} has committed"
+        if topic not in topics and offset:
+            gone.setdefault(topic, f"{has} offsets for it")
+        elif offset and (log is None or (log.is_whole and offset > log.log_end)):
+            text = f"{has} offset {offset} in partition {partition}, which has no such record"
+            yield _loss(topic, text, partition=partition)
+    for topic, proof in sorted(gone.items()):
+        if topic not in topics and layout.is_topic_name(topic):
+            yield _loss(topic, f"topic {quoted(topic)} has no logs, but {proof}")
+
+
+def _loss(topic: str, text: str, partition: int | None = None) -> Finding:
+    where = {"topic": topic} | ({} if partition is None else {"partition": partition})
+    found = finding("partition_log_missing", topic, message=text, effect="data_missing", step=2)
+    return replace(found, detail=where)
 
 
 def has_manifest(generations: Collection[str]) -> bool:

@@ -103,17 +103,15 @@ class Release:
     @property
     def notice(self) -> str:
         """What a reader must know before the verdict. It is empty for storage of this release."""
-        but = ", but some of its files are also damaged" if self.damaged else ""
+        state = "This is not damage."
+        if self.damaged:
+            state = "This is not damage in itself, but some of its files are also damaged or lost."
         if self.age == "older":
-            return (
-                f"An older release of Cursus wrote this directory: {self.date}. "
-                f"This is not damage{but}."
-            )
+            return f"An older release of Cursus wrote this directory: {self.date}. {state}"
         if self.age == "later":
             return (
                 f"A later release of Cursus wrote this directory ({', '.join(self.formats[:5])}). "
-                f"This is not damage{but}. "
-                "The verdict says nothing about the broker of that release."
+                f"{state} The verdict says nothing about the broker of that release."
             )
         return ""
 

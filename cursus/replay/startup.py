@@ -413,15 +413,17 @@ class _Judge:
     def _release(self, consumers: ConsumerResult) -> None:
         """Decide which release wrote the directory, and record the answer in the findings."""
         findings = [*chain(*self.found.values()), *self.without_step]
+        manifest, logs = self.survey.manifest, {key: it.log for key, it in self.parts.items()}
         if any(map(release.later_format, findings)):
             self._advise(release.as_later)
         elif older := older_generations.recognise(
             self.evidence,
-            self.survey.manifest,
-            [part.log for part in self.parts.values()],
+            manifest,
+            logs.values(),
             findings,
             versioned_groups=any(row.decoded for row in consumers.others),
         ):
+            self._add(older_generations.losses(older, manifest, logs, consumers.historical), 2)
             self._advise(partial(release.as_older, older))
 
     def _conclude(

@@ -81,6 +81,20 @@ def test_damage_in_older_storage_is_named_beside_its_age(name, tmp_path):
     assert "orders/partition_1_" in text.partition("Also found")[2]
 
 
+@pytest.mark.parametrize(
+    ("name", "lost"),
+    [("v010-clean", "orders"), ("mar-clean", "orders/partition_2_*"), ("aug04-clean", "metrics")],
+)
+def test_a_lost_log_is_damage_if_commits_or_the_manifest_name_it(name, lost, tmp_path):
+    logs = older_storage.unpacked(name, tmp_path)
+    subprocess.run(["rm", "-r", *logs.glob(lost)], check=True)
+    assert "also damaged or lost" in page(logs).splitlines()[0]
+    words = [sys.executable, "-m", "inspect_db", "salvage", logs, "-o", tmp_path / "saved"]
+    said = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert said.returncode == 3
+    assert "no sign of loss" not in said.stderr
+
+
 def test_a_lost_manifest_is_damage_if_the_release_wrote_one(tmp_path):
     logs = older_storage.unpacked("aug18-clean", tmp_path)
     (logs / "__topic_metadata.json").unlink()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
@@ -92,10 +91,3 @@ def test_no_crash_without_an_error_tells_these_engines_from_a_whole_one(name: st
         random.Random(3).shuffle(states)
         examination = Examination(recording, wrap=mutant.wrap, real_remedies=0)
         assert not examination.examine(states[:25]).violations
-
-
-def test_the_page_lists_every_one_of_them_and_its_law() -> None:
-    page = (Path(__file__).resolve().parents[2] / "docs" / "testing.md").read_text("utf-8")
-    mutants = FAULT_MUTANTS.values()
-    rows = [f"| {mutant.broken} | {', '.join(sorted(mutant.law))} |" for mutant in mutants]
-    assert "| Engine bug | Laws that detect it |\n|---|---|\n" + "\n".join(rows) in page

@@ -98,11 +98,13 @@ def reset(
     The group must have no members, because this command joins the group to commit the offsets. The
     broker refuses an offset below the committed one. To read older records again, use a new group.
     If one group of a file cannot be moved, the command moves the others and exits with 1.
+    After a restore, --from is a decision of the application's owner, outside the supported
+    bootstrap.
 
     \b
         cursus offset reset mail --to latest
         cursus offset reset mail --to latest --execute
-        cursus offset reset mail --from saved/positions.json --execute
+        cursus offset reset --from saved/positions.json --execute
         cursus offset reset mail-2 --from-group mail --execute
     """
     if [to, file, model].count(None) != 2 or (file is None and group is None):
@@ -153,10 +155,14 @@ def _row(group: str | None, move: _Move) -> dict[str, object]:
 def _from_file(
     file: str, group: str | None, topic: str | None, partitions: Sequence[int]
 ) -> Mapping[str, _Wanted]:
-    from cursus.formats.positions import decode
+    from cursus.formats.positions import decode_file
 
     found: dict[str, dict[str, dict[int, int]]] = {}
-    for item in read_file(file, decode):
+    content = read_file(file, decode_file)
+    for name, reason in content.unknown.items():
+        if group in {None, name}:
+            say(f"warning: group {name} has no positions, so it reads all records again: {reason}")
+    for item in content.positions:
         chosen = group in {None, item.group} and topic in {None, item.topic}
         if chosen and (not partitions or item.partition in partitions):
             offsets = found.setdefault(item.group, {}).setdefault(item.topic, {})

@@ -196,6 +196,8 @@ def _document(plan: Plan) -> dict[str, Any]:
 
 def _messages(plan: Plan) -> Iterator[str]:
     yield from (f"note: {text}" for text in plan.notes)
+    for group, reason in plan.unknown.items():
+        yield f"note: the salvage has no positions of group {group}: {reason}"
     yield (
         "note: records get new offsets, and their retention begins again; "
         "producer IDs and transactional IDs are not carried over"
@@ -223,7 +225,7 @@ def _write_positions(plan: Plan, file: Path) -> None:
     unfinished = file.with_name(f".{file.name}.{os.getpid()}")
     try:
         with unfinished.open("wb") as output:
-            output.write(encode([*kept, *(plan.positions or ())]))
+            output.write(encode([*kept, *(plan.positions or ())], plan.unknown))
             output.flush()
             os.fsync(output.fileno())
         unfinished.replace(file)
@@ -236,7 +238,8 @@ def _finish(plan: Plan, file: Path) -> None:
         _write_positions(plan, file)
         say(
             "no offsets were committed, so groups read all records again; to skip what they have "
-            f"read: cursus offset reset --from {shlex.quote(str(file))}"
+            "read, outside the supported bootstrap: "
+            f"cursus offset reset --from {shlex.quote(str(file))}"
         )
     elif plan.positions is None:
         say("no file of positions was written, because the salvage has no reliable offsets")

@@ -7,13 +7,14 @@
     ]}
 
 ``offset`` is the offset on the new broker. ``old_offset`` is the committed offset on the old one,
-and is only there for the reader. ``cursus offset reset --from`` reads the file.
+and is only there for the reader. ``cursus offset reset --from`` reads the file. If
+some groups have no positions, the member ``unknown`` has the reason for each of them.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -35,25 +36,35 @@ class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     old_offset: int | None = None
 
 
-class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of the file."""
+
     version: Literal[1]
     positions: tuple[Position, ...]
+    unknown: dict[str, str] = {}
 
 
-def encode(positions: Iterable[Position]) -> bytes:
+def encode(positions: Iterable[Position], unknown: Mapping[str, str] | None = None) -> bytes:
     """Encode the file with one position per line, so that an operator can search and edit it."""
     lines = ",".join(
         f"\n  {json.dumps(msgspec.to_builtins(item), ensure_ascii=False)}" for item in positions
     )
-    return f'{{"version": 1, "positions": [{lines}\n]}}\n'.encode("utf-8", "backslashreplace")
+    rest = f', "unknown": {json.dumps(unknown, ensure_ascii=False, indent=2)}' if unknown else ""
+    return f'{{"version": 1, "positions": [{lines}\n]{rest}}}\n'.encode("utf-8", "backslashreplace")
 
 
 def decode(data: bytes) -> tuple[Position, ...]:
+    """Decode the positions of a file. Raises ``ValueError``."""
+    return decode_file(data).positions
+
+
+def decode_file(data: bytes) -> Positions:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
+    content = typed_json.decode(data, Positions, "a file of positions")
     found: dict[tuple[str, str, int], Position] = {}
-    for item in typed_json.decode(data, _File, "a file of positions").positions:
+    for item in content.positions:
         if found.setdefault((item.group, item.topic, item.partition), item).offset != item.offset:
             raise ValueError(
                 f"group {item.group} has two offsets for {item.topic} partition {item.partition}"
             )
-    return tuple(found.values())
+    return msgspec.structs.replace(content, positions=tuple(found.values()))

@@ -45,6 +45,18 @@ class Gap(msgspec.Struct, frozen=True):
         return self.reason not in {"expired", "compacted"}
 
 
+class Filled(msgspec.Struct, frozen=True):
+    """Offsets from ``first`` to ``last`` that come from the copy ``origin``.
+
+    ``records`` is their number without transaction markers.
+    """
+
+    first: int
+    last: int
+    records: int
+    origin: str
+
+
 class Salvaged(msgspec.Struct, frozen=True):
     """The result for one partition. Each ``*_file`` is ``None`` if its count is 0.
 
@@ -55,7 +67,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     ``undecoded`` counts the records in an unknown format of a later release. ``skipped`` lists
     segments that are not regular files, such as symbolic links. ``problems`` has all other reasons
     why data may be missing, including those that concern the whole directory. ``sha256`` and
-    ``snapshots_sha256`` are the digests of ``file`` and ``snapshots_file``.
+    ``snapshots_sha256`` are the digests of ``file`` and ``snapshots_file``. ``filled`` has the
+    ranges that come from copies, and ``unfilled`` says why a copy did not fill a gap.
     """
 
     topic: str
@@ -81,6 +94,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     sha256: str | None = None
     snapshots_sha256: str | None = None
     from_deleted: int = 0
+    filled: tuple[Filled, ...] = ()
+    unfilled: tuple[str, ...] = ()
 
     @property
     def lost(self) -> tuple[Gap, ...]:
@@ -114,12 +129,14 @@ class SavedGroup(msgspec.Struct, frozen=True):
 
     ``offsets`` has the next offset to read, by topic and partition, after decided commits.
     ``partitions`` is the number of partitions that the group reads, or 0 if it is unknown.
+    If the offsets are not provably exact, they are left out, and ``doubt`` gives the reason.
     """
 
     group: str
     topic: str
     offsets: dict[str, dict[int, int]]
     partitions: int = 0
+    doubt: str | None = None
 
 
 class LastCommit(msgspec.Struct, frozen=True):
@@ -139,9 +156,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file.
 
     ``only_topic`` is the value of ``--topic``. ``offsets_replayed`` is true if versioned consumer
-    metadata and the journal replayed without damage or conflict. Otherwise ``groups`` has no
-    offsets and may lack groups. ``later_release`` lists the signs of a later release. ``notes`` are
-    warnings that do not mean that records are missing.
+    metadata and the journal replayed without damage or conflict. Otherwise ``exact_groups`` names
+    the groups whose offsets are still provably exact, and ``groups_missing`` says why ``groups``
+    may lack some. ``later_release`` lists the signs of a later release. ``notes`` are warnings that
+    do not mean that records are missing.
 
     ``older_release`` is the approximate date of an older release that wrote the storage, and
     ``never_stored`` says what its formats lack. ``unknown`` has those ``problems`` of the
@@ -161,6 +179,20 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     never_stored: tuple[str, ...] = ()
     unknown: tuple[str, ...] = ()
     last_commits: tuple[LastCommit, ...] = ()
+    exact_groups: tuple[str, ...] = ()
+    groups_missing: str | None = None
+
+    @property
+    def with_positions(self) -> tuple[SavedGroup, ...]:
+        """The groups whose offsets can be carried over."""
+        exact = set(self.exact_groups)
+        return tuple(item for item in self.groups if self.offsets_replayed or item.group in exact)
+
+    @property
+    def has_all_positions(self) -> bool:
+        """Are all groups saved, each with its exact offsets?"""
+        proven = bool(self.exact_groups) and len(self.exact_groups) == len(self.groups)
+        return self.offsets_replayed or (proven and not self.groups_missing)
 
     @property
     def losses(self) -> tuple[Salvaged, ...]:

@@ -56,12 +56,14 @@ class Plan:
 
     ``left_out`` names the saved data that cannot be carried over, and ``notes`` everything else
     that the operator must know. ``positions`` is ``None`` if the salvage has no reliable offsets.
+    ``unknown`` has the reason for each group whose positions it lacks in other cases.
     """
 
     salvage: Salvage
     topics: list[TopicPlan] = field(default_factory=list)
     groups: list[SavedGroup] = field(default_factory=list)
     positions: list[Position] | None = None
+    unknown: dict[str, str] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
     #: Is the salvage complete, unchanged, and restored with all its topics?
@@ -161,9 +163,10 @@ class _Planner:
             **{item.group: item for item in (report.groups if report else ())},
         }
         self._committed: dict[tuple[str, int], dict[str, int]] = defaultdict(dict)
-        if report and report.offsets_replayed:
+        if report and (report.offsets_replayed or report.exact_groups):
             self.found.positions = []
-            for group in report.groups:
+            self.found.unknown = {item.group: item.doubt for item in report.groups if item.doubt}
+            for group in report.with_positions:
                 for topic, offsets in group.offsets.items():
                     for partition, offset in offsets.items():
                         self._committed[topic, partition][group.group] = offset
@@ -187,8 +190,10 @@ class _Planner:
             raise RestoreError(f"{name} {where}: {error.message}") from None
         topic = TopicPlan(wanted, existing)
         self._note_settings(topic)
+        versions = {log.partition: await self._scan(wanted, log) for log in self._logs[name]}
         for log in self._logs[name]:
-            topic.partitions.append(await self._partition(topic, log, there, edited))
+            snapshots = Snapshots(log, versions, wanted.partitions)
+            topic.partitions.append(await self._partition(topic, log, snapshots, there, edited))
         saved = {log.partition for log in self._logs[name]}
         for item in there.partitions if there else ():
             if item.leo and item.id not in saved:
@@ -262,10 +267,7 @@ class _Planner:
                 "read and write the topic until its records are restored and compared"
             )
 
-    async def _partition(
-        self, topic: TopicPlan, log: SavedLog, there: Description | None, edited: bool
-    ) -> PartitionPlan:
-        wanted, existing = topic.wanted, topic.existing
+    async def _scan(self, wanted: TopicDefinition, log: SavedLog) -> Mapping[bytes, int]:
         if not 0 <= log.partition < wanted.partitions:
             raise RestoreError(
                 f"the salvage has {log}, but the topic would have "
@@ -280,7 +282,17 @@ class _Planner:
             )
         log.events = wanted.event_sourcing
         committed = self._committed[log.topic, log.partition].values()
-        snapshots = Snapshots(log, await log.scan(committed, self._progress), wanted.partitions)
+        return await log.scan(committed, self._progress)
+
+    async def _partition(
+        self,
+        topic: TopicPlan,
+        log: SavedLog,
+        snapshots: Snapshots,
+        there: Description | None,
+        edited: bool,
+    ) -> PartitionPlan:
+        existing = topic.existing
         for change in filter(None, (log.file.change, log.snapshot_file.change)):
             if not edited:
                 raise RestoreError(f"{change}; if this is intended, add --edited")

@@ -17,23 +17,26 @@ from cursus.client.producer import by_hash
 from cursus.restore.source import Content, Progress, RestoreError, SavedLog
 from cursus.wire.frame import Command
 
+_Versions = Mapping[int, Mapping[bytes, int]]
+
 
 class Snapshots:
-    """The snapshots of a partition. ``versions`` has the version of each restored aggregate.
+    """The snapshots of a partition.
 
+    ``versions`` has the version of each restored aggregate, for each partition of the topic.
     ``count`` is the number that can be sent, and ``left_out`` counts the others by their reason.
     """
 
-    def __init__(self, log: SavedLog, versions: Mapping[bytes, int], partitions: int) -> None:
+    def __init__(self, log: SavedLog, versions: _Versions, partitions: int) -> None:
         self._log = log
         self.count = 0
         self.left_out: Counter[str] = Counter()
         self._omitted: set[int] = set()
         for number, (_, item) in enumerate(log.snapshot_file.checked()):
-            if not 0 < item.aggregate_version <= versions.get(item.key, 0):
+            if not 0 < item.aggregate_version <= versions[log.partition].get(item.key, 0):
                 reason = "the events up to their version are not restored"
-            elif by_hash(item.key, partitions) != log.partition:
-                reason = "their key belongs to another partition"
+            elif _served_from(item.key, versions, partitions) != log.partition:
+                reason = "the broker serves their key from another partition"
             elif not _is_text(item):
                 reason = "the protocol cannot carry their key or value unchanged"
             else:
@@ -78,6 +81,13 @@ class Snapshots:
                     f"{self._log} holds a snapshot of {key.decode()} that is not in the salvage"
                 )
         return found
+
+
+def _served_from(key: bytes, versions: _Versions, partitions: int) -> int:
+    """An aggregate stays in its partition when the topic grows, so the broker searches for it."""
+    holders = [number for number, known in versions.items() if key in known]
+    home = by_hash(key, partitions)
+    return home if home in holders else min(holders)
 
 
 def _is_text(item: Content) -> bool:

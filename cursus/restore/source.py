@@ -1,6 +1,6 @@
 """The files of a salvage. :mod:`cursus.formats.salvage_report` describes them.
 
-Files are read line by line, so memory grows only with the number of aggregates in a partition.
+Files are read line by line, so memory grows only with the number of aggregates in a topic.
 """
 
 from __future__ import annotations
@@ -264,7 +264,7 @@ class Salvage:
         declared = {item.topic: item.definition for item in report.topics}
         self.whole = (
             report.complete
-            and report.offsets_replayed
+            and report.has_all_positions
             and not (report.only_topic or self.notes)
             and counts == {name: item and item.partitions for name, item in declared.items()}
         )

@@ -14,7 +14,7 @@ import os
 import pwd
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -32,8 +32,10 @@ from cursus.replay.plan import Plan
 from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.bootstrap.ownership import Ownership, ownership
-from inspect_db.bootstrap.steps import Target, steps
+from inspect_db.bootstrap.steps import Step, Target, owner_step, route, steps
 from inspect_db.failure import Failure
+from inspect_db.incident.renames import Rename, undone
+from inspect_db.salvage import Directory, opened_copies
 
 _UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")
 #: Maximum number of entries that are named as reasons not to empty the directory.
@@ -56,7 +58,9 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     all other files. ``doubts`` says which settings of ``expectations`` the operator must check.
     ``litter`` has the paths, such as ``lost+found``, that the commands leave alone.
     ``older_release`` is the approximate date of an older release that wrote the directory, and
-    ``never_stored`` says what no salvage of it can contain.
+    ``never_stored`` says what no salvage of it can contain. ``route`` has the commands of ``steps``
+    that change something, and ends with ``owner_step``, which applies the positions of the groups.
+    ``without_positions`` says for each group that it cannot move why its offsets are unknown.
     """
 
     log_dir: str
@@ -70,6 +74,9 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     litter: tuple[str, ...] = ()
     older_release: str | None = None
     never_stored: tuple[str, ...] = ()
+    route: tuple[Step, ...] = ()
+    owner_step: Step | None = None
+    without_positions: dict[str, str] = {}
 
     @property
     def safe(self) -> bool:
@@ -84,12 +91,14 @@ def plan(
     expect: str | None = None,
     backup_dir: str | None = None,
     delete_later_release: bool = False,
+    fill_from: Sequence[str] = (),
 ) -> BootstrapPlan:
     """Plan the bootstrap of ``log_dir``. ``settings`` are from the broker's configuration file.
 
     ``expect`` is the file to which the caller writes the expectations. The commands write the
-    backup to ``backup_dir``, by default the working directory. Raises :class:`Failure` if the
-    directory cannot be examined.
+    backup to ``backup_dir``, by default the working directory. ``fill_from`` are the copies from
+    which the salvage takes lost records. Raises :class:`Failure` if the directory or a copy cannot
+    be examined.
     """
     if not log_dir:
         raise Failure("the path of the directory is empty; is a variable not set?")
@@ -108,15 +117,60 @@ def plan(
         evidence = LogDirectory.at(resolved)
     except LogDirectoryError as error:
         raise Failure.of(error) from None
-    with evidence:
-        judged = startup.plan(evidence)
-        older = judged.release.age == "older"
-        declared = {*judged.manifest.by_name, *judged.manifest.names_as_evidence}
-        owners = ownership(evidence, declared, _numbered(judged) if older else ())
-        parts = tuple(_parts(evidence, owners))
-        dangers = [*_dangers(evidence, owners), *_other_directory(resolved, settings or {})]
-        doubts: list[str] = []
-        expectations = expectations_of(evidence, doubts)
+    with (
+        evidence,
+        undone(evidence, startup.plan(evidence)) as (view, judged, renames),
+        opened_copies(fill_from) as copies,
+    ):
+        return plan_of(
+            evidence,
+            Directory(view, judged, copies),
+            renames,
+            settings,
+            name=log_dir,
+            expect=expect,
+            backup_dir=backup_dir,
+            delete_later_release=delete_later_release,
+        )
+
+
+def plan_of(
+    evidence: Evidence,
+    salvage: Directory,
+    renames: Sequence[Rename] = (),
+    settings: Mapping[str, Any] | None = None,
+    *,
+    name: str | None = None,
+    expect: str | None = None,
+    backup_dir: str | None = None,
+    delete_later_release: bool = False,
+) -> BootstrapPlan:
+    """Like :func:`plan`, for a directory on disk that is open.
+
+    ``salvage`` reads the directory as it would be without the ``renames``.
+    """
+    resolved, judged = os.path.realpath(evidence.log_dir), salvage.plan
+    _refuse_places(resolved)
+    backup_dir = _backup_dir(resolved, backup_dir)
+    older = judged.release.age == "older"
+    declared = {*judged.manifest.by_name, *judged.manifest.names_as_evidence}
+    owners = ownership(salvage.evidence, declared, _numbered(judged) if older else ())
+    owners.ours.update(
+        item.found + path.removeprefix(item.original)
+        for item in renames
+        for path in tuple(owners.ours)
+        if f"{path}/".startswith(f"{item.original}/")
+    )
+    parts = tuple(_parts(evidence, owners))
+    dangers = [*_dangers(evidence, owners), *_other_directory(resolved, settings or {})]
+    dangers += [
+        f"the copy {copy.source.name} is inside the log directory, so it would be deleted"
+        for copy in salvage.copies
+        if Path(copy.source.name).resolve().is_relative_to(resolved)
+    ]
+    doubts: list[str] = []
+    expectations = expectations_of(salvage.evidence, doubts)
+    groups = salvage.positions.groups
     if later := judged.release.formats if judged.release.age == "later" else owners.later:
         doubts.append("a later release wrote the directory, so groups and settings may be missing")
         if not delete_later_release:
@@ -134,9 +188,11 @@ def plan(
         has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in judged.partitions),
         has_lock=layout.LOG_DIR_LOCK in owners.ours,
         later_release=bool(later),
+        fill_from=[copy.source.name for copy in salvage.copies],
+        has_positions=any(any(group.offsets.values()) for group in groups),
     )
     return BootstrapPlan(
-        log_dir,
+        name or resolved,
         resolved,
         unit=tuple(part for part in parts if part.name in owners.ours),
         others=tuple(part for part in parts if part.name not in owners.ours),
@@ -147,6 +203,9 @@ def plan(
         litter=tuple(owners.litter),
         older_release=judged.release.date or None,
         never_stored=judged.release.never_stored,
+        route=() if dangers else route(target),
+        owner_step=None if dangers else owner_step(target),
+        without_positions={group.group: group.doubt for group in groups if group.doubt},
     )
 
 
@@ -197,7 +256,7 @@ def _parts(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
         yield Part(entry.path, str(kind), files[entry.path], sizes[entry.path])
 
 
-def _dangers(evidence: LogDirectory, owners: Ownership) -> Iterator[str]:
+def _dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     """The reasons in the directory itself not to empty it."""
     if evidence.in_use:
         yield "a broker is using the directory; stop it first"
@@ -215,7 +274,7 @@ def _dangers(evidence: LogDirectory, owners: Ownership) -> Iterator[str]:
         yield f"and {len(unproven) - _NAMED:,} more of this kind"
 
 
-def _unreadable(evidence: LogDirectory, owners: Ownership) -> Iterator[tuple[str, str]]:
+def _unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str, str]]:
     """An unreadable folder can hide foreign files, and an unreadable file cannot be archived."""
     for item in evidence.walk_findings:
         hidden = item.code in {"file_unreadable", "file_changed_while_reading"}
@@ -224,7 +283,8 @@ def _unreadable(evidence: LogDirectory, owners: Ownership) -> Iterator[tuple[str
     for entry in evidence.entries:
         if entry.type == "file" and entry.path in owners.ours:
             try:
-                evidence.open(entry.path).close()
+                with evidence.open(entry.path):
+                    pass
             except UnreadableError as error:
                 yield entry.path, error.finding.message
 

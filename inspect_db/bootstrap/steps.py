@@ -13,11 +13,15 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import Any
+from typing import Any, Final, NamedTuple
+
+import msgspec
 
 from cursus import layout
+from cursus.formats import positions
 from cursus.formats.display import safe_text
 
+_ENDINGS: Final = ("saved", "partial", "archive", "expected.json")
 Steps = tuple[tuple[str, tuple[str, ...]], ...]
 
 
@@ -36,19 +40,40 @@ class Target:
     has_records: bool
     has_lock: bool
     later_release: bool
+    fill_from: Sequence[str] = ()
+    has_positions: bool = False
 
 
-def steps(target: Target, *, safe: bool) -> Steps:
-    """Return the text and the commands of each step."""
+class Step(msgspec.Struct, frozen=True):
+    """One shell line. ``owner`` marks the step that is outside the supported bootstrap."""
+
+    text: str
+    command: str
+    owner: bool = False
+
+
+class _Lines(NamedTuple):
+    """The commands. Those of ``save`` and of ``remove`` must be joined with ``&&``."""
+
+    save: list[str]
+    remove: list[str]
+    fill: list[str]
+    check: str
+    positions: str | None
+
+
+def _lines(target: Target) -> _Lines:
     here = quote(target.log_dir)
-    saved, partial, archive, written = _new_paths(target)
+    paths = new_paths(target.log_dir, target.backup_dir, _ENDINGS, target.expect)
+    saved, partial, archive, written = map(quote, paths)
     expect = quote(target.expect) if target.expect else written
     check = f"inspect-db bootstrap-plan {here}" + " --delete-later-release" * target.later_release
+    copies = "".join(f" --fill-from {quote(path)}" for path in target.fill_from)
 
-    save = [] if target.expect else [f"{check} --expect {expect} >/dev/null"]
+    save = [] if target.expect else [f"{check}{copies} --expect {expect} >/dev/null"]
     if target.has_records:
         # Exit code 3 is usual for damaged storage. The archive keeps what salvage cannot read.
-        save.append(f"{{ inspect-db salvage {here} -o {saved} || [ $? -eq 3 ]; }}")
+        save.append(f"{{ inspect-db salvage {here}{copies} -o {saved} || [ $? -eq 3 ]; }}")
     save += [
         f"mkdir -m 700 {partial}",
         # find would replace {} in a path that follows -exec.
@@ -63,6 +88,47 @@ def steps(target: Target, *, safe: bool) -> Steps:
         f"sync -f {archive}",
         _delete(target),
     ]
+    broker, pages = addresses(target.settings)
+    fill = [f"cursus {noun}{broker} --from {expect}" for noun in ("topic create", "group register")]
+    if target.has_records:
+        fill = [f"cursus restore {saved}{broker} --expect {expect} --execute"]
+    file = quote(os.path.join(paths[0], positions.FILE_NAME))
+    apply = f"cursus offset reset{broker} --from {file} --execute"
+    return _Lines(
+        save,
+        remove,
+        fill,
+        f"inspect-db bootstrap-check{broker}{pages} --expect {expect}",
+        apply if target.has_records and target.has_positions else None,
+    )
+
+
+def route(target: Target) -> tuple[Step, ...]:
+    """The steps that change something, with short texts. They need no terminal."""
+    lines = _lines(target)
+    # Exit code 3 means that the restore has left something out, and has named it.
+    fill = " && ".join(lines.fill) + " || [ $? -eq 3 ]" * target.has_records
+    copies = " and fill their gaps" * bool(target.fill_from)
+    return (
+        Step("Stop the applications and the broker.", "systemctl stop cursus"),
+        Step(f"Save the records{copies}, and archive the directory.", " && ".join(lines.save)),
+        Step("Empty the directory. All data in it will be gone.", " && ".join(lines.remove)),
+        Step("Start the broker.", "systemctl start cursus"),
+        Step("Restore the topics, groups and records.", fill),
+        *filter(None, [owner_step(target)]),
+    )
+
+
+def owner_step(target: Target) -> Step | None:
+    """The step that applies the positions of all groups, or ``None`` if no group has any."""
+    command = _lines(target).positions
+    text = "Outside the supported bootstrap: the application's owner lets the groups continue."
+    return None if command is None else Step(text, command, owner=True)
+
+
+def steps(target: Target, *, safe: bool) -> Steps:
+    """Return the text and the commands of each step."""
+    here, lines = quote(target.log_dir), _lines(target)
     withheld = ("# this command is shown only if all checks pass",)
     rest = "Only the litter may remain." if target.litter else "Nothing may remain."
     return (
@@ -75,18 +141,24 @@ def steps(target: Target, *, safe: bool) -> Steps:
         (
             "Save the records, and archive the directory. Read the report of salvage: "
             "what it cannot save remains only in the archive. After an error, print a new plan.",
-            (" &&\n       ".join(save),) if safe else withheld,
+            (" &&\n       ".join(lines.save),) if safe else withheld,
         ),
         (
             "Remove everything together. All data in the directory will be gone. The command "
             f"deletes only if the checks still pass and the archive is identical. {rest}",
-            (" && ".join(remove), f"ls -A {here}") if safe else withheld,
+            (" && ".join(lines.remove), f"ls -A {here}") if safe else withheld,
         ),
-        *_new_broker(target.settings, expect, saved if target.has_records else None),
+        (_about_new_broker(target), ("systemctl start cursus", *lines.fill)),
+        ("Check the new broker.", (lines.check,)),
+        (
+            "Restart the broker when the check asks for it; it compares a test commit.",
+            ("systemctl restart cursus",),
+        ),
     )
 
 
-def _new_broker(settings: Mapping[str, Any], expect: str, saved: str | None) -> Steps:
+def addresses(settings: Mapping[str, Any]) -> tuple[str, str]:
+    """The options for the broker, and those for its health and metrics pages."""
     host = str(settings.get("host") or "")
     host = "localhost" if host in {"", "0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
     address = f"{host}:{settings.get('broker_port', 9000)}"
@@ -101,44 +173,33 @@ def _new_broker(settings: Mapping[str, Any], expect: str, saved: str | None) -> 
         )
         if key in settings
     )
+    return broker, pages
+
+
+def _about_new_broker(target: Target) -> str:
     text = "Start the current broker, and create topics and groups. Read the file first."
-    fill = [f"cursus {noun}{broker} --from {expect}" for noun in ("topic create", "group register")]
-    if saved is not None:
+    if target.has_records:
         text = (
-            "Start the current broker, and restore the topics, groups and records. "
-            "Read the file of expectations and the plan of the restore first."
+            "Start the current broker, and restore the topics, groups and records. Read the file "
+            "of expectations first. Without --execute, the restore prints only its plan."
         )
-        restore = f"cursus restore {saved}{broker} --expect {expect}"
-        fill = [restore, f"{restore} --execute"]
-    if settings.get("use_tls"):
+    if target.settings.get("use_tls"):
         text += " Here and in step 7, add --ca if the certificate is from a private authority."
-    if settings.get("enable_sasl"):
+    if target.settings.get("enable_sasl"):
         text += " Set CURSUS_PRINCIPAL and CURSUS_TOKEN to log in."
-    return (
-        (text, ("systemctl start cursus", *fill)),
-        (
-            "Check the new broker.",
-            (f"inspect-db bootstrap-check{broker}{pages} --expect {expect}",),
-        ),
-        (
-            "Restart the broker when the check asks for it; it compares a test commit.",
-            ("systemctl restart cursus",),
-        ),
-    )
+    return text
 
 
-def _new_paths(target: Target) -> list[str]:
-    """Quoted paths that do not exist yet, so that an earlier backup is never changed."""
-    name = re.sub(r"[^A-Za-z0-9_.-]+", "_", os.path.basename(target.log_dir))[:100].lstrip(".-")
-    stem = os.path.join(target.backup_dir, name or "cursus")
-    endings = ("saved", "partial", "archive", "expected.json")
+def new_paths(
+    log_dir: str, folder: str, endings: Sequence[str], taken: str | None = None
+) -> list[str]:
+    """Paths that do not exist yet, so that an earlier backup is never changed."""
+    name = re.sub(r"[^A-Za-z0-9_.-]+", "_", os.path.basename(log_dir))[:100].lstrip(".-")
+    stem = os.path.join(folder, name or "cursus")
     choices = ([f"{stem}{f'-{n}' if n > 1 else ''}-{end}" for end in endings] for n in count(1))
-    free = next(
-        paths
-        for paths in choices
-        if not any(map(os.path.lexists, paths)) and target.expect not in paths
+    return next(
+        paths for paths in choices if not any(map(os.path.lexists, paths)) and taken not in paths
     )
-    return [quote(path) for path in free]
 
 
 def _top_litter(target: Target) -> list[str]:

@@ -47,6 +47,13 @@ def _write_new(path: Path, data: bytes) -> None:
     is_flag=True,
     help="Print the delete command even if a later release wrote LOG_DIR.",
 )
+@click.option(
+    "--fill-from",
+    metavar="COPY",
+    type=PATH,
+    multiple=True,
+    help="Take lost records from this backup or archive. Can be repeated.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the whole plan as JSON.")
 def command(
     log_dir: str,
@@ -54,6 +61,7 @@ def command(
     expect: str | None,
     backup_dir: str | None,
     delete_later_release: bool,
+    fill_from: tuple[str, ...],
     as_json: bool,
 ) -> int:
     """Print the steps to delete all data in LOG_DIR and restart the broker.
@@ -81,6 +89,7 @@ def command(
         expect=expect,
         backup_dir=backup_dir,
         delete_later_release=delete_later_release,
+        fill_from=fill_from,
     )
     if settings is not None and "log_dir" not in settings:
         say(f"warning: {config} does not set log_dir; confirm that the broker uses this directory")
@@ -105,6 +114,12 @@ def command(
         show([f"{number}. {text}"])
         for line in commands:
             click.echo(f"     {line}")
+    if found.owner_step:
+        click.echo("")
+        show([f"{found.owner_step.text} Without this, they read all records again."])
+        click.echo(f"     {found.owner_step.command}")
+        for group, reason in found.without_positions.items():
+            show([f"Group {group} reads all records again in any case: {reason}."])
     for danger in found.dangers:
         say(f"not safe: {danger}")
     return 0 if found.safe else 1

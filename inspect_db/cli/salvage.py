@@ -12,7 +12,7 @@ from inspect_db.cli.options import PATH
 from inspect_db.cli.output import Row, say, write_json, write_rows
 
 if TYPE_CHECKING:
-    from inspect_db.salvage import Salvaged
+    from inspect_db.salvage import Report, Salvaged
 
 LEFT_OUT = 3
 #: Maximum number of lines of one kind about a partition.
@@ -32,8 +32,17 @@ _COLUMNS = ("topic", "partition", "records", "undecided", *_REASONS, "unread_byt
     help="New directory for the files.",
 )
 @click.option("--topic", help="Save only this topic.")
+@click.option(
+    "--fill-from",
+    metavar="COPY",
+    type=PATH,
+    multiple=True,
+    help="Take lost records from this backup or archive. Can be repeated.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print all details as JSON.")
-def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
+def command(
+    log_dir: str, output: str, topic: str | None, fill_from: tuple[str, ...], as_json: bool
+) -> int:
     """Save every record that can still be read.
 
     This command writes the records of each partition to a file of JSON lines, ordered by offset. It
@@ -42,7 +51,9 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     or undecided transactions, records with the offset of another record, and records that may be
     wrong. The file salvage.json has the topics, the groups, and the reason for each missing offset.
 
-    LOG_DIR can also be a tar or zip archive, or a topic folder.
+    LOG_DIR can also be a tar or zip archive, or a topic folder. So can COPY. It fills only gaps
+    where its epoch and the neighbouring records show the same log, and never brings back records
+    that were deleted, truncated or expired.
 
     The exit code is 0 if all records were saved, and 3 if records are missing or may be missing.
     A plain tar archive has no checksum, so 0 then covers only the records in the archive. Releases
@@ -51,6 +62,7 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     \b
     Example:
       inspect-db salvage /var/lib/cursus -o saved
+      inspect-db salvage /var/lib/cursus -o saved --fill-from backup.tar.gz
       cursus restore saved
     """
     import msgspec
@@ -58,7 +70,7 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     from inspect_db.salvage import salvage_with_report
     from inspect_db.sources import PLAIN_TAR
 
-    report = salvage_with_report(log_dir, output, topic)
+    report = salvage_with_report(log_dir, output, topic, fill_from=fill_from)
     found = report.partitions
     if report.later_release:
         say(
@@ -78,6 +90,8 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     notes = [text for text in report.notes if text != PLAIN_TAR]  # printed when it was unpacked
     for text in (*notes, *_about(found, _recovered), *problems, *_about(found, _left_out)):
         say(text)
+    for text in _without_positions(report):
+        say(text)
     for text in report.never_stored:
         say(f"never stored: {text}")
     for text in report.unknown:
@@ -89,6 +103,8 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
                 f"all records that the archive has of {partitions} are in {output}. This is "
                 "complete only if the archive is whole, which a plain tar archive cannot prove"
             )
+        elif not (report.has_all_positions or report.older_release):
+            say(f"all records of {partitions} are in {output}, but {_lost_positions(report)}")
         else:
             say(f"complete: all records of {partitions} are in {output}")
         return 0
@@ -103,6 +119,26 @@ def command(log_dir: str, output: str, topic: str | None, as_json: bool) -> int:
     else:
         say(f"records {verb} missing from {len(incomplete)} of {partitions}, see above")
     return LEFT_OUT
+
+
+def _without_positions(report: Report) -> Iterator[str]:
+    """Name the groups without offsets, one line for each reason."""
+    from cursus.replay.limited import listed
+
+    names: dict[str, list[str]] = {}
+    for item in report.groups if report.exact_groups else ():
+        if item.doubt:
+            names.setdefault(item.doubt, []).append(item.group)
+    for doubt, groups in names.items():
+        yield f"no positions are saved for {listed(groups)}: {doubt}"
+
+
+def _lost_positions(report: Report) -> str:
+    if not report.exact_groups:
+        return "the positions of the groups are not"
+    if lost := len(report.groups) - len(report.exact_groups):
+        return f"not the positions of {lost:,} of {counted(len(report.groups), 'group')}"
+    return "groups may be missing"
 
 
 def _row(item: Salvaged) -> Row:
@@ -134,6 +170,8 @@ def _recovered(item: Salvaged) -> Iterator[str]:
     """Describe what was saved in addition to the valid frames of the log."""
     if item.from_journal:
         yield f"saved {counted(item.from_journal, 'committed record')} from the transaction journal"
+    for part in item.filled:
+        yield f"filled {spanned('offset', part.first, part.last)} from {part.origin}"
     if item.from_deleted:
         records = counted(item.from_deleted, "record")
         yield f"saved {records} from .deleted segments, which retention had already removed"
@@ -145,6 +183,7 @@ def _recovered(item: Salvaged) -> Iterator[str]:
 
 def _left_out(item: Salvaged) -> Iterator[str]:
     """Describe what the main file of a partition lacks."""
+    yield from item.unfilled
     if item.conflicting:
         records = counted(item.conflicting, "record")
         yield f"{records} with an offset of another record: {item.conflicting_file}"

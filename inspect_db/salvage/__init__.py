@@ -9,6 +9,9 @@ nothing in the directory shows a loss. Nothing is written to the log directory.
     directory      runs the startup check, then saves each partition and the report
     definitions    topics and groups
     frames         first pass over a segment: where its records are, and which may be wrong
+    log            first pass over a partition: its records and gaps
+    filling        records from copies, for the gaps
+    positions      which groups have provably exact offsets
     partition      second pass: sorts the records into files
     transactions   which records are committed, and which are only in the journal
     gaps           why an offset has no record
@@ -18,7 +21,19 @@ nothing in the directory shows a loss. Nothing is written to the log directory.
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """
 
-from cursus.formats.salvage_report import Gap, Reason, Report, Salvaged
-from inspect_db.salvage.directory import salvage, salvage_with_report
+from cursus.formats.salvage_report import Filled, Gap, Reason, Report, Salvaged
+from inspect_db.salvage.directory import Directory, salvage, salvage_with_report
+from inspect_db.salvage.filling import Copy, opened_copies
 
-__all__ = ["Gap", "Reason", "Report", "Salvaged", "salvage", "salvage_with_report"]
+__all__ = [
+    "Copy",
+    "Directory",
+    "Filled",
+    "Gap",
+    "Reason",
+    "Report",
+    "Salvaged",
+    "opened_copies",
+    "salvage",
+    "salvage_with_report",
+]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -17,14 +18,16 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
-from cursus.replay.survey.partition_files import PartitionListing, survey_partition
 from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.judging import examined
 from inspect_db.salvage import definitions, later
+from inspect_db.salvage.filling import Copy, fill, opened_copies
+from inspect_db.salvage.log import Log
 from inspect_db.salvage.output import new_directory, write
-from inspect_db.salvage.partition import PartitionSalvage
+from inspect_db.salvage.partition import PartitionSalvage, See
+from inspect_db.salvage.positions import Positions, positions_of
 from inspect_db.salvage.problems import Problems, has_no_manifest, unknowable
 from inspect_db.salvage.transactions import Journal
 
@@ -36,37 +39,54 @@ _NOT_SERVED: Final = {
 }
 
 
-def salvage(log_dir: str, output: str, topic: str | None = None) -> list[Salvaged]:
+def salvage(
+    log_dir: str, output: str, topic: str | None = None, *, fill_from: Sequence[str] = ()
+) -> list[Salvaged]:
     """Save the records of ``topic``, or of all application topics. Raises :class:`Failure`.
 
-    ``output`` is the path of a new or empty directory outside the log directory.
+    ``output`` is the path of a new or empty directory outside the log directory. ``fill_from`` are
+    the paths of backups from which lost records are taken.
     """
-    return list(salvage_with_report(log_dir, output, topic).partitions)
+    return list(salvage_with_report(log_dir, output, topic, fill_from=fill_from).partitions)
 
 
-def salvage_with_report(log_dir: str, output: str, topic: str | None = None) -> Report:
+def salvage_with_report(
+    log_dir: str, output: str, topic: str | None = None, *, fill_from: Sequence[str] = ()
+) -> Report:
     """Like :func:`salvage`, but return the whole content of ``salvage.json``."""
-    with sources.opened(log_dir) as source, examined(source.files()) as (evidence, plan):
-        directory = _Directory(evidence, plan, topic)
+    with (
+        sources.opened(log_dir) as source,
+        examined(source.files()) as (evidence, plan),
+        opened_copies(fill_from) as copies,
+    ):
+        directory = Directory(evidence, plan, copies, topic)
         if not directory.wanted:
             cause = plan.first_cause
             raise Failure(
                 f"found no records of {topic or 'any application topic'} in {log_dir}"
                 + (f"; {cause.path}: {cause.message}" if cause else "")
             )
+        for copy in copies:
+            if Path(output).resolve().is_relative_to(Path(copy.source.name).resolve()):
+                raise Failure(f"{output} is inside a copy, and nothing may be written there")
         target = new_directory(output, source.within or source.name)
         report = directory.report([directory.save(key, target) for key in directory.wanted])
-    if source.plain_tar:
-        report = structs.replace(report, notes=(*report.notes, sources.PLAIN_TAR))
+    notes = [*report.notes, *[sources.PLAIN_TAR] * source.plain_tar]
+    report = structs.replace(report, notes=tuple(notes))
     write(target, salvage_report.FILE_NAME, [("", salvage_report.encode(report))])
     return report
 
 
-class _Directory:
-    """``wanted`` has the partitions that a file name, the manifest or the journal mentions."""
+class Directory:
+    """The salvage of an open log directory, one partition at a time.
 
-    def __init__(self, evidence: Evidence, plan: Plan, only: str | None) -> None:
-        self._evidence, self._plan, self._only = evidence, plan, only
+    ``wanted`` has the partitions that a file name, the manifest or the journal mentions.
+    """
+
+    def __init__(
+        self, evidence: Evidence, plan: Plan, copies: Sequence[Copy] = (), only: str | None = None
+    ) -> None:
+        self.evidence, self.plan, self.copies, self._only = evidence, plan, copies, only
         declared = definitions.declared_topics(evidence, plan)
         self._declared = declared or {}
         self._journal = Journal(evidence, plan.journal)
@@ -90,31 +110,51 @@ class _Directory:
                 "and their settings are not saved"
             )
 
+    def log(self, key: PartitionKey) -> Log:
+        """Find the records of a partition, and fill its gaps from the copies."""
+        log = Log(self.evidence, self.plan, key, self._declared.get(key[0]))
+        fill(log, self.copies)
+        return log
+
+    @cached_property
+    def positions(self) -> Positions:
+        """The groups, each with its exact offsets or with the reason why they are unknown."""
+        journals = [copy.plan.journal for copy in self.copies]
+        return positions_of(self.plan, self._journal, journals, self.log)
+
     def save(self, key: PartitionKey, target: Path) -> Salvaged:
+        """Write the files of a partition."""
+        return self._second_pass(key, lambda partition: partition.save(target))
+
+    def preview(self, key: PartitionKey, see: See) -> Salvaged:
+        """Like :meth:`save`, but only pass each record to ``see``."""
+        return self._second_pass(key, lambda partition: partition.preview(see))
+
+    def _second_pass(
+        self, key: PartitionKey, run: Callable[[PartitionSalvage], Salvaged]
+    ) -> Salvaged:
         topic, partition = key
-        storage = self._plan.topics.topics.get(topic)
+        storage = self.plan.topics.topics.get(topic)
         state = storage.state if storage else "live"
-        listing = (storage.partitions.get(partition) if storage else None) or PartitionListing()
-        saved = PartitionSalvage(
-            self._evidence,
-            self._plan,
-            self._journal,
-            survey_partition(self._evidence, *key, listing, internal=False),
-            self._declared.get(topic),
-            # Somebody has deleted these records on purpose. They come back only on request.
-            trusted=state != "resumable" or self._only is not None,
-        ).save(target)
+        log = self.log(key)
+        # Somebody has deleted these records on purpose. They come back only on request.
+        trusted = state != "resumable" or self._only is not None
+        saved = run(PartitionSalvage(log, self._journal, trusted=trusted))
         problems = [*self._problems.of(*key), *saved.problems]
         if state not in _NOT_SERVED:
-            if self._evidence.in_use:
+            if self.evidence.in_use:
                 problems.append("a broker is using the directory and can add records at any time")
-            if not listing.logs and topic not in self._unreadable:
+            if (
+                not (log.files.files.logs or (log.filled and log.hwm))
+                and topic not in self._unreadable
+            ):
                 problems.append(f"{topic} partition {partition}: no log was found")
         skipped = tuple(self._skipped.get(key, ()))
         return structs.replace(saved, skipped=skipped, problems=tuple(problems))
 
     def report(self, partitions: Sequence[Salvaged]) -> Report:
-        plan, only = self._plan, self._only
+        """The report about the saved partitions."""
+        plan, only = self.plan, self._only
         topics = sorted({item.topic for item in partitions})
         notes = [
             f"{name}: {_NOT_SERVED[storage.state]}"
@@ -140,13 +180,16 @@ class _Directory:
         notes += later.reservations(plan)
         added = plan.manifest.later.topics if plan.manifest.later else {}
         doubt = definitions.doubt_about_offsets(plan)
-        if doubt:
+        groups = [item for item in self.positions.groups if not only or _reads(item, only)]
+        exact = tuple(item.group for item in groups if not item.doubt)
+        if doubt and not exact:
             notes.append(
                 f"committed offsets are not saved for a restore, and groups may be missing: {doubt}"
             )
-        if doubt and commits:
+        elif self.positions.missing:
+            notes.append(f"groups may be missing: {self.positions.missing}")
+        if commits and doubt and (not exact or len(exact) < len(groups)):
             notes.append("salvage.json has the last readable commits of the groups, as evidence")
-        groups = definitions.readable_groups(plan) if doubt else definitions.replayed_groups(plan)
         return Report(
             complete=all(item.complete for item in partitions),
             only_topic=only,
@@ -159,12 +202,14 @@ class _Directory:
                 for name in topics
             ),
             offsets_replayed=not doubt,
-            groups=tuple(item for item in groups if not only or _reads(item, only)),
+            groups=tuple(groups),
             partitions=tuple(partitions),
             older_release=plan.release.date or None,
             never_stored=plan.release.never_stored,
             unknown=self._unknown,
             last_commits=tuple(commits),
+            exact_groups=exact if doubt else (),
+            groups_missing=self.positions.missing,
         )
 
 

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -54,6 +54,19 @@ _ROWS_AT_ONCE: Final = 1 << 12
 _OFFSET: Final = attrgetter("offset")
 
 
+class Hole(NamedTuple):
+    """Bytes without a good record. They may have held the offsets from ``start`` up to ``stop``.
+
+    ``later`` means that they have records of a later release.
+    """
+
+    start: int
+    stop: int
+    later: bool
+    position: int
+    length: int
+
+
 class Segment:
     """The stretches of one segment, in file order.
 
@@ -65,7 +78,7 @@ class Segment:
     def __init__(
         self, evidence: Evidence, ref: SegmentRef, number: int, hwm: int, *, older: bool
     ) -> None:
-        self.ref, self._older = ref, older
+        self.evidence, self.ref, self._older = evidence, ref, older
         self.repaired: list[int] = []
         self.undecoded = self._undecoded_bytes = 0
         #: The end of each hole that has records of a later release.
@@ -89,17 +102,14 @@ class Segment:
         unread = ref.size - int(self.frames["length"].sum()) - self._undecoded_bytes
         self.unread_bytes = 0 if self.scan.end == "in_progress" else unread
 
-    def damaged_offsets(self) -> Iterator[tuple[int, int, bool]]:
-        """The start and stop of each range of offsets that holes or doubtful records may hold.
-
-        The third value tells whether the hole has records of a later release.
-        """
+    def holes(self) -> Iterator[Hole]:
+        """The parts of the file between its good records."""
         good = self.frames[~self.frames["doubtful"]]
         last = stretches.last_offsets(good)
-        for row, _, end in _holes(good, self.ref.size):
+        for row, position, end in _holes(good, self.ref.size):
             start = int(last[row - 1]) + 1 if row else self.ref.base
             stop = int(good["offset"][row]) if row < len(good) else MAX_OFFSET + 1
-            yield start, stop, end in self._later_holes
+            yield Hole(start, stop, end in self._later_holes, position, end - position)
 
     def frames_of(self, source: ByteSource, row: Stretch) -> Iterator[tuple[int, int, Record]]:
         """The position, length and record of each frame of a stretch, in file order."""
@@ -288,9 +298,7 @@ class Segment:
         frames["doubtful"] |= ~fits
 
 
-def read(
-    evidence: Evidence, segments: Sequence[Segment], rows: Stretches
-) -> Iterator[tuple[Stretch, list[Record]]]:
+def read(segments: Sequence[Segment], rows: Stretches) -> Iterator[tuple[Stretch, list[Record]]]:
     """Read the records of each stretch, ordered by offset.
 
     Raises :class:`Failure` if a file has changed. Only one file is open at a time, because a
@@ -300,7 +308,7 @@ def read(
         part = map(Stretch._make, rows[start : start + _ROWS_AT_ONCE].tolist())
         for number, run in groupby(part, attrgetter("segment")):
             segment = segments[number]
-            with evidence.open(segment.ref.path) as source:
+            with segment.evidence.open(segment.ref.path) as source:
                 for row in run:
                     records = [record for _, _, record in segment.frames_of(source, row)]
                     records.sort(key=_OFFSET)
@@ -311,12 +319,12 @@ def read(
                     yield row, records
 
 
-def apart(evidence: Evidence, segments: Sequence[Segment], rows: Stretches) -> Stretches:
+def apart(segments: Sequence[Segment], rows: Stretches) -> Stretches:
     """Replace each stretch with one stretch for each of its records."""
     found = [NO_STRETCHES]
     for row in map(Stretch._make, rows.tolist()):
         segment = segments[row.segment]
-        with evidence.open(segment.ref.path) as source:
+        with segment.evidence.open(segment.ref.path) as source:
             singles = [
                 row._replace(offset=record.offset, size=1, position=position, length=length)
                 for position, length, record in segment.frames_of(source, row)

@@ -34,7 +34,7 @@ class Gaps:
         undefined: bool,
     ) -> None:
         self._live = {item.ref.base: item for item in segments if not item.ref.deleted}
-        self._damaged = {base: sorted(item.damaged_offsets()) for base, item in self._live.items()}
+        self._damaged = {base: sorted(item.holes()) for base, item in self._live.items()}
         self._expires = bool(
             self._live
             and definition
@@ -82,7 +82,7 @@ class Gaps:
         if segment is None:
             return "missing"
         damaged = self._damaged[base]
-        after = bisect_right(damaged, offset, key=lambda span: span[0])
-        if after and offset < damaged[after - 1][1]:
-            return "later_release" if damaged[after - 1][2] else "damaged"
+        after = bisect_right(damaged, offset, key=lambda span: span.start)
+        if after and offset < damaged[after - 1].stop:
+            return "later_release" if damaged[after - 1].later else "damaged"
         return "compacted" if segment.ref.gaps_allowed else "missing"

@@ -1,92 +1,81 @@
 """Sort the records and snapshots of one partition into files, and account for every offset.
 
-The first pass finds the stretches of each segment. The second pass reads them in the order of their
-offsets.
+This is the second pass. It reads the stretches of a :class:`Log` in the order of their offsets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import repeat
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
-import numpy as np
 from msgspec import structs
 
 from cursus import layout
-from cursus.findings import FormatError
-from cursus.formats import checkpoints, later_snapshots, record_lines
+from cursus.formats import later_snapshots, record_lines
 from cursus.formats.later_records import ExtendedRecord, checksum_matches
 from cursus.formats.record import Record
 from cursus.formats.salvage_report import Salvaged
 from cursus.formats.terminal import counted
-from cursus.formats.topic_manifest import TopicDefinition
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
-from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.limited import listed
-from cursus.replay.plan import Plan
-from cursus.replay.survey.partition_files import SurveyedPartition
-from inspect_db.salvage import output, stretches
-from inspect_db.salvage.frames import Segment, apart, read
-from inspect_db.salvage.gaps import Gaps
-from inspect_db.salvage.problems import has_no_manifest, known_ends
-from inspect_db.salvage.stretches import NO_STRETCHES, Stretch, Stretches
+from inspect_db.salvage import output
+from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Decisions, Journal
 
 #: The folders of a salvage.
 _GOOD, _UNDECIDED, _CONFLICTING, _DOUBTFUL = "", "undecided", "conflicting", "doubtful"
 _SNAPSHOTS, _DOUBTFUL_SNAPSHOTS = "snapshots", "doubtful-snapshots"
 _FOLDERS: Final = {"committed": _GOOD, "undecided": _UNDECIDED, "doubtful": _DOUBTFUL}
-_Lines = Iterator[tuple[str, bytes]]
+#: The folder, the record and the offset of a line.
+_Line = tuple[str, Record, int | None]
+_Lines = Iterator[_Line]
+#: Receives the parts of each line. The folder of the main file is "".
+See = Callable[[str, Record, int | None], None]
 
 
 class PartitionSalvage:
     """Saves one partition. If ``trusted`` is false, all records of its log are doubtful."""
 
-    def __init__(
-        self,
-        evidence: Evidence,
-        plan: Plan,
-        journal: Journal,
-        files: SurveyedPartition,
-        definition: TopicDefinition | None,
-        *,
-        trusted: bool,
-    ) -> None:
-        self._evidence, self._plan, self._files = evidence, plan, files
-        key = (files.topic, files.partition)
-        self._checked = plan.partitions.get(key)
-        self._older = bool(self._checked and self._checked.log.layouts)
-        self._name = output.file_name(*key)
+    def __init__(self, log: Log, journal: Journal, *, trusted: bool) -> None:
+        self._log, self._evidence, self._files = log, log.evidence, log.files
+        self._checked = log.plan.partitions.get(log.key)
+        self._name = output.file_name(*log.key)
         self._problems: dict[str, None] = {}
         self._markers = self._from_journal = self._from_deleted = 0
         #: The highest epoch and sequence of each producer, and version of each aggregate.
         self._producers: dict[bytes, tuple[int, int]] = {}
         self._versions: dict[bytes, int] = {}
-        hwm = self._high_watermark()
-        self._segments = [
-            Segment(evidence, item.ref, number, hwm, older=self._older)
-            for number, item in enumerate(files.segments)
-        ]
-        rows = np.concatenate([self._stretches(hwm, deleted=deleted) for deleted in (False, True)])
-        self._doubtful = rows[rows["doubtful"]]
-        self._good = rows = self._in_order(rows[~rows["doubtful"]])
         self._trusted = trusted
-        markers = (record for _, record in self._read(rows[rows["marker"]]))
-        self._decisions = Decisions(journal, key, markers)
-        gaps = Gaps(self._segments, files.files, definition, undefined=has_no_manifest(plan))
-        ends = (offset + 1 for offset in stretches.last_offsets(rows[-1:]).tolist())
-        self._end = max([hwm, *gaps.bases, *ends])
-        self._gaps = tuple(gaps.among(rows, self._end))
-        for base in sorted(gaps.vanished):
-            name = layout.segment_log(files.partition, base)
-            self._problem(f"only an index or a compaction marker is left of {name}")
+        markers = (record for _, record in log.records(log.good[log.good["marker"]]))
+        self._decisions = Decisions(journal, log.key, markers)
+        filled = {bisect_right(log.reasons.bases, item.first) for item in log.filled}
+        for number, base in enumerate(log.reasons.bases, 1):
+            if base in log.reasons.vanished and number not in filled:
+                name = layout.segment_log(log.key[1], base)
+                self._problem(f"only an index or a compaction marker is left of {name}")
 
     def save(self, target: Path) -> Salvaged:
         """Write the files of this partition."""
-        counts, digests = output.write(target, self._name, self._lines())
+        items = chain(self._records(), self._snapshot_lines())
+        lines = ((folder, self._line(record, offset)) for folder, record, offset in items)
+        return self._result(*output.write(target, self._name, lines))
+
+    def preview(self, see: See) -> Salvaged:
+        """Pass each record that :meth:`save` would write to ``see``. The result has no digests."""
+        counts: Counter[str] = Counter()
+        for folder, record, offset in self._records():
+            counts[folder] += 1
+            see(folder, record, offset)
+        counts.update(folder for folder, _, _ in self._snapshot_lines())
+        return self._result(counts, {})
+
+    def _result(self, counts: Counter[str], digests: Mapping[str, str]) -> Salvaged:
         paths = {folder: f"{folder}/{self._name}" for folder in counts}
         if count := counts[_DOUBTFUL_SNAPSHOTS]:
             self._problem(
@@ -102,61 +91,41 @@ class PartitionSalvage:
             undecided=counts[_UNDECIDED],
             undecided_file=paths.get(_UNDECIDED),
             markers=self._markers,
-            gaps=self._gaps,
-            unread_bytes=sum(item.unread_bytes for item in self._segments),
+            gaps=self._log.gaps,
+            unread_bytes=self._log.unread_bytes,
             conflicting=counts[_CONFLICTING],
             conflicting_file=paths.get(_CONFLICTING),
             from_journal=self._from_journal,
-            repaired=tuple(offset for item in self._segments for offset in item.repaired),
+            repaired=tuple(offset for item in self._log.own for offset in item.repaired),
             doubtful=counts[_DOUBTFUL],
             doubtful_file=paths.get(_DOUBTFUL),
-            undecoded=sum(item.undecoded for item in self._segments),
+            undecoded=sum(item.undecoded for item in self._log.own),
             snapshots=counts[_SNAPSHOTS],
             snapshots_file=paths.get(_SNAPSHOTS),
             problems=tuple(self._problems),
             sha256=digests.get(_GOOD),
             snapshots_sha256=digests.get(_SNAPSHOTS),
             from_deleted=self._from_deleted,
+            filled=tuple(self._log.filled),
+            unfilled=tuple(self._log.unfilled),
         )
-
-    # -- stretches -------------------------------------------------------------------------
-
-    def _stretches(self, hwm: int, *, deleted: bool) -> Stretches:
-        """The stretches of the live or of the deleted segments, in the order of the files."""
-        segments = [item for item in self._segments if item.ref.deleted == deleted]
-        rows = np.concatenate([NO_STRETCHES, *(item.frames for item in segments)])
-        if self._older and segments:
-            sound = ~rows["doubtful"]
-            end = max(hwm, *(item.ref.base for item in self._segments))
-            rows["doubtful"][sound] = stretches.astray(rows[sound], segments[0].ref.base, end)
-        return rows
-
-    def _in_order(self, rows: Stretches) -> Stretches:
-        """Sort by offset. Among records with the same offset, those of live segments are first."""
-        rows = rows[np.argsort(rows["offset"], kind="stable")]
-        shared = stretches.overlapping(rows) & (rows["size"] > 1)
-        if not shared.any():
-            return rows
-        rows = np.concatenate([rows[~shared], apart(self._evidence, self._segments, rows[shared])])
-        return rows[np.lexsort((rows["position"], rows["segment"], rows["offset"]))]
 
     # -- lines -----------------------------------------------------------------------------
 
-    def _lines(self) -> _Lines:
+    def _records(self) -> _Lines:
         yield from self._log_lines()
-        for row, record in self._read(self._doubtful):
+        for row, record in self._log.records(self._log.doubtful):
             if record.is_control:
                 self._problem("a transaction marker may be damaged")
             else:
-                yield _DOUBTFUL, self._line(record, None if row.estimated else record.offset)
+                yield _DOUBTFUL, record, None if row.estimated else record.offset
         yield from self._journal_lines()
-        yield from self._snapshot_lines()
 
     def _log_lines(self) -> _Lines:
         """The records of the log. Of several identical copies, only one is included."""
         first, others = Record(offset=-1), set[Record]()
-        deleted = [item.ref.deleted for item in self._segments]
-        for row, record in self._read(self._good):
+        deleted = [it.ref.deleted and it.evidence is self._evidence for it in self._log.segments]
+        for row, record in self._log.records(self._log.good):
             if record.offset != first.offset:
                 first = record
                 others.clear()
@@ -179,22 +148,22 @@ class PartitionSalvage:
                 folder = _FOLDERS[self._decisions.outcome(record)]
             if deleted[row.segment] and folder == _GOOD:
                 self._from_deleted += 1
-            yield folder, self._line(record, None if row.estimated else record.offset)
+            yield folder, record, None if row.estimated else record.offset
 
     def _journal_lines(self) -> _Lines:
-        for record in self._decisions.due(self._end):
+        for record in self._decisions.due(self._log.end):
             self._note(record)
             if not record.is_control:
                 self._from_journal += 1
-                yield _GOOD, self._line(record, record.offset)
-        if self._trusted and (not self._gaps or any(gap.is_loss for gap in self._gaps)):
+                yield _GOOD, record, record.offset
+        if self._trusted and (not self._log.gaps or any(gap.is_loss for gap in self._log.gaps)):
             # Their place in the log is unknown. At its end, they could replace newer values.
             for record in self._decisions.gone():
                 self._problem("the journal has committed records that the log has lost")
-                yield _DOUBTFUL, self._line(record, None)
+                yield _DOUBTFUL, record, None
         for record in self._decisions.unwritten():
             self._problem("it is unknown where a later release would write a decided commit")
-            yield _DOUBTFUL, self._line(record, None)
+            yield _DOUBTFUL, record, None
 
     def _snapshot_lines(self) -> _Lines:
         """The snapshots in the order of their files. A broker serves the last one of each key."""
@@ -247,17 +216,13 @@ class PartitionSalvage:
                 zeroed = end > sound or (end == sound != entry.size and not any(payload[-1:]))
                 yield self._snapshot(row, payload, sound=not zeroed)
 
-    def _snapshot(self, row: SnapshotRow, payload: bytes, *, sound: bool) -> tuple[str, bytes]:
+    def _snapshot(self, row: SnapshotRow, payload: bytes, *, sound: bool) -> _Line:
         # The first releases with aggregates stored neither the key nor the version of an event.
-        unstored = self._older and not self._versions
-        ahead = row.version > self._versions.get(row.key, self._end if unstored else 0)
+        unstored = self._log.older and not self._versions
+        ahead = row.version > self._versions.get(row.key, self._log.end if unstored else 0)
         good = self._trusted and sound and len(payload) == row.payload_bytes and not ahead
         record = Record(key=row.key, aggregate_version=row.version, payload=payload)
-        return _SNAPSHOTS if good else _DOUBTFUL_SNAPSHOTS, self._line(record, None)
-
-    def _read(self, rows: Stretches) -> Iterator[tuple[Stretch, Record]]:
-        for row, records in read(self._evidence, self._segments, rows):
-            yield from zip(repeat(row), records)
+        return _SNAPSHOTS if good else _DOUBTFUL_SNAPSHOTS, record, None
 
     def _line(self, record: Record, offset: int | None) -> bytes:
         line = record_lines.RecordLine(
@@ -296,48 +261,36 @@ class PartitionSalvage:
         ):
             self._versions[record.key] = record.aggregate_version
 
-    def _high_watermark(self) -> int:
-        path = layout.topic_file(self._files.topic, layout.hwm(self._files.partition))
-        if self._evidence.get(path) is None:
-            return 0
-        try:
-            return checkpoints.decode_any_hwm(
-                self._evidence.read(path, checkpoints.MAX_NUMBER_BYTES)
-            )
-        except (FormatError, UnreadableError):
-            return 0
-
     def _check_log(self) -> None:
         """Compare other files with the records. The startup check omits this for a damaged log."""
-        for segment in self._segments:
+        for segment in self._log.own:
             if segment.scan.end == "unreadable":
                 self._problem(f"{segment.ref.path}: {segment.scan.findings[-1].message}")
         if count := self._decisions.unresolved:
             self._problem(f"neither a marker nor the journal decides {counted(count, 'record')}")
         if self._decisions.lacks_records():
             self._problem("the log lacks records of a commit that the journal has decided")
-        if count := int(self._good["size"][self._good["estimated"]].sum()):
+        if count := int(self._log.good["size"][self._log.good["estimated"]].sum()):
             self._problem(
                 f"records are lost, so {counted(count, 'later record')} can be saved only without "
                 "an offset; this format numbers records by their position"
             )
-        if count or any(segment.undecoded for segment in self._segments):
+        if count or any(segment.undecoded for segment in self._log.own):
             return
-        ends = known_ends(self._evidence, self._plan, self._files)
-        source, end = max(ends, key=lambda item: item[1], default=("", 0))
-        if end > self._end:
-            self._problem(f"the log ends at offset {self._end}, but {source} implies {end}")
-        elif not any(gap.is_loss for gap in self._gaps) and (ahead := self._producers_ahead()):
+        source, end = max([self._log.implied_end(), *self._log.longer.items()], key=itemgetter(1))
+        if end > self._log.end:
+            self._problem(f"the log ends at offset {self._log.end}, but {source} implies {end}")
+        elif not any(gap.is_loss for gap in self._log.gaps) and (ahead := self._producers_ahead()):
             self._problem(f"the log lacks the last records of the producers {listed(ahead)}")
 
     def _producers_ahead(self) -> list[str]:
         checkpoint = self._checked.producers.checkpoint if self._checked else None
-        if checkpoint is None or any(gap.reason == "compacted" for gap in self._gaps):
+        if checkpoint is None or any(gap.reason == "compacted" for gap in self._log.gaps):
             return []
         ahead = []
         for name, stored in checkpoint.producers.items():
             last = self._producers.get(name.encode("utf-8", "surrogateescape"))
-            expired = last is None and bool(self._gaps)
+            expired = last is None and bool(self._log.gaps)
             if (
                 stored.sequence
                 and not expired

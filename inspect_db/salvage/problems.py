@@ -69,7 +69,10 @@ def unknowable(evidence: Evidence) -> Iterator[str]:
         "partitions existed or were deleted"
     )
     if not any(entry.kind is FileKind.HWM for entry in evidence.entries):
-        yield "cannot be known without checkpoints: whether a log once had more records at its end"
+        yield (
+            "cannot be known without checkpoints: whether a segment once had more records at its "
+            "end, or whether bytes inside a value have changed"
+        )
 
 
 class Problems:

@@ -55,6 +55,42 @@ def follows(rows: Stretches) -> Mask:
     return found
 
 
+def within(rows: Stretches, start: int, stop: int) -> Mask:
+    """Which stretches begin at an offset from ``start`` up to ``stop``?"""
+    found: Mask = (rows["offset"] >= start) & (rows["offset"] < stop)
+    return found
+
+
+def holds(rows: Stretches, offsets: NDArray[np.uint64]) -> Mask:
+    """For each offset: is it in one of the stretches? ``rows`` are ordered by offset."""
+    if not len(rows):
+        return np.zeros(len(offsets), np.bool_)
+    after = np.searchsorted(rows["offset"], offsets, "right")
+    found: Mask = (after > 0) & (offsets <= last_offsets(rows)[after - 1])
+    return found
+
+
+def spans(rows: Stretches) -> list[tuple[int, int]]:
+    """The start and stop of each run of consecutive offsets. ``rows`` are ordered by offset."""
+    if not len(rows):
+        return []
+    first, last = rows["offset"], np.maximum.accumulate(last_offsets(rows))
+    cuts = (first[1:] > last[:-1]) & (first[1:] - last[:-1] > 1)
+    starts, ends = first[np.append(True, cuts)].tolist(), last[np.append(cuts, True)].tolist()
+    return [(start, end + 1) for start, end in zip(starts, ends, strict=True)]
+
+
+def common(one: Stretches, other: Stretches) -> list[tuple[int, int]]:
+    """The start and stop of each run of offsets that both have."""
+    found, ours, theirs = [], spans(one), spans(other)
+    while ours and theirs:
+        start, stop = max(ours[-1][0], theirs[-1][0]), min(ours[-1][1], theirs[-1][1])
+        if start < stop:
+            found.append((start, stop))
+        (ours if ours[-1][0] == start else theirs).pop()
+    return found[::-1]
+
+
 def overlapping(rows: Stretches) -> Mask:
     """Which stretches share an offset with another one? ``rows`` are ordered by offset."""
     found, last = np.zeros(len(rows), np.bool_), last_offsets(rows)

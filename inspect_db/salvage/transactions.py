@@ -45,7 +45,7 @@ class Journal:
         self.sequences: dict[str, dict[_Key, int]] = {}
         self.is_later = replay.later_complete
         profile: Profile = "B" if replay.later_versions else "A"
-        latest = replay.transactions | {
+        self.latest = latest = replay.transactions | {
             item.id: item for item in _after_damage(evidence, replay, profile)
         }
         for name in sorted(latest, key=layout.name_order):

@@ -53,7 +53,7 @@ def save(logs, capsys):
         """The exit code, the messages, and the good values of the topic t."""
         status = run(["salvage", str(logs), "-o", str(logs.parent / "saved")])
         said = " ".join(capsys.readouterr().err.split())
-        assert ("complete:" in said) == (status == 0)
+        assert ("complete:" in said) == (status == 0 and "positions" not in said)
         return status, said, values_in(logs.parent / "saved")
 
     return saved
@@ -156,7 +156,9 @@ def test_offsets_from_damaged_metadata_are_not_saved(logs, save):
     assert "committed offsets are not saved" in save()[1]
     report = json.loads((logs.parent / "saved/salvage.json").read_bytes())
     assert not report["offsets_replayed"]
-    assert {"group": "g", "topic": "t", "offsets": {}, "partitions": 1} in report["groups"]
+    assert [(it["topic"], it["offsets"]) for it in report["groups"] if it["group"] == "g"] == [
+        ("t", {})
+    ]
 
 
 def test_the_shop_is_saved_with_all_that_a_new_broker_needs(tmp_path):

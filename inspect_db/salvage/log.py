@@ -1,0 +1,167 @@
+"""The first pass over a partition: where its records are, and which offsets have none."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import repeat
+
+import numpy as np
+
+from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats import checkpoints
+from cursus.formats.record import Record
+from cursus.formats.salvage_report import Filled, Gap
+from cursus.formats.topic_manifest import TopicDefinition
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.plan import Plan
+from cursus.replay.survey.partition_files import PartitionListing, survey_partition
+from inspect_db.salvage import stretches
+from inspect_db.salvage.frames import Hole, Segment, apart, read
+from inspect_db.salvage.gaps import Gaps
+from inspect_db.salvage.problems import has_no_manifest, known_ends
+from inspect_db.salvage.stretches import NO_STRETCHES, STRETCH, Stretch, Stretches
+
+
+class Log:
+    """The records of one partition. ``good`` is ordered by offset.
+
+    ``own`` are the segments of the directory, and ``segments`` continues with those of copies.
+    ``filled`` has the ranges that come from copies, ``unfilled`` says why a copy was not used, and
+    ``longer`` has the end of each copy that continues after ``end``. ``repaired`` are the holes
+    whose records all come from copies.
+    """
+
+    def __init__(
+        self, evidence: Evidence, plan: Plan, key: PartitionKey, definition: TopicDefinition | None
+    ) -> None:
+        self.evidence, self.plan, self.key, self.definition = evidence, plan, key, definition
+        storage, checked = plan.topics.topics.get(key[0]), plan.partitions.get(key)
+        listing = (storage.partitions.get(key[1]) if storage else None) or PartitionListing()
+        internal = key[0] == layout.INTERNAL_TOPIC
+        self.files = survey_partition(evidence, *key, listing, internal=internal)
+        self.older = bool(checked and checked.log.layouts)
+        self.hwm = self._high_watermark()
+        self.own = [
+            Segment(evidence, item.ref, number, self.hwm, older=self.older)
+            for number, item in enumerate(self.files.segments)
+        ]
+        self.segments = list(self.own)
+        rows = np.concatenate([self._stretches(deleted=deleted) for deleted in (False, True)])
+        self.doubtful = rows[rows["doubtful"]]
+        self.good = self._in_order(rows[~rows["doubtful"]])
+        self.filled: list[Filled] = []
+        self.unfilled: list[str] = []
+        self.repaired: set[Hole] = set()
+        self.longer: dict[str, int] = {}
+        self.reasons = Gaps(self.own, listing, definition, undefined=has_no_manifest(plan))
+        self._compacted: list[Gap] = []
+        self.unread_bytes = sum(item.unread_bytes for item in self.own)
+        self._account()
+
+    def records(self, rows: Stretches) -> Iterator[tuple[Stretch, Record]]:
+        """Each record of ``rows``, with its stretch."""
+        for row, records in read(self.segments, rows):
+            yield from zip(repeat(row), records)
+
+    def between(self, start: int, stop: int) -> Stretches:
+        """The good stretches, cut to the offsets from ``start`` up to ``stop``."""
+        rows = self.good[: np.searchsorted(self.good["offset"], np.uint64(stop))]
+        rows = rows[stretches.last_offsets(rows) >= start]
+        whole = (rows["offset"] >= start) & (stretches.last_offsets(rows) < stop)
+        cut = apart(self.segments, rows[~whole])
+        rows = np.concatenate([rows[whole], cut[(cut["offset"] >= start) & (cut["offset"] < stop)]])
+        return rows[np.argsort(rows["offset"], kind="stable")]
+
+    @property
+    def after_last(self) -> int:
+        """The offset after the last good record, or 0."""
+        return int(stretches.last_offsets(self.good[-1:]).sum()) + bool(len(self.good))
+
+    def tail(self) -> Hole | None:
+        """The damage after the last good record of the active segment."""
+        holes = (hole for item in self.own if item.ref.active for hole in item.holes())
+        return next((hole for hole in holes if hole.stop > layout.MAX_OFFSET), None)
+
+    def implied_end(self) -> tuple[str, int]:
+        """The highest end that an index or a group implies, with its source."""
+        ends = known_ends(self.evidence, self.plan, self.files)
+        return max(ends, key=lambda item: item[1], default=("", 0))
+
+    # -- records of copies -----------------------------------------------------------------
+
+    def adopt(self, copy: Log, rows: Stretches, compacted: list[Gap]) -> None:
+        """Add stretches of a copy, and the offsets among them that compaction has removed."""
+        rows = rows.copy()
+        rows["segment"] += len(self.segments)
+        self.segments += copy.segments
+        self.good = self._in_order(np.concatenate([self.good, rows]))
+        self._compacted += compacted
+        self._account()
+
+    def forget_repaired_damage(self) -> None:
+        """Stop counting the damaged bytes and doubtful records that copies have replaced."""
+        taken = self.good[self.good["segment"] >= len(self.own)]
+        lost = [gap for gap in self.gaps if gap.is_loss]
+        doubtful = self.doubtful
+        replaced = stretches.holds(taken, doubtful["offset"])
+        for number, segment in enumerate(self.own):
+            following = None if segment.ref.deleted else segment.ref.following
+            for hole in segment.holes():
+                stop = min(hole.stop, following or layout.MAX_OFFSET)
+                size = int(taken["length"][stretches.within(taken, hole.start, stop)].sum())
+                # Only its size shows how many records the last hole of a log had.
+                whole = size >= hole.length if stop == layout.MAX_OFFSET else size > 0
+                if not whole or any(gap.first < stop and gap.last >= hole.start for gap in lost):
+                    continue
+                self.repaired.add(hole)
+                inside = (doubtful["segment"] == number) & (doubtful["position"] >= hole.position)
+                inside &= doubtful["position"] < hole.position + hole.length
+                replaced |= inside
+                self.unread_bytes -= hole.length - int(doubtful["length"][inside].sum())
+        self.unread_bytes = max(self.unread_bytes, 0)  # an unfinished write was never counted
+        self.doubtful = doubtful[~replaced]
+
+    # -- the directory's own files ---------------------------------------------------------
+
+    def _account(self) -> None:
+        self.end = max([self.hwm, *self.reasons.bases, self.after_last])
+        rows = self.good
+        if self._compacted:
+            removed = np.zeros(len(self._compacted), STRETCH)
+            removed["offset"] = [gap.first for gap in self._compacted]
+            removed["size"] = [gap.last - gap.first + 1 for gap in self._compacted]
+            rows = np.concatenate([rows, removed])
+            rows = rows[np.argsort(rows["offset"], kind="stable")]
+        gaps = (*self.reasons.among(rows, self.end), *self._compacted)
+        self.gaps = tuple(sorted(gaps, key=lambda gap: gap.first))
+
+    def _stretches(self, *, deleted: bool) -> Stretches:
+        """The stretches of the live or of the deleted segments, in the order of the files."""
+        segments = [item for item in self.own if item.ref.deleted == deleted]
+        rows = np.concatenate([NO_STRETCHES, *(item.frames for item in segments)])
+        if self.older and segments:
+            sound = ~rows["doubtful"]
+            end = max(self.hwm, *(item.ref.base for item in self.own))
+            rows["doubtful"][sound] = stretches.astray(rows[sound], segments[0].ref.base, end)
+        return rows
+
+    def _in_order(self, rows: Stretches) -> Stretches:
+        """Sort by offset. Among records with the same offset, those of live segments are first."""
+        rows = rows[np.argsort(rows["offset"], kind="stable")]
+        shared = stretches.overlapping(rows) & (rows["size"] > 1)
+        if not shared.any():
+            return rows
+        rows = np.concatenate([rows[~shared], apart(self.segments, rows[shared])])
+        return rows[np.lexsort((rows["position"], rows["segment"], rows["offset"]))]
+
+    def _high_watermark(self) -> int:
+        path = layout.topic_file(self.key[0], layout.hwm(self.key[1]))
+        if self.evidence.get(path) is None:
+            return 0
+        try:
+            data = self.evidence.read(path, checkpoints.MAX_NUMBER_BYTES)
+            return checkpoints.decode_any_hwm(data)
+        except (FormatError, UnreadableError):
+            return 0

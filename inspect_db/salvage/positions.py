@@ -1,0 +1,343 @@
+"""Decide for each group whether its committed offsets are provably exact.
+
+A snapshot holds all offsets of a group in one topic, so only the last record of each key matters. A
+*hole* is a place in ``__consumer_offsets`` where such a record may be lost. A hole cannot have
+changed the offsets of a group if
+
+* it is in a partition that has none of the group's keys,
+* a later snapshot of the group is readable,
+* the revisions of the readable snapshots account for every lost record of the partition, or
+* the group has read all records of the topic, because offsets never go back.
+
+Source: docs/spec/consumer-metadata.md, sections 1 and 5; docs/spec/journal.md, section 3.1.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats import consumer_keys, consumer_metadata
+from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, REGISTRATION, SNAPSHOT
+from cursus.formats.consumer_metadata import ConsumerRecord, TopicSnapshot
+from cursus.formats.record import Record
+from cursus.formats.salvage_report import SavedGroup
+from cursus.formats.terminal import spanned
+from cursus.formats.topic_pattern import is_pattern, topic_matches
+from cursus.replay.changes.commit import staged_offsets
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.transactions import JournalReplay
+from cursus.replay.plan import Plan
+from inspect_db.salvage import definitions
+from inspect_db.salvage.log import Log
+from inspect_db.salvage.problems import is_grave
+from inspect_db.salvage.transactions import COMMITS, Journal
+
+_END: Final = layout.MAX_OFFSET
+#: The broker never creates more partitions of ``__consumer_offsets``.
+_MOST_PARTITIONS: Final = consumer_keys.internal_partitions(_END)
+#: Findings that compare an intact journal with other files.
+_ABOUT_LOGS: Final = {"committed_offset_behind_journal", "committed_transaction_missing_in_log"}
+#: Findings about records of one group that contradict each other.
+_CONFLICTS: Final = {
+    "initial_offset_revision_conflict",
+    "lifecycle_conflict",
+    "offset_snapshot_conflict",
+    "snapshot_dropped_partition",
+    "snapshot_offset_regression",
+    "snapshot_partition_out_of_range",
+    "snapshot_topic_mismatch",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Positions:
+    """The groups. ``missing`` is the reason why there may have been others, or ``None``."""
+
+    groups: Sequence[SavedGroup]
+    missing: str | None = None
+
+
+def positions_of(
+    plan: Plan,
+    journal: Journal,
+    other_journals: Sequence[JournalReplay],
+    log: Callable[[PartitionKey], Log],
+) -> Positions:
+    """The groups after all decided commits. ``other_journals`` are those of copies."""
+    doubt = definitions.doubt_about_offsets(plan)
+    if doubt is None:
+        return Positions(definitions.replayed_groups(plan))
+    if plan.release.age in {"older", "later"}:
+        groups = definitions.readable_groups(plan)
+        return Positions([structs.replace(item, doubt=doubt) for item in groups], doubt)
+    return _Proof(plan, journal, other_journals, log).positions()
+
+
+class _Hole(NamedTuple):
+    """``last`` is the highest offset that may be lost. ``until`` is the time of the next record."""
+
+    last: int
+    until: int | None
+    text: str
+
+
+class _Found(NamedTuple):
+    partition: int
+    offset: int
+    record: ConsumerRecord
+
+
+def _decoded(record: Record) -> ConsumerRecord | None:
+    with suppress(FormatError):
+        found = consumer_metadata.decode(record.payload)
+        return found if found.key().encode() == record.key else None
+    return None
+
+
+class _Partition:
+    """The last record of each key in a partition of ``__consumer_offsets``, and its holes."""
+
+    def __init__(self, log: Log, *, has_grown: bool) -> None:
+        self._log, self._name = log, "{} partition {}".format(*log.key)
+        counts: Counter[bytes] = Counter()
+        last: dict[bytes, Record] = {}
+        previous = Record(offset=-1)
+        self.holes: list[_Hole] = []
+        for _, record in log.records(log.good):
+            if record.offset != previous.offset:
+                counts[record.key] += 1
+                last[record.key] = previous = record
+            elif record != previous:
+                self.holes.append(_Hole(_END, None, f"{self._name} has conflicting records"))
+        self.found: list[_Found] = []
+        for record in last.values():
+            if decoded := _decoded(record):
+                self.found.append(_Found(log.key[1], record.offset, decoded))
+            else:
+                self.holes.append(self._hole(record.offset, record.offset))
+        # After a key has moved, its earlier revisions are in another partition.
+        superseded = sum(
+            item.revision - counts[item.key().encode()]
+            for _, _, item in self.found
+            if item.type == SNAPSHOT and item.epoch == 1 and not has_grown
+        )
+        if superseded != sum(gap.last - gap.first + 1 for gap in log.gaps):
+            self.holes += [self._hole(gap.first, gap.last) for gap in log.gaps if gap.is_loss]
+        if self._end_is_unknown():
+            self.holes.append(_Hole(_END, None, f"the end of {self._name} is lost"))
+
+    def _hole(self, first: int, last: int) -> _Hole:
+        following = self._log.records(self._log.between(last + 1, last + 2))
+        record = next((_decoded(record) for _, record in following), None)
+        text = f"{self._name} has lost {spanned('offset', first, last)}"
+        return _Hole(last, record.timestamp if record else None, text)
+
+    def _end_is_unknown(self) -> bool:
+        log = self._log
+        if log.implied_end()[1] > log.end or (log.end > log.hwm and log.after_last < log.end):
+            return True
+        active = next((item for item in log.own if item.ref.active), None)
+        if (
+            active is None
+            or active.scan.end == "unreadable"
+            or log.reasons.bases[-1] > active.ref.base
+        ):
+            return not (log.filled and log.hwm == log.after_last)
+        tail = log.tail()
+        if tail is None or tail in log.repaired:
+            return False
+        # A crash leaves the beginning of a commit that the broker has not acknowledged.
+        with log.evidence.open(active.ref.path) as source:
+            claimed = int.from_bytes(source.pread(4, tail.position), "big")
+        cut = active.scan.end in {"torn", "in_progress"} or tail.position > active.scan.end_position
+        return not (cut and (tail.length < 4 or 4 + claimed > tail.length))
+
+
+class _Proof:
+    def __init__(
+        self,
+        plan: Plan,
+        journal: Journal,
+        other_journals: Sequence[JournalReplay],
+        log: Callable[[PartitionKey], Log],
+    ) -> None:
+        self._plan, self._journal, self._log = plan, journal, log
+        declared = plan.manifest.by_name.get(layout.INTERNAL_TOPIC)
+        present = [number for topic, number in plan.partitions if topic == layout.INTERNAL_TOPIC]
+        count = max([INTERNAL_PARTITIONS, declared.partitions if declared else 0])
+        self._count = count = min(max([count, *(it + 1 for it in present)]), _MOST_PARTITIONS)
+        self._parts = [
+            _Partition(log((layout.INTERNAL_TOPIC, number)), has_grown=count > INTERNAL_PARTITIONS)
+            for number in range(count)
+        ]
+        self._records: dict[str, list[_Found]] = defaultdict(list)
+        for item in (item for part in self._parts for item in part.found):
+            self._records[item.record.group].append(item)
+        self._conflicts = {
+            item.detail.get("group"): f"{item.path}: {item.message}"
+            for item in plan.findings
+            if item.code in _CONFLICTS
+        }
+        self._undecided = _undecided(plan, journal, other_journals)
+        self._mixed: str | None = None
+        self._ends: dict[PartitionKey, int | None] = {}
+
+    def positions(self) -> Positions:
+        groups = [found for name in sorted(self._records) if (found := self._group(name))]
+        holes = (hole.text for part in self._parts for hole in part.holes)
+        missing = self._mixed or next(holes, None)
+        groups += [
+            structs.replace(item, doubt=missing or "its last records are unreadable")
+            for item in definitions.readable_groups(self._plan)
+            if item.group not in self._records
+        ]
+        if self._mixed:
+            groups = [structs.replace(it, offsets={}, doubt=self._mixed) for it in groups]
+        return Positions(sorted(groups, key=lambda item: item.group), missing)
+
+    def _group(self, name: str) -> SavedGroup | None:
+        epoch = max(item.record.epoch for item in self._records[name])
+        current = [item for item in self._records[name] if item.record.epoch == epoch]
+        life = next((item for item in current if item.record.type != SNAPSHOT), None)
+        if life is not None and life.record.type != REGISTRATION:
+            return None
+        snapshots = {
+            item.record.topic: item
+            for item in sorted(current, key=lambda item: item.record.revision)
+            if item.record.type == SNAPSHOT
+        }
+        stored: list[TopicSnapshot | ConsumerRecord] = [
+            *(life.record.initial_offsets if life else ()),
+            *(item.record for item in snapshots.values()),
+        ]
+        offsets = {it.topic: {at.partition: at.offset for at in it.offsets} for it in stored}
+        # Without its registration, only the snapshots show what the group reads.
+        record = (life or current[0]).record
+        group = SavedGroup(name, record.topic, offsets, record.partition_count)
+        doubts = [
+            *self._after_commits(group, epoch, snapshots),
+            *self._about_life(group, life, list(snapshots.values())),
+            *self._about_offsets(group, snapshots),
+        ]
+        if doubt := self._conflicts.get(name) or next(iter(doubts), None):
+            return structs.replace(group, offsets={}, doubt=doubt)
+        return group
+
+    def _holes(self, key: str, last: _Found | None) -> Iterator[tuple[int, _Hole]]:
+        """The holes that may have held a later record of a key, each with its partition."""
+        counts = range(INTERNAL_PARTITIONS, self._count + 1)
+        places = [consumer_keys.partition_of(key, count) for count in counts]
+        if last is not None and last.partition in places:
+            places = places[places.index(last.partition) :]
+        for number in dict.fromkeys(places):
+            for hole in self._parts[number].holes:
+                if last is None or last.partition != number or last.offset < hole.last:
+                    yield number, hole
+
+    def _after_commits(
+        self, group: SavedGroup, epoch: int, snapshots: dict[str, _Found]
+    ) -> Iterator[str]:
+        """Apply the offsets of decided commits, and compare those of finished ones."""
+        for state in self._journal.latest.values():
+            if state.state not in COMMITS or state.expired:
+                continue
+            for (name, topic, staged_epoch), staged in staged_offsets(state).items():
+                if name != group.group or (staged_epoch or epoch) < epoch:
+                    continue
+                offsets = group.offsets.setdefault(topic, {})
+                raised = {at: new for at, new in staged.items() if new > offsets.get(at, 0)}
+                offsets.update(raised)
+                if staged_epoch > epoch:
+                    yield "the journal shows that it was deleted and created again"
+                elif raised and state.state == "committed":
+                    key = consumer_keys.offset_key(name, topic)
+                    if not any(self._holes(key, snapshots.get(topic))):
+                        self._mixed = f"{layout.INTERNAL_TOPIC} is older than the journal"
+
+    def _about_life(
+        self, group: SavedGroup, life: _Found | None, snapshots: Sequence[_Found]
+    ) -> Iterator[str]:
+        """A hole may have held the deletion of the group, unless it has committed later."""
+        holes = list(self._holes(consumer_keys.group_key(group.group), life))
+        if life is None and (len(snapshots) > 1 or not holes):
+            yield "its registration is lost"
+        for number, hole in holes:
+            if not any(
+                item.offset > hole.last
+                if item.partition == number
+                else hole.until is not None and item.record.timestamp > hole.until
+                for item in snapshots
+            ):
+                yield f"{hole.text}, where it may have been deleted or created again"
+
+    def _about_offsets(self, group: SavedGroup, snapshots: dict[str, _Found]) -> Iterator[str]:
+        topics = [group.topic]
+        if is_pattern(group.topic):
+            names = self._plan.topics.topics.keys() - {layout.INTERNAL_TOPIC}
+            topics = sorted(name for name in names if topic_matches(group.topic, name))
+        for topic in topics:
+            holes = self._holes(consumer_keys.offset_key(group.group, topic), snapshots.get(topic))
+            texts = (f"{hole.text}, where it may have committed" for _, hole in holes)
+            if (doubt := next(texts, self._undecided)) and not self._has_read_all(group, topic):
+                yield doubt
+
+    def _has_read_all(self, group: SavedGroup, topic: str) -> bool:
+        definition = self._plan.manifest.by_name.get(topic)
+        if definition is None:
+            return False
+        for number in range(min(group.partitions or _END, definition.partitions)):
+            end = self._end((topic, number))
+            if end is None or group.offsets.get(topic, {}).get(number, 0) < end:
+                return False
+        return True
+
+    def _end(self, key: PartitionKey) -> int | None:
+        """The offset after the last record that is not a marker, or ``None`` if it is unknown."""
+        if key not in self._ends:
+            log = self._log(key)
+            rows = log.good[~log.good["marker"]][-1:]
+            ends = [*(gap.last + 1 for gap in log.gaps if gap.is_loss), 0]
+            ends += (rows["offset"] + rows["size"]).tolist()
+            known = log.own and log.tail() in {None, *log.repaired}
+            self._ends[key] = max(ends) if known else None
+        return self._ends[key]
+
+
+def _undecided(plan: Plan, journal: Journal, others: Sequence[JournalReplay]) -> str | None:
+    """Describe a transaction whose decision is lost, so that its offsets may be unwritten."""
+    replay = plan.journal
+    found = (it for it in plan.findings if it.path == layout.JOURNAL and is_grave(it))
+    if all(item.code in _ABOUT_LOGS for item in found) or _continues(replay):
+        return None
+    for name, epoch in sorted(plan.transaction_epochs.items()):
+        own = journal.latest.get(name)
+        if own is None and replay.complete and replay.transactions:
+            continue  # it has expired
+        if own is not None and own.epoch == epoch and own.state in COMMITS:
+            continue
+        states = (it for it in (own, *(other.transactions.get(name) for other in others)) if it)
+        if not any((it.epoch, it.state == "committed") > (epoch, False) for it in states):
+            return f'the journal has lost the last commit of transaction "{name}"'
+    return None
+
+
+def _continues(replay: JournalReplay) -> bool:
+    """Does a whole commit follow the last damage? Then the broker has finished those before it."""
+    end, finished = replay.size, set()
+    for frame in reversed(replay.salvage):
+        if frame.position + frame.length != end:
+            break
+        end, key = frame.position, (frame.transactional_id, frame.epoch)
+        if frame.state == "committing" and key in finished:
+            return True
+        if frame.state == "committed":
+            finished.add(key)
+    return False

@@ -37,11 +37,11 @@ def served_from(root: Path) -> dict | None:
             (*where, record.key, record.payload, record.aggregate_version): record.offset
             for where in storage.partitions
             if where[0] != "__consumer_offsets"
-            for record in _consumed(storage, where)
+            for record in consumed(storage, where)
         }
 
 
-def _consumed(storage, where):
+def consumed(storage, where):
     partition = storage.inner.topics.partition(*where)
     offset, options = partition.log.log_start, {"max_records": 10_000, "max_bytes": 1 << 20}
     while True:

@@ -1,0 +1,94 @@
+"""Run incidents, follow the verdict's advice, and compare the result with the ledger."""
+
+import argparse
+import json
+import tempfile
+from collections import Counter
+from itertools import groupby
+from pathlib import Path
+
+from incidents import advice_laws as laws
+from incidents.days import live
+from incidents.mishaps import Mishap
+from incidents.recovery import Operator, carry_on
+
+PER_HISTORY = 25
+RECORDS = ("lost", "recoverable", "missing_versions")
+GROUPS = ("read_again", "never_read")
+
+
+def run(seeds, show=False) -> tuple[Counter, list[str]]:
+    """Count the outcomes, and describe each incident that breaks a law."""
+    counts, broken = Counter(), []
+    for number, group in groupby(seeds, lambda seed: seed // PER_HISTORY):
+        with tempfile.TemporaryDirectory() as name:
+            days = live(number, Path(name) / "logs")
+        for seed in group:
+            mishap = Mishap(seed, days)
+            story = f"seed {seed}, " + "; ".join(accident.story for accident in mishap.accidents)
+            with tempfile.TemporaryDirectory() as name:
+                operator = Operator(Path(name), mishap)
+                if show:
+                    print(story, operator.verdict(""), sep="\n")
+                try:
+                    violations = list(dict.fromkeys(_check(mishap, operator, counts, story)))
+                except Exception as error:
+                    violations = [f"{error!r:.900}"]
+            counts["incidents"] += 1
+            if violations:
+                broken.append("\n    ".join([story, *violations]))
+    return counts, broken
+
+
+def _check(mishap, operator, counts, story):
+    verdict = json.loads(operator.verdict())
+    impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
+    hidden = [item for item in mishap.accidents if not item.trace(mishap.traces)]
+    # Only an accident that costs something and leaves no trace excuses a wrong impact.
+    excused = not all(accident.harmless for accident in hidden)
+    untrue = list(laws.named_incidents_happened(mishap, named))
+    yield from untrue
+    due = {item.names[0] for item in mishap.accidents if item not in hidden}
+    counts.update(f"no trace: {accident.names[0]}" for accident in hidden)
+    counts["excused"] += excused
+    if due:
+        right = due <= named and not untrue
+        counts.update({"with a trace": 1, "named correctly": right})
+        if not right:
+            counts[f"not named: {', '.join(sorted(due - named))} in {story.partition(',')[0]}"] += 1
+    counts.update(f"figures: {row['precision']}" for row in impact)
+    if not excused:
+        yield from laws.no_figure_is_needlessly_unknown(mishap, impact)
+    for with_owner, logs in operator.follow(verdict["way_out"]).items():
+        outcome = carry_on(logs, mishap.ledger)
+        found = [
+            *laws.nothing_is_invented(mishap, outcome),
+            *laws.snapshots_survive(mishap, outcome),
+        ]
+        if not excused:
+            # The owner's step says itself what the groups read again without it.
+            measures = (*RECORDS, *GROUPS) if with_owner else RECORDS
+            found += laws.the_impact_is_true(mishap, outcome, impact, measures)
+        if with_owner:
+            found += laws.harmless_accidents_cost_nothing(mishap, outcome)
+        yield from found
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--first", type=int, default=0)
+    parser.add_argument("--count", type=int, default=500)
+    parser.add_argument("--show", action="store_true", help="print each accident and its verdict")
+    options = parser.parse_args()
+    counts, broken = run(range(options.first, options.first + options.count), options.show)
+    print(*broken, *(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")
+    named = counts["named correctly"] / max(counts["with a trace"], 1)
+    figures = sum(count for name, count in counts.items() if name.startswith("figures"))
+    print(f"{named:6.1%} of the incidents with a trace are named correctly")
+    print(f"{counts['figures: exact'] / max(figures, 1):6.1%} of the figures are exact")
+    print(f"{len(broken):6} broke a law")
+    return 1 if broken or (counts["with a trace"] and named < 0.9) else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

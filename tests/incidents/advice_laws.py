@@ -1,0 +1,151 @@
+"""What a verdict promises about its way out. Each law yields a text for each violation."""
+
+from collections import Counter, defaultdict
+from math import inf
+
+from incidents.application import GROUPS
+from incidents.traces import frames
+
+LOST = ("destroyed", "left_out", "possibly_missing")
+
+
+def named_incidents_happened(mishap, named):
+    true = {name for accident in mishap.accidents for name in accident.names}
+    if "different_times" in true and mishap.traces.absent():
+        true.add("missing")  # the records that the older part lacks
+    for kind in named - true - {"unknown"}:
+        yield f"names {kind}, which did not happen"
+
+
+def nothing_is_invented(mishap, outcome):
+    """Only the accident itself may bring back a record that was removed on purpose."""
+    ledger = mishap.ledger
+    for entry in outcome.served:
+        if entry not in ledger.records:
+            there = entry.value.encode() in mishap.traces.log(f"{entry.topic}/")
+            if not (there and entry in ledger.removed):
+                yield f"serves a record that the ledger does not have: {entry}"
+    if len(set(outcome.served)) < len(outcome.served):
+        yield "serves a record twice"
+    known = [entry for entry in outcome.served if entry in ledger.records]
+    if known != sorted(known, key=lambda entry: (*entry[:2], ledger.records[entry])):
+        yield "serves records in another order"
+
+
+def harmless_accidents_cost_nothing(mishap, outcome):
+    if all(accident.harmless for accident in mishap.accidents):
+        if lost := mishap.ledger.records.keys() - set(outcome.served):
+            yield f"a harmless accident has lost {len(lost)} records"
+        if outcome.paid_twice:
+            yield f"a harmless accident has caused {outcome.paid_twice} double payments"
+        if skipped := sum(facts(mishap, outcome)["never_read"].values()):
+            yield f"after a harmless accident, groups skip {skipped} records"
+
+
+def snapshots_survive(mishap, outcome):
+    """An aggregate that has all its events also has its snapshot, if the directory had it."""
+    lost = {entry.key for entry in mishap.ledger.records.keys() - set(outcome.served)}
+    stored = b"".join(data for name, data in mishap.traces.files.items() if "snapshots" in name)
+    for key, snapshot in mishap.ledger.snapshots.items():
+        due = key not in lost and snapshot[1].encode() in stored
+        if due and outcome.snapshots.get(key) != snapshot:
+            yield f"the snapshot of {key} is lost"
+
+
+def facts(mishap, outcome):
+    """For each measure, the true count of each (group or aggregate, topic, partition)."""
+    ledger, served, found = mishap.ledger, set(outcome.served), defaultdict(Counter)
+    for entry in ledger.records.keys() - served:
+        found["lost"][None, *entry[:2]] += 1
+        if entry.version:
+            found["missing_versions"][entry.key, *entry[:2]] += 1
+    for entry in _only_in_backups(mishap) & served:
+        found["recoverable"][None, *entry[:2]] += 1
+    for group, topic in GROUPS.items():
+        received = set(outcome.received[group])
+        for entry in (entry for entry in outcome.published if entry.topic == topic):
+            before = (group, entry) in ledger.processed
+            if before == (entry in received):
+                found["read_again" if before else "never_read"][group, *entry[:2]] += 1
+    return found
+
+
+def _only_in_backups(mishap):
+    """The records whose frame is intact in a backup, but not in the directory."""
+    values, found = {entry.value.partition("/")[0]: entry for entry in mishap.ledger.records}, set()
+    for name, (data, _) in (item for files in mishap.backups for item in files.items()):
+        there = mishap.traces.log(name.partition("_segment")[0])
+        for start, end in frames(data) if name.endswith(".log") else ():
+            if (frame := data[start:end]) not in there:
+                found |= {
+                    entry
+                    for value, entry in values.items()
+                    if name.startswith(entry.topic) and f"{value}/".encode() in frame
+                }
+    return found
+
+
+def _bounds(row):
+    count = row["records"]
+    return {
+        "exact": (count, count),
+        "at_least": (count, inf),
+        "at_most": (0, count),
+        "unknown": (0, inf),
+    }[row["precision"]]
+
+
+def _covers(scope, key):
+    return all(wanted in {None, actual} for wanted, actual in zip(scope, key, strict=True))
+
+
+def the_impact_is_true(mishap, outcome, impact, measures):
+    """Each figure holds for the ledger, and each true count has a figure.
+
+    The figures of one subject add up. A figure about a wider subject, such as the whole directory,
+    can explain what exceeds an upper bound, but nothing excuses a wrong lower bound.
+    """
+    found = facts(mishap, outcome)
+    for measure in measures:
+        true, announced = found[measure], defaultdict(lambda: (0, 0))
+        for row in impact:
+            if row["measure"] in (LOST if measure == "lost" else [measure]):
+                every = measure in {"read_again", "never_read"} and row["group"] is None
+                for who in GROUPS if every else [row["group"] or row["aggregate"]]:
+                    scope, (low, high) = (who, row["topic"], row["partition"]), _bounds(row)
+                    announced[scope] = (announced[scope][0] + low, announced[scope][1] + high)
+        for scope, (low, high) in announced.items():
+            if measure in {"read_again", "never_read"} and scope[0] not in GROUPS:
+                continue  # a group that the broker has registered, and nobody uses
+            count = sum(number for key, number in true.items() if _covers(scope, key))
+            others = (item for item in announced if item != scope)
+            slack = sum(
+                announced[item][1] - announced[item][0]
+                if _covers(item, scope)
+                else announced[item][1]
+                for item in others
+                if _covers(item, scope) or _covers(scope, item)
+            )
+            if not low <= count <= high + (slack if measure == "lost" or low < high else 0):
+                yield f"{measure} of {scope} is {count}, but announced as {low} to {high}"
+        for key, count in true.items() if measure != "recoverable" else ():
+            if not any(_covers(scope, key) for scope in announced):
+                if measure != "missing_versions" or not _may_be_unnamed(mishap, key):
+                    yield f"{measure} of {key} is {count}, but not announced"
+
+
+def _may_be_unnamed(mishap, key):
+    """No file may show whose last events are lost. They still count as lost records."""
+    aggregate, topic, _ = key
+    log, ledger = mishap.traces.log(f"{topic}/"), mishap.ledger
+    events = [entry for entry in ledger.records if entry.key == aggregate]
+    there = [entry.value.encode() in log for entry in events]
+    return there == sorted(there, reverse=True) and not all(there)
+
+
+def no_figure_is_needlessly_unknown(mishap, impact):
+    """The records in a log limit what a group can read again, and checkpoints limit a hole."""
+    bounded = all(accident.bounded for accident in mishap.accidents)
+    for row in impact:
+        if row["precision"] == "unknown" and (bounded or row["measure"] == "read_again"):
+            yield f"{row['measure']} of {row['group'] or row['topic']} is unknown, but has a bound"

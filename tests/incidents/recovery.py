@@ -1,0 +1,147 @@
+"""An operator who runs the commands of a verdict as they are, and an application that continues."""
+
+import json
+import os
+import random
+import shutil
+import subprocess
+import tarfile
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+from server.running import free_port
+from support.warm_commands import warm_commands
+
+from cursus.broker.blocking import BlockingRuntime
+from incidents.application import AGGREGATES, GROUPS, Application, Entry
+from incidents.days import INDEX_BYTES, OFFSETS, SETTINGS
+from incidents.history import copy_of, put
+from incidents.service import systemctl
+
+#: More records than any partition had, so that a group that is too far ahead skips all it can.
+NEW_RECORDS = 70
+
+
+class Operator:
+    """The log directory, the backups and the configuration of one broker, below ``work``."""
+
+    def __init__(self, work: Path, mishap):
+        self.work, self.logs = work, work / "logs"
+        put(mishap.files, self.logs)
+        self.backups = [self._backup(*item) for item in enumerate(mishap.backups)]
+        self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
+        settings = {f"{name}_port": port for name, port in self.ports.items()}
+        settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
+        settings |= {"log_index_size_bytes": INDEX_BYTES}
+        settings |= {"storage_min_free_bytes": 0, "storage_min_free_percent": 0}
+        (work / "cursus.json").write_text(json.dumps(settings))
+        self.environment = os.environ | {
+            "PATH": f"{systemctl()}:{warm_commands()}:{os.environ['PATH']}",
+            "SERVICE_CONFIG": str(work / "cursus.json"),
+            "CURSUS_BROKER": f"127.0.0.1:{self.ports['broker']}",
+        }
+
+    def _backup(self, number, files):
+        """The first backup is an archive, and the second is a directory."""
+        path = self.work / f"backup {number}"
+        put(files, path)
+        if number:
+            return path
+        with tarfile.open(f"{path}.tar.gz", "w:gz", compresslevel=1) as archive:
+            archive.add(path, "logs")
+        shutil.rmtree(path)
+        return Path(f"{path}.tar.gz")
+
+    def shell(self, command):
+        if "bootstrap-check" in command:
+            ports = (f":{self.ports[name]}/" for name in ("health_check", "exporter"))
+            assert all(port in command for port in ports), f"uses default ports: {command}"
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        where = {"cwd": self.work, "env": self.environment, "stdin": subprocess.DEVNULL}
+        return subprocess.Popen(["sh", "-c", command], **pipes, **where)
+
+    def run(self, command, allowed=(0,)):
+        return _finished(self.shell(command), allowed)
+
+    def verdict(self, options="--json"):
+        before = copy_of(self.logs)
+        options += "".join(f" --fill-from '{path.name}'" for path in self.backups)
+        text = self.run(f"inspect-db verdict logs --config cursus.json {options}", (0, 3, 4, 5))
+        assert copy_of(self.logs) == before, "the verdict has changed the directory"
+        return text
+
+    def follow(self, steps) -> dict[bool, Path]:
+        """Run the commands. Return the directory with and, if there is one, without the owner's step.
+
+        ``bootstrap-check`` waits for a restart, which is the next command.
+        """
+        steps, waiting, results = [step for step in steps if step["command"]], None, {}
+        try:
+            for step in steps:
+                if step["owner"]:
+                    assert step is steps[-1], "a command follows the owner's step"
+                    assert step["without"], "the owner's step does not say what happens without it"
+                    # The broker is idle, so this copy is from one moment.
+                    results[False] = shutil.copytree(self.logs, self.work / "without")
+                if "bootstrap-check" in step["command"] and step is not steps[-1]:
+                    waiting = self.shell(step["command"])
+                    if not any("restart the broker" in line for line in waiting.stdout):
+                        _finished(waiting)
+                        waiting = None
+                    continue
+                self.run(step["command"])
+                if waiting:
+                    _finished(waiting)
+                    waiting = None
+        finally:
+            if waiting:
+                waiting.kill()
+                waiting.communicate()
+            self.run("systemctl stop cursus")
+        return {True: self.logs} | results
+
+
+def _finished(process, allowed=(0,)):
+    try:
+        text, _ = process.communicate(timeout=300)
+    finally:
+        process.kill()
+    failed = f"exit code {process.returncode}: {process.args[-1][:200]}: {text[-600:]}"
+    assert process.returncode in allowed, failed
+    return text
+
+
+@dataclass
+class Outcome:
+    """What the application finds after the way out, and what happens when it continues."""
+
+    served: list[Entry]
+    snapshots: dict[str, tuple[int, str]]
+    #: The records that exist for the application: those of the ledger, and the new ones.
+    published: set[Entry]
+    received: dict[str, list[Entry]]
+    #: The number of rides that were paid more than once.
+    paid_twice: int
+
+
+def carry_on(logs: Path, ledger) -> Outcome:
+    with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
+        assert runtime.storage, f"the broker refuses after the way out: {runtime.diagnostics}"
+        app = Application(runtime.storage, random.Random(0), ledger, serial=10_000)
+        places = [where for where in app.storage.partitions if where[0] != OFFSETS]
+        served = [entry for where in sorted(places) for entry, _ in app.served(*where)]
+        app.set_up()
+        snapshots = {}
+        for key in AGGREGATES:
+            if found := app.aggregate(key)[1].snapshot(key.encode()):
+                snapshots[key] = (found[0], found[1].decode())
+            app.append(key)
+        for where in (("rides", 0), ("rides", 1), ("offers", 0)):
+            app.publish(*where, NEW_RECORDS)
+        app.bill()
+        for group in GROUPS.keys() - {"billing"}:
+            app.read(group)
+    paid = Counter(entry.key for entry in app.ledger.records if entry.topic == "payments")
+    twice = sum(count > 1 for count in paid.values())
+    return Outcome(served, snapshots, set(app.ledger.records), app.received, twice)

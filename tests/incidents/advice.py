@@ -37,6 +37,7 @@ def run(seeds, show=False) -> tuple[Counter, list[str]]:
             counts["incidents"] += 1
             if violations:
                 broken.append("\n    ".join([story, *violations]))
+                print(broken[-1], flush=True)
     return counts, broken
 
 
@@ -81,7 +82,7 @@ def main() -> int:
     parser.add_argument("--show", action="store_true", help="print each accident and its verdict")
     options = parser.parse_args()
     counts, broken = run(range(options.first, options.first + options.count), options.show)
-    print(*broken, *(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")
+    print(*(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")
     named = counts["named correctly"] / max(counts["with a trace"], 1)
     figures = sum(count for name, count in counts.items() if name.startswith("figures"))
     print(f"{named:6.1%} of the incidents with a trace are named correctly")

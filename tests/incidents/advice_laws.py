@@ -3,8 +3,8 @@
 from collections import Counter, defaultdict
 from math import inf
 
-from incidents.application import GROUPS
-from incidents.traces import frames
+from incidents.application import GROUPS, TOPICS
+from incidents.traces import Traces
 
 LOST = ("destroyed", "left_out", "possibly_missing")
 
@@ -55,11 +55,14 @@ def snapshots_survive(mishap, outcome):
 def facts(mishap, outcome):
     """For each measure, the true count of each (group or aggregate, topic, partition)."""
     ledger, served, found = mishap.ledger, set(outcome.served), defaultdict(Counter)
+    before_renames = _intact(mishap, mishap.unmoved)
+    # A startup writes the records of a decided commit in any case.
+    due = {entry for entry in mishap.traces.absent() if mishap.traces.is_due(entry)}
     for entry in ledger.records.keys() - served:
         found["lost"][None, *entry[:2]] += 1
-        if entry.version:
+        if entry.version and entry not in before_renames:
             found["missing_versions"][entry.key, *entry[:2]] += 1
-    for entry in _only_in_backups(mishap) & served:
+    for entry in (served & ledger.records.keys()) - _intact(mishap, mishap.files) - due:
         found["recoverable"][None, *entry[:2]] += 1
     for group, topic in GROUPS.items():
         received = set(outcome.received[group])
@@ -70,19 +73,12 @@ def facts(mishap, outcome):
     return found
 
 
-def _only_in_backups(mishap):
-    """The records whose frame is intact in a backup, but not in the directory."""
-    values, found = {entry.value.partition("/")[0]: entry for entry in mishap.ledger.records}, set()
-    for name, (data, _) in (item for files in mishap.backups for item in files.items()):
-        there = mishap.traces.log(name.partition("_segment")[0])
-        for start, end in frames(data) if name.endswith(".log") else ():
-            if (frame := data[start:end]) not in there:
-                found |= {
-                    entry
-                    for value, entry in values.items()
-                    if name.startswith(entry.topic) and f"{value}/".encode() in frame
-                }
-    return found
+def _intact(mishap, files):
+    """The records whose frame is whole in a log of their own topic."""
+    logs = Traces(files, mishap.ledger).log
+    logs = {topic: logs(f"{topic}/") for topic in TOPICS}
+    frames = mishap.frames
+    return {entry for entry in mishap.ledger.records if frames[entry.value] in logs[entry.topic]}
 
 
 def _bounds(row):
@@ -129,9 +125,9 @@ def the_impact_is_true(mishap, outcome, impact, measures):
             if not low <= count <= high + (slack if measure == "lost" or low < high else 0):
                 yield f"{measure} of {scope} is {count}, but announced as {low} to {high}"
         for key, count in true.items() if measure != "recoverable" else ():
-            if not any(_covers(scope, key) for scope in announced):
-                if measure != "missing_versions" or not _may_be_unnamed(mishap, key):
-                    yield f"{measure} of {key} is {count}, but not announced"
+            silent = not any(_covers(scope, key) for scope in announced)
+            if silent and not (measure == "missing_versions" and _may_be_unnamed(mishap, key)):
+                yield f"{measure} of {key} is {count}, but not announced"
 
 
 def _may_be_unnamed(mishap, key):

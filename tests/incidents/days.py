@@ -16,8 +16,7 @@ from incidents.history import Files, copy_of
 
 OFFSETS, JOURNAL = "__consumer_offsets", "__transaction_state.journal"
 #: Small offset indexes, because the printed commands copy and compare every byte.
-INDEX_BYTES = 512
-SETTINGS = Settings(log=LogSettings(log_index_size_bytes=INDEX_BYTES))
+SETTINGS = Settings(log=LogSettings(log_index_size_bytes=512))
 
 
 class Moment(NamedTuple):

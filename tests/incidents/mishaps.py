@@ -72,18 +72,18 @@ class Mishap:
         chosen = FIRST[seed] if seed < len(FIRST) else self.choose()
         self.accidents = [getattr(self, name)() for name in chosen]
         self.traces = traces.Traces(self.files, self.ledger)
+        self.unmoved, self.frames = dict(self.files), traces.frames_by_value(days.stops[-1].files)
         for old, new in self.moves:
             self.move(old, new)
 
     def choose(self):
         while True:
             drawn = self.rng.choices([*WEIGHTS], [*WEIGHTS.values()], k=self.rng.randint(1, 2))
-            if len(ENDINGS.intersection(drawn)) < 2 and drawn != ["old_part", "old_part"]:
-                if chosen := [name for name in WEIGHTS if name in drawn]:
-                    return chosen
+            if len(ENDINGS.intersection(drawn)) < 2:
+                return [name for name in WEIGHTS if name in drawn]
 
     def pick(self, names):
-        """One of ``names`` that no accident has touched, because the second would hide the first."""
+        """One of ``names`` that is untouched, because a second accident would hide the first."""
         free = [
             name
             for name in sorted(names)

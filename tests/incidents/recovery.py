@@ -15,7 +15,7 @@ from support.warm_commands import warm_commands
 
 from cursus.broker.blocking import BlockingRuntime
 from incidents.application import AGGREGATES, GROUPS, Application, Entry
-from incidents.days import INDEX_BYTES, OFFSETS, SETTINGS
+from incidents.days import OFFSETS, SETTINGS
 from incidents.history import copy_of, put
 from incidents.service import systemctl
 
@@ -33,7 +33,7 @@ class Operator:
         self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
         settings = {f"{name}_port": port for name, port in self.ports.items()}
         settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
-        settings |= {"log_index_size_bytes": INDEX_BYTES}
+        settings |= {"log_index_size_bytes": 1 << 20}
         settings |= {"storage_min_free_bytes": 0, "storage_min_free_percent": 0}
         (work / "cursus.json").write_text(json.dumps(settings))
         self.environment = os.environ | {
@@ -72,7 +72,7 @@ class Operator:
         return text
 
     def follow(self, steps) -> dict[bool, Path]:
-        """Run the commands. Return the directory with and, if there is one, without the owner's step.
+        """Run the commands. Return the directory with the owner's step (True), and without it.
 
         ``bootstrap-check`` waits for a restart, which is the next command.
         """

@@ -78,12 +78,14 @@ class Supervisor:
             self.pid = None
 
     def start(self, config):
+        Path(f"{config}.log").write_bytes(b"")
         self.pid = self.pid or os.fork()
         if self.pid == 0:
             try:
-                log = os.open(f"{config}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+                log = os.open(f"{config}.log", os.O_WRONLY | os.O_APPEND)
                 os.dup2(log, 1)
                 os.dup2(log, 2)
+                os.closerange(3, 64)
                 sys.argv = ["cursus", "serve", "--config", config]
                 sys.modules["cursus.cli.main"].run()
             finally:

@@ -19,6 +19,16 @@ def frames(data):
         yield start, at
 
 
+def frames_by_value(files):
+    """The frame of each record in intact logs."""
+    found = {}
+    for name, (data, _) in files.items():
+        for start, end in frames(data) if name.endswith(".log") else ():
+            if value := re.search(rb"(rides|pay|leg|offers|clicks)-\d+/v+", data[start:end]):
+                found[value[0].decode()] = data[start:end]
+    return found
+
+
 def end_of_frame(data, position):
     """The end of the frame in which the bytes before ``position`` end."""
     return next((end for _, end in frames(data) if end >= position), len(data))
@@ -48,6 +58,9 @@ class Traces:
     def unfinished(self):
         """Is the last commit decided, but not finished?"""
         return bool(self.states) and b'"state":"committing"' in self.states[-1]
+
+    def is_due(self, entry):
+        return self.unfinished() and entry.value.encode() in self.states[-1]
 
     def absent(self):
         """The records of the ledger that no log has."""

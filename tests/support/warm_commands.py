@@ -8,6 +8,7 @@ server forks a process that runs the command in the same way as the installed sc
 from __future__ import annotations
 
 import atexit
+import gc
 import importlib
 import io
 import json
@@ -28,7 +29,22 @@ COMMANDS = {
     "cursus-storage": "cursus.cli.__main__",
     "inspect-db": "inspect_db.__main__",
 }
-IMPORTED_LATER = ["inspect_db.cli.program", "inspect_db.load", "cursus.cli.main", "cursus.client"]
+IMPORTED_LATER = [
+    "inspect_db.cli.program",
+    "inspect_db.cli.verdict",
+    "inspect_db.cli.salvage",
+    "inspect_db.cli.bootstrap_plan",
+    "inspect_db.load",
+    "inspect_db.salvage",
+    "inspect_db.incident.assess",
+    "inspect_db.sources.unpacking",
+    "cursus.cli.main",
+    "cursus.cli.restore",
+    "cursus.cli.offset",
+    "cursus.client",
+    "cursus.restore.execution",
+    "importlib.metadata",
+]
 
 SCRIPT = """#!{python} -IS
 import json, os, socket, sys
@@ -68,6 +84,7 @@ def serve(address: str) -> None:
     """Run commands until the test ends, however it does."""
     for module in [*COMMANDS.values(), *IMPORTED_LATER]:
         importlib.import_module(module)
+    gc.freeze()  # a collection in a child would copy every page
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(address)

@@ -44,8 +44,8 @@ from cursus.findings import FormatError
 from cursus.formats import canonical_json, json_members, timestamps
 from cursus.formats.canonical_json import JsonError, Writable
 from cursus.formats.json_members import U64, Member, Reader, Table
+from cursus.formats.json_structs import TypedReader
 from cursus.formats.packed import Packed
-from cursus.formats.typed_members import TypedReader
 
 MAX_PAYLOAD_BYTES: Final = 33_554_432
 OVERHEAD: Final = 8

@@ -8,6 +8,7 @@ written again.
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Generator, Iterable, Mapping
@@ -69,6 +70,10 @@ _SPOILED: Final = (
     apsw.ConstraintError,
     apsw.SQLError,
 )
+_UNEXPECTED: Final = (
+    "note: the update failed, so the whole database is built. Unless another program has changed "
+    "the database, this is a bug:"
+)
 #: Nanoseconds to wait. This is longer than a tick of the kernel's clock (at most 10 ms).
 TICK_NS: Final = 20_000_000
 
@@ -96,8 +101,10 @@ def fill(
                 return _Fill(evidence, target, unfinished, options, progress, looks).update()
             except NotUpdatable as reason:
                 full = str(reason)
-            except _SPOILED:
+            except _SPOILED as error:
                 full = "the database is damaged"
+                if not isinstance(error, CacheError | apsw.Error):
+                    logging.getLogger(__name__).warning(_UNEXPECTED, exc_info=True)
             os.truncate(unfinished, 0)
         result = _Fill(evidence, target, unfinished, options, progress, looks).from_nothing()
         return replace(result, full=full)

@@ -24,7 +24,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
 from inspect_db import sources
-from inspect_db.database import is_database_file, reading
+from inspect_db.database import reading
 from inspect_db.failure import Failure
 from inspect_db.incident.result import Assessment, Impact, Incident, Step
 from inspect_db.reading import Rows
@@ -106,11 +106,6 @@ def judge(
         location = source.files() if topic else source.log_directory()
         with examined(location, config, as_of) as (_, plan):
             return Judgement.of(plan)
-
-
-def is_database(path: str) -> bool:
-    """Is ``path`` a database of any release?"""
-    return is_database_file(path)
 
 
 # -- a directory -----------------------------------------------------------------------

@@ -21,7 +21,7 @@ GUARDED = sorted(
     path
     for part in ("findings.py", "layout.py", "formats", "replay", "storage", "broker")
     for path in (
-        [ROOT / "cursus" / part] if part.endswith(".py") else (ROOT / "cursus" / part).glob("*.py")
+        [ROOT / "cursus" / part] if part.endswith(".py") else (ROOT / "cursus" / part).rglob("*.py")
     )
 )
 EXEMPT = {
@@ -64,7 +64,9 @@ READING_METHODS = {"read_text", "read_bytes", "iterdir", "glob", "rglob", "walk"
 #: Of ``os``: what only handles names and process facts.
 HARMLESS = {"path", "fsencode", "fsdecode", "sep", "PathLike", "getpid", "environ", "cpu_count"}
 HARMLESS_PATH = {"join", "dirname", "basename", "abspath", "normpath", "split", "sep", "realpath"}
-MODULES = {"shutil", "tempfile", "pathlib", "mmap", "io", "fcntl", "glob", "subprocess", "ctypes"}
+MODULES = {"shutil", "tempfile", "pathlib", "mmap", "fcntl", "glob", "subprocess", "ctypes"}
+#: Modules of which only these members may be used.
+PARTLY = {"os": HARMLESS, "io": {"BytesIO"}}
 
 
 def touches(source: str) -> set[str]:
@@ -73,14 +75,15 @@ def touches(source: str) -> set[str]:
     for node in nodes(source):
         if isinstance(node, ast.Import):
             found |= {a.name for a in node.names if a.name.split(".")[0] in MODULES}
+            found |= {"io" for a in node.names if a.name == "io" and a.asname}
         elif isinstance(node, ast.ImportFrom):
             module = (node.module or "").split(".")[0]
             found |= {module} & MODULES
-            if module == "os":
-                found |= {f"os.{a.name}" for a in node.names if a.name not in HARMLESS}
+            if module in PARTLY:
+                found |= {f"{module}.{a.name}" for a in node.names if a.name not in PARTLY[module]}
         elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-            if node.value.id == "os" and node.attr not in HARMLESS:
-                found.add(f"os.{node.attr}")
+            if node.value.id in PARTLY and node.attr not in PARTLY[node.value.id]:
+                found.add(f"{node.value.id}.{node.attr}")
         elif isinstance(node, ast.Attribute) and is_name(node.value, "os.path"):
             if node.attr not in HARMLESS_PATH:
                 found.add(f"os.path.{node.attr}")
@@ -133,6 +136,8 @@ def test_no_module_but_the_door_touches_files(path: Path) -> None:
         ("import os\nos.unlink('x')", "os.unlink"),
         ("import os\nos.path.exists('x')", "os.path.exists"),
         ("from os import replace", "os.replace"),
+        ("import io\nio.open('x')", "io.open"),
+        ("from io import FileIO", "io.FileIO"),
         ("def f():\n    import shutil", "shutil"),
         ("from pathlib import Path", "pathlib"),
     ],

@@ -10,17 +10,21 @@ from types import TracebackType
 from typing import Any, Self
 
 from inspect_db.judging import Judgement, stored_judgement
-from inspect_db.sql.catalogue import get
-from inspect_db.sql.session import execute, questioned, require_known, run
+from inspect_db.sql.catalogue import get, moment
+from inspect_db.sql.session import Reply, ask, questioned
 from inspect_db.values import SIGNED_MAX, SqlValue, number
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of a query. ``docs/schema.md`` describes the form of the values."""
+    """The result of a query. ``docs/schema.md`` describes the form of the values.
+
+    ``notes`` say why the answer may be incomplete. The command prints them on stderr.
+    """
 
     columns: tuple[str, ...]
     rows: list[tuple[SqlValue, ...]]
+    notes: tuple[str, ...] = ()
 
     def dicts(self) -> list[dict[str, SqlValue]]:
         """The rows as dictionaries."""
@@ -44,21 +48,15 @@ class Database:
     def query(self, name: str, /, **given: object) -> Answer:
         """Run a named query with parameters."""
         values = {key: _text(value) for key, value in given.items() if value is not None}
-        columns, rows = run(self._connection, get(name), values)
-        return Answer(columns, list(rows))
+        return _read(ask(self._connection, get(name), values))
 
     def sql(self, statement: str, /, **values: Any) -> Answer:
         """Run one SQL statement. ``values`` contains the values of its ``:parameters``.
 
-        Integers above 2**63-1 are converted to the form in which the database stores them.
+        Integers above 2**63-1 and ``datetime`` values are converted to their stored form.
         """
-        stored = {
-            key: number(value) if isinstance(value, int) and value > SIGNED_MAX else value
-            for key, value in values.items()
-        }
-        require_known(self._connection, statement)
-        columns, rows = execute(self._connection, statement, stored)
-        return Answer(columns, list(rows))
+        stored = {key: _stored(key, value) for key, value in values.items()}
+        return _read(ask(self._connection, statement, stored, typed=False))
 
     @property
     def judgement(self) -> Judgement:
@@ -79,6 +77,16 @@ class Database:
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def _read(reply: Reply) -> Answer:
+    return Answer(reply.columns, list(reply.rows), reply.notes)
+
+
+def _stored(key: str, value: Any) -> Any:
+    if isinstance(value, datetime):
+        return moment(f"parameter {key}", value.isoformat())
+    return number(value) if isinstance(value, int) and value > SIGNED_MAX else value
 
 
 def _text(value: object) -> str:

@@ -22,7 +22,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from cursus.evidence.files import EvidenceFile
 from cursus.evidence.folder import require_log_directory
@@ -34,6 +34,7 @@ from cursus.formats import record_older
 from cursus.formats.display import safe_text
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.failure import Failure
+from inspect_db.schema import Rows as Rows
 from inspect_db.values import from_name, from_number, name_or_none
 
 #: Default limit for the size of a result, in bytes.
@@ -44,13 +45,6 @@ MAX_LIMIT: Final = codec.MAX_RECORD_BYTES + 4
 
 class ReadRefused(ValueError):
     """The bytes for this row cannot be shown. The message says why and what to do."""
-
-
-class Rows(Protocol):
-    """The methods that ``apsw`` and ``sqlite3`` connections share."""
-
-    def execute(self, sql: str, values: Sequence[Any] = (), /) -> Any:
-        """Run one statement. The result has ``fetchone`` and ``fetchall``."""
 
 
 def open_directory(log_dir: str | Location, *, walk: bool = True) -> LogDirectory:

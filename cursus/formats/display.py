@@ -10,6 +10,7 @@ Source: design, "Any bytes give a value or a finding"; docs/spec/runbook.md.
 
 from __future__ import annotations
 
+import json
 import re
 from typing import Final
 
@@ -74,3 +75,11 @@ def _escape(character: str) -> str:
     if code < 0x10000:
         return f"\\u{code:04x}"
     return f"\\U{code:08x}"
+
+
+def strict_json(value: object, indent: int | None = None) -> str:
+    """``json.dumps``, but with null for NaN and the infinities, which JSON does not have."""
+    text = json.dumps(value, indent=indent)
+    if "NaN" in text or "Infinity" in text:
+        return json.dumps(json.loads(text, parse_constant=lambda _: None), indent=indent)
+    return text

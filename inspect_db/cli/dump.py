@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from cursus.formats.display import safe_text
+from cursus.formats.display import safe_text, strict_json
 from cursus.layout import DECODED_KINDS, FileKind
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import say, show
@@ -57,12 +56,12 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
 
     def emit(item: Row | Finding) -> None:
         if isinstance(item, Finding) and jsonl:
-            click.echo(json.dumps({"type": "finding"} | verdict.finding_json(item)))
+            click.echo(strict_json({"type": "finding"} | verdict.finding_json(item)))
         elif isinstance(item, Finding):
             text = f"{item.severity}: {item.code}: {verdict_text.place(item, length=False)}: "
             click.echo(text + safe_text(item.message, verdict_text.MESSAGE), err=True)
         elif jsonl:
-            click.echo(json.dumps(item.json()))
+            click.echo(strict_json(item.json()))
         else:
             show([item.line()])
 

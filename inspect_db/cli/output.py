@@ -11,17 +11,19 @@ from __future__ import annotations
 
 import csv
 import functools
-import json
 import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import IO, Any, Final, Literal
+from typing import IO, TYPE_CHECKING, Any, Final, Literal
 
 import click
 
-from cursus.formats.display import cell_text, safe_bytes, safe_text
+from cursus.formats.display import cell_text, safe_bytes, safe_text, strict_json
 from cursus.formats.terminal import display_width, padded, shortened, wrapped
+
+if TYPE_CHECKING:
+    from inspect_db.sql.session import Reply
 
 Format = Literal["table", "wide", "json", "jsonl", "csv"]
 Row = Sequence[Any]
@@ -117,7 +119,7 @@ def show_list(items: Iterable[tuple[str, str]]) -> None:
 
 def write_json(value: object) -> None:
     """Write indented JSON. In names, bytes that are not valid UTF-8 become lone surrogates."""
-    click.echo(json.dumps(value, indent=2))
+    click.echo(strict_json(value, indent=2))
 
 
 def write_rows(
@@ -150,6 +152,15 @@ def write_rows(
     return len(table)
 
 
+def write_reply(reply: Reply, form: Format, *, whole: str = "--wide") -> int:
+    """Write the rows of an answer and then its notes. Return the number of rows."""
+    count = write_rows(reply.columns, reply.rows, form, whole=whole)
+    sys.stdout.flush()  # the notes follow the table, even in a pipe
+    for note in reply.notes:
+        say(f"note: {note}")
+    return count
+
+
 def _write_objects(
     columns: Sequence[str], rows: Iterable[Row], out: IO[str], *, array: bool
 ) -> int:
@@ -157,7 +168,7 @@ def _write_objects(
     count = 0
     for row in rows:
         values = {name: _plain(value) for name, value in zip(columns, row, strict=True)}
-        out.write((between if count else lead) + json.dumps(values))
+        out.write((between if count else lead) + strict_json(values))
         count += 1
     out.write(end if count else "[]\n" if array else "")
     return count

@@ -1,47 +1,79 @@
-"""``inspect-db queries``: list the named queries."""
+"""``inspect-db queries``: list the named queries, or describe one."""
 
 from __future__ import annotations
 
-from itertools import groupby
+import sys
 from typing import TYPE_CHECKING
 
 import click
+from click.shell_completion import CompletionItem
 
-from inspect_db.cli.output import show, write_json
+from inspect_db.cli.output import say, show, terminal_width, write_json
 
 if TYPE_CHECKING:
     from inspect_db.sql.catalogue import NamedQuery, Parameter
 
 
-@click.command("queries")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON array of objects.")
-def command(as_json: bool) -> None:
-    """List the named queries and the question that each one answers.
-
-    \b
-    Example:
-      inspect-db queries
-    """
+def query_names(_: click.Context, __: click.Parameter, typed: str) -> list[CompletionItem]:
+    """The names of queries, for shell completion."""
     from inspect_db.sql.catalogue import named_queries
 
-    found = named_queries().values()
+    return [
+        CompletionItem(query.name, help=query.question)
+        for query in named_queries().values()
+        if query.name.startswith(typed)
+    ]
+
+
+@click.command("queries")
+@click.argument("name", required=False, shell_complete=query_names)
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON array of objects.")
+def command(name: str | None, as_json: bool) -> None:
+    """List the named queries, or describe one with its parameters.
+
+    \b
+    Examples:
+      inspect-db queries
+      inspect-db queries unread
+    """
+    from inspect_db.sql.catalogue import get, named_queries
+
+    found = list(named_queries().values()) if name is None else [get(name)]
     if as_json:
         # ``scans`` is what release 8a1d6e4 had in place of ``needs``.
         write_json([query.json() | {"scans": bool(query.needs)} for query in found])
-        return
-    for occasion, queries in groupby(found, key=lambda query: query.occasion):
-        click.echo(f"{occasion[0].upper()}{occasion[1:]}\n")
+    elif name is None:
+        list_queries()
+        sys.stdout.flush()
+        say("`inspect-db queries NAME` describes a query and its parameters.")
+    else:
+        describe(found[0])
+
+
+def list_queries() -> None:
+    """Print a line for each query: its question, or its title if the terminal is too narrow."""
+    from inspect_db.sql.catalogue import by_occasion, named_queries
+
+    left = max(map(len, named_queries()))
+    needed = left + 4 + max(len(query.question) for query in named_queries().values())
+    wide = (terminal_width(sys.stdout) or needed) >= needed
+    for heading, queries in by_occasion().items():
+        click.echo(heading)
         for query in queries:
-            _describe(query)
+            click.echo(f"  {query.name:{left}}  {query.question if wide else query.title}")
 
 
-def _describe(query: NamedQuery) -> None:
-    """Print the name, question, explanation and parameters of a query."""
-    parameters = map(_parameter, query.parameters)
-    show([f"  {query.name}"])
-    show(f"    {text}" for text in (query.question, query.how_to_read, *parameters))
-    click.echo()
+def describe(query: NamedQuery) -> None:
+    """Print the question, explanation and parameters of a query."""
+    about = query.question or "Deprecated. It remains for programs that use it."
+    options = {"records": "--records all", "payloads": "--payload-bytes"}
+    needs = [f"It needs a database that was built with {options[it]}." for it in query.needs]
+    parts = ([f"{query.name}: {about}"], [query.how_to_read, *needs])
+    for number, lines in enumerate((*parts, [*map(_parameter, query.parameters)])):
+        if any(lines):
+            show([""] * bool(number) + [line for line in lines if line])
 
 
 def _parameter(item: Parameter) -> str:
-    return f"-p {item.name}=…  {item.help}{' (required)' if item.required else ''}"
+    default = "" if item.default is None else f" (default {item.default})"
+    return f"  -p {item.name}=…  {item.help}{' (required)' if item.required else default}"

@@ -3,25 +3,14 @@
 from __future__ import annotations
 
 import os
-import sys
 
 import click
 from click.shell_completion import CompletionItem
 
 from cursus.formats.terminal import counted
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
-from inspect_db.cli.output import Format, format_options, say, write_rows
-
-
-def _names(_: click.Context, __: click.Parameter, typed: str) -> list[CompletionItem]:
-    """The names of queries, for shell completion."""
-    from inspect_db.sql.catalogue import named_queries
-
-    return [
-        CompletionItem(query.name, help=query.question)
-        for query in named_queries().values()
-        if query.name.startswith(typed)
-    ]
+from inspect_db.cli.output import Format, format_options, say, write_reply
+from inspect_db.cli.queries import query_names
 
 
 def _parameters(_: click.Context, __: click.Parameter, typed: str) -> list[CompletionItem]:
@@ -40,7 +29,7 @@ def _parameters(_: click.Context, __: click.Parameter, typed: str) -> list[Compl
 
 @click.command("query")
 @click.argument("database", type=PATH)
-@click.argument("name", required=False, shell_complete=_names)
+@click.argument("name", required=False, shell_complete=query_names)
 @click.option("--sql", metavar="SQL", help="Run this statement instead of a named query.")
 @click.option(
     "-p",
@@ -70,8 +59,9 @@ def command(
     `--wide` or a pipe to get all columns.
 
     With `--sql`, a parameter such as 42 or 007 is compared with numbers as a number,
-    and with names and keys as text. A time for a named query is written as for
-    `--as-of`: 2026-09-15 or 2026-09-15T12:00:00Z.
+    and with names and keys as text. A time is written as for `--as-of`: 2026-09-15
+    or 2026-09-15T12:00:00Z. Several statements print one table each. With `--json`
+    and `--csv`, their results must have the same columns.
 
     \b
     Examples:
@@ -82,24 +72,18 @@ def command(
     if (name is None) == (sql is None):
         raise click.UsageError("give either the name of a query or --sql")
     values = parameters(given)
-    from inspect_db.schema.coverage import coverage_of
-    from inspect_db.sql import notes
     from inspect_db.sql.catalogue import get
-    from inspect_db.sql.parameters import execute_typed
-    from inspect_db.sql.session import questioned, require_known, run
+    from inspect_db.sql.session import ask, ask_each, questioned
 
     with questioned(database, evidence, parameters(attached)) as connection:
-        if name is not None:
-            query = get(name, deprecated_columns=form in {"json", "jsonl", "csv"})
-            columns, rows = run(connection, query, values)
-        else:
-            require_known(connection, sql or "")
-            columns, rows = execute_typed(connection, sql or "", values)
-        count = write_rows(columns, rows, form)
-        sys.stdout.flush()  # print the notes and the count after the table, even in a pipe
-        if name is not None and (note := notes.note(connection, query, values)):
-            say(f"note: {note}")
-        if coverage := coverage_of(connection):
-            say(f"note: {coverage.note}")
-    if form == "table":
-        say(counted(count, "row"))
+        for_programs = form in {"json", "jsonl", "csv"}
+        question = (sql or "") if name is None else get(name, deprecated_columns=for_programs)
+        if form in {"json", "csv"}:
+            write_reply(ask(connection, question, values), form)
+            return
+        for number, reply in enumerate(ask_each(connection, question, values)):
+            if number and not for_programs:
+                click.echo()
+            count = write_reply(reply, form)
+            if form == "table":
+                say(counted(count, "row"))

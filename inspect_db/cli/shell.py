@@ -13,7 +13,8 @@ import click
 from cursus.formats.display import safe_text
 from cursus.formats.typed_text import typed_lines
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
-from inspect_db.cli.output import Format, say, show, show_list, write_rows
+from inspect_db.cli.output import Format, say, show, show_list, write_reply
+from inspect_db.cli.queries import describe, list_queries
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 _COMMANDS: Final = {
     ".tables": "List the tables and views.",
     ".schema NAME": "Describe a table or view and its columns.",
-    ".queries": "List the named queries.",
+    ".queries [NAME]": "List the named queries, or describe one.",
     ".query NAME name=value": "Run a named query.",
     ".wide": "Show all columns of wide tables, or again only what fits.",
     ".help": "Show this list.",
@@ -60,12 +61,9 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     Example:
       inspect-db shell DATABASE --evidence /var/lib/cursus
     """
-    from inspect_db.schema.coverage import coverage_of
     from inspect_db.sql.session import questioned
 
     with questioned(database, evidence, parameters(attached)) as connection:
-        if coverage := coverage_of(connection):
-            say(f"note: {coverage.note}")
         shell = Shell(connection)
         if not sys.stdin.isatty():
             shell.run(_piped())
@@ -122,14 +120,13 @@ class Shell:
     def _answer(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
         from inspect_db.sql.catalogue import QueryError
-        from inspect_db.sql.session import execute, require_known
+        from inspect_db.sql.session import ask
 
         try:
             if text.startswith("."):
                 self._command(*text.split())
             else:
-                require_known(self._connection, text)
-                write_rows(*execute(self._connection, text), self._form, whole=".wide")
+                write_reply(ask(self._connection, text, {}, typed=False), self._form, whole=".wide")
         except (QueryError, click.UsageError) as error:
             say(f"error: {error}{_pasted(text)}")
             self.failed = True
@@ -149,11 +146,14 @@ class Shell:
                 show([schema_objects()[table].comment, ""])
                 show_list(schema_objects()[table].columns.items())
             case (".queries",):
-                queries = catalogue.named_queries().values()
-                show_list((query.name, query.question) for query in queries)
+                list_queries()
+            case ".queries", query:
+                describe(catalogue.get(query))
             case ".query", query, *given:
-                answer = session.run(self._connection, catalogue.get(query), parameters(given))
-                write_rows(*answer, self._form, whole=".wide")
+                # Messages and descriptions show a parameter as the command takes it, with -p.
+                values = parameters([word for word in given if word != "-p"])
+                reply = session.ask(self._connection, catalogue.get(query), values)
+                write_reply(reply, self._form, whole=".wide")
             case (".wide",):
                 self._form = "table" if self._form == "wide" else "wide"
                 say("all columns" if self._form == "wide" else "only what fits")

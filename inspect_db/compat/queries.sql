@@ -4,6 +4,7 @@
 -- had. It reads the rows of the current query from `answer`.
 
 -- name: behind_damage
+-- needs in schema 4: records
 -- how to read: Deprecated: use the query `damage`.
 select f.path, s.end_position as damage_at, u.position, u.length, u.records, u.first_offset,
     u.last_offset

@@ -21,6 +21,7 @@ from inspect_db.load.offset_runs import OffsetRuns, RecordKind
 from inspect_db.load.partition_offsets import LiveSegment, partition_offsets
 from inspect_db.schema import script
 from inspect_db.values import from_number, from_number_or_none, number, time_text
+from inspect_db.values import name as stored_name
 
 _TABLES: Final = """
 create table damage (topic, partition, kind, first_offset, last_offset, records);
@@ -92,6 +93,18 @@ def convert(copy: apsw.Connection) -> None:
     copy.execute(statements)
     for table in replaced:
         copy.execute(f"drop table _old_{table}")
+    if copy.execute("select payload_bytes from build").get:
+        # Schema 2 stored every payload as a BLOB, which the JSON functions do not read as text.
+        copy.create_scalar_function("stored_name", _stored_name, 1, deterministic=True)
+        copy.execute(
+            "alter table _record_rows rename payload to blob_payload;"
+            "alter table _record_rows add payload any;"
+            "update _record_rows set payload = stored_name(blob_payload)"
+        )
+
+
+def _stored_name(*values: Any) -> Any:
+    return None if values[0] is None else stored_name(values[0])
 
 
 def _rows(copy: apsw.Connection, sql: str, *values: Any) -> list[Any]:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from html import escape
 from importlib import resources
-from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -23,9 +22,9 @@ from urllib.parse import quote
 from inspect_db.database import SCHEMA_VERSION, reading
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.judging import stored_headline
-from inspect_db.schema import hidden_tables, schema_objects
+from inspect_db.schema import RECORD_VIEWS, hidden_tables, schema_objects
 from inspect_db.schema.coverage import Coverage, coverage_of
-from inspect_db.sql.catalogue import NamedQuery, Parameter, named_queries
+from inspect_db.sql.catalogue import NamedQuery, Parameter, by_occasion, named_queries
 
 Address = Callable[[str], str]
 Given = Callable[[Parameter], str]
@@ -34,10 +33,10 @@ _FIRST: Final = (
     *("findings", "recovery_steps", "topics", "partitions", "damage"),
     *("consumer_groups", "committed_offsets", "transactions"),
 )
-#: Default parameters for the pages of tables. Row counts and facets of ``records`` are turned off,
+#: Default parameters for the pages of tables. Row counts and facets of records are turned off,
 #: because they would read every record.
 DEFAULTS: Final[dict[str, dict[str, str]]] = {
-    "records": {"_nocount": "1", "_nofacet": "1", "_nosuggest": "1"},
+    **{view: {"_nocount": "1", "_nofacet": "1", "_nosuggest": "1"} for view in RECORD_VIEWS},
     "files": {"_sort": "path"},
     "committed_offsets": {"_sort_desc": "unread"},
     "damage": {"_sort_desc": "records"},
@@ -67,7 +66,7 @@ def tables() -> dict[str, dict[str, Any]]:
                 entry[name[1:]] = value
         if item.name in LABELS:
             entry["label_column"] = LABELS[item.name]
-        if item.name == "records":
+        if item.name in RECORD_VIEWS:
             entry["sortable_columns"] = []
         found[item.name] = entry
     return found | {name: {"hidden": True} for name in hidden_tables()}
@@ -89,13 +88,13 @@ def description(first: str, query: Address, table: Address) -> str:
     ``first`` is HTML with the verdict.
     """
     lines = [first]
-    for occasion, found in groupby(named_queries().values(), key=lambda item: item.occasion):
+    for heading, found in by_occasion().items():
         links = (
             f'<a href="{escape(query(query_name(item.name)))}">{escape(item.title)}</a>'
             for item in found
             if not item.databases
         )
-        lines.append(f"{occasion[0].upper()}{occasion[1:]}: {', '.join(links)}")
+        lines.append(f"{heading}: {', '.join(links)}")
     lines.append(_first_tables(table))
     return "".join(f"<p>{line}</p>" for line in lines)
 
@@ -174,9 +173,7 @@ def queries(
         missing = coverage.refusal(query.name) if coverage else None
         missing = missing or query.missing(records, payload_bytes, version)
         found[query_name(query.name)] = {
-            "sql": form_sql(query, given or _given)
-            if missing is None
-            else f"select '{missing}' as message",
+            "sql": form_sql(query, given) if missing is None else message_sql(missing),
             "title": query.title,
             "description_html": _help(query),
             "params": [item.name for item in query.parameters],
@@ -185,14 +182,25 @@ def queries(
     return found
 
 
-def form_sql(query: NamedQuery, given: Given) -> str:
+def message_sql(message: str) -> str:
+    """The SQL that replaces a query for which the database lacks data."""
+    return f"select '{message}' as message"
+
+
+@cache
+def occasions() -> dict[str, str]:
+    """The heading of each canned query, in the order of the headings."""
+    return {query_name(it.name): head for head, found in by_occasion().items() for it in found}
+
+
+def form_sql(query: NamedQuery, given: Given | None = None) -> str:
     """The SQL of a query, adapted for use in a form.
 
     A form sends an empty string for each field that is left blank.
     """
     sql = query.sql
     for item in query.parameters:
-        sql = re.sub(rf"(?<![:\w]):{item.name}\b", given(item), sql)
+        sql = re.sub(rf"(?<![:\w]):{item.name}\b", (given or _given)(item), sql)
     return sql
 
 

@@ -13,7 +13,8 @@ from cursus.replay import verdict_text
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.diff.result import Change, Values
 from inspect_db.diff.sides import Pair, Side
-from inspect_db.schema.columns import NAMES, WORDS
+from inspect_db.schema.columns import TEXTS
+from inspect_db.schema.columns import kind as kind_of
 from inspect_db.values import from_name
 from inspect_db.verdict import lost_json
 
@@ -30,7 +31,6 @@ _OF_THE_MOMENT: Final = {
     *("file_unreadable", "file_changed_while_reading", "storage_in_use", "write_in_progress"),
     "txn_expiry_due",
 }
-_TEXT: Final = NAMES | WORDS
 _EFFECTS: Final = ("refuses", "data_missing", "repairs", "unknown", "recovers", "ignores")
 
 Table = dict[tuple[Any, ...], dict[str, Any]]
@@ -88,7 +88,7 @@ def _read(side: Side, table: str, key: str, values: str) -> Table:
     found = {}
     for row in side.rows(f"select {', '.join(columns)} from {table}"):
         plain = [
-            None if value is None else from_name(value) if name in _TEXT else int(value)
+            None if value is None else from_name(value) if kind_of(name) in TEXTS else int(value)
             for name, value in zip(columns, row, strict=True)
         ]
         found[tuple(plain[:width])] = dict(zip(columns[width:], plain[width:], strict=True))

@@ -11,25 +11,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from inspect_db.reading import Rows
+from inspect_db.schema.columns import NUMBERS, kind
 from inspect_db.schema.coverage import coverage_of, lacking
 from inspect_db.values import DIGITS, from_name, from_number
 
 #: Each list on a page shows at most this number of items. The linked table shows all items.
 LINES: Final = 25
-#: Columns that contain unsigned numbers or differences of unsigned numbers.
-_NUMBERS: Final = frozenset(
-    (
-        *("base_offset", "first_offset", "last_offset", "log_start", "log_end", "next_offset"),
-        *("hwm_checkpoint", "hwm_effective", "missing_offsets", "damaged_offsets", "records"),
-        *("previous_last", "record_offset", "log_offset", "committed_offset"),
-        *("epoch", "producer_epoch", "next_epoch", "revision", "lifecycle_epoch", "marker_epoch"),
-        *("retention_hours", "retention_bytes", "lost_bytes", "lost_records"),
-        *("lost_first_offset", "lost_last_offset", "sequence", "aggregate_version"),
-        *("declared_partitions", "replication_factor", "partition", "stored", "actual"),
-        *("epoch_before", "epoch_after", "offset_before", "offset_after", "marker_offset"),
-        *("low", "high", "version", "expected", "found", "missing_partitions"),
-    )
-)
 Object = dict[str, Any]
 _T = TypeVar("_T")
 
@@ -38,7 +25,7 @@ def plain(column: str, value: Any) -> Any:
     """Convert a value from its stored form to plain text or a number."""
     if isinstance(value, bytes):
         return from_name(value)
-    if isinstance(value, str) and column in _NUMBERS and len(value.lstrip("-")) == DIGITS:
+    if isinstance(value, str) and len(value.lstrip("-")) == DIGITS and kind(column) in NUMBERS:
         try:
             return from_number(value)
         except ValueError:

@@ -20,8 +20,8 @@ import pyarrow.parquet as pq
 
 from cursus.formats.terminal import counted
 from inspect_db.fleet.gaps import Gap, summary
-from inspect_db.schema import columns as kinds
-from inspect_db.schema import empty_database, schema_objects
+from inspect_db.schema import SchemaObject, empty_database, schema_objects
+from inspect_db.schema.columns import TEXTS, kind
 from inspect_db.schema.coverage import coverage_of, lacking
 
 #: The table that lists the exported tables of each broker, and what they lack.
@@ -33,14 +33,19 @@ _RAW: Final = "_raw"
 _WIDE: Final = pa.decimal128(38, 0)
 
 
+def exported() -> dict[str, SchemaObject]:
+    """The tables and views of an export. A second copy of the records would double its size."""
+    return {name: it for name, it in schema_objects().items() if name != "committed_records"}
+
+
 def _type(name: str, declared: str) -> Any:
-    if declared == "TEXT" or name in kinds.NAMES | kinds.WORDS:
+    if declared == "TEXT" or kind(name) in TEXTS:
         return pa.string()
-    if declared == "INTEGER" or name in kinds.SIGNED:
+    if declared == "INTEGER" or kind(name) == "signed":
         return pa.int64()
-    if name in kinds.BYTES | {"content", "inventory", "sha256"}:
+    if kind(name) == "bytes":
         return pa.binary()
-    return _WIDE if name in kinds.WIDE else pa.uint64()
+    return _WIDE if kind(name) == "wide" else pa.uint64()
 
 
 @cache
@@ -48,14 +53,14 @@ def schemas() -> dict[str, Any]:
     """The Arrow schema of each exported table. The first column is ``broker``."""
     found = {}
     with empty_database() as connection:
-        for table, described in schema_objects().items():
+        for table, described in exported().items():
             sql = "select name, type from pragma_table_xinfo(?)"
             declared = {name: str(type_) for name, type_ in connection.execute(sql, (table,))}
             fields = [(name, _type(name, declared[name])) for name in described.columns]
             raw = [
                 (name + _RAW, pa.binary())
                 for name in described.columns
-                if name in kinds.NAMES and declared[name] != "TEXT"
+                if kind(name) == "name" and declared[name] != "TEXT"
             ]
             found[table] = pa.schema([("broker", pa.string()), *fields, *raw])
     texts = [(name, pa.string()) for name in ("broker", "table_name", "lacks")]
@@ -70,7 +75,7 @@ def write(
     built: Any = connection.execute("select records, payload_bytes from build").fetchone()
     slice_rows = max(1, min(_SLICE_ROWS, GROUP_BYTES // (built[1] + 1)))
     listed = []
-    for table, described in schema_objects().items():
+    for table, described in exported().items():
         columns = list(described.columns)
         lacks = []
         if table == "records" and built[0] != "all":

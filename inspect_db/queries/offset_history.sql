@@ -4,6 +4,7 @@
 -- how to read: The oldest commit is first. A broker uses the commit whose `disposition` is
 --   `snapshot_current`. If a commit is `rejected`, a broker refuses to start, and `code` shows the
 --   reason.
+-- if commits are missing: The history lacks these commits
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.
 -- parameter partition: Number of the partition; all partitions if omitted. [integer]

@@ -5,6 +5,7 @@
 --   `committing` means that the broker finishes the commit at startup, if the journal is undamaged.
 --   `undecided` means that neither the journal nor a marker shows whether the transaction was
 --   committed.
+-- needs in schema 2: records
 -- parameter transaction: Transactional id; all transactions if omitted.
 select
     transactional_id,

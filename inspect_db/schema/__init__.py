@@ -19,9 +19,16 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import resources
-from typing import Final
+from typing import Any, Final, Protocol
 
 import apsw
+
+
+class Rows(Protocol):
+    """The methods that ``apsw`` and ``sqlite3`` connections share."""
+
+    def execute(self, sql: str, values: Any = (), /) -> Any:
+        """Run one statement. The result has ``fetchone`` and ``fetchall``."""
 
 
 def _minus(a: str, b: str) -> str:
@@ -93,6 +100,8 @@ def empty_database() -> Iterator[apsw.Connection]:
         yield connection
 
 
+#: The views with a row for each record.
+RECORD_VIEWS: Final = ("records", "committed_records")
 #: Views that were tables in earlier releases, each with its primary key. They still accept inserts.
 PACKED_TABLES: Final = {
     "consumer_records": ("file_id", "position"),

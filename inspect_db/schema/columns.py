@@ -1,36 +1,73 @@
-"""What the columns of type ``ANY`` contain. :mod:`inspect_db.values` describes the stored forms.
+"""What each column contains. :mod:`inspect_db.values` describes the stored forms.
 
-SQLite does not know the type of such a column, nor of a computed column of a view. A column that
-is not listed here contains unsigned 64-bit numbers.
+SQLite does not know the type of an ``any`` column or of a computed column of a view, and it has no
+type for times. Such columns are listed here. A name has the same kind in all tables.
 """
 
 from __future__ import annotations
 
-from typing import Final
+import re
+from functools import cache
+from typing import Final, Literal
 
-#: Text. Names from a log directory can contain bytes that are not UTF-8.
-NAMES: Final = frozenset(
-    {
-        *("auth_policy", "cleanup_policy", "control_type", "event_id", "event_type", "failure"),
-        *("group_name", "instance_id", "inventory_error", "log_dir", "marker", "member", "message"),
-        *("named_topic", "part", "partitioner", "path", "payload_digest", "problem", "producer"),
-        *("state", "topic", "transaction_marker", "transaction_state", "transactional_id", "type"),
-        *("aggregate", "text", "who", "without_it"),
+from inspect_db.schema import schema_scripts
+
+Kind = Literal["name", "word", "bytes", "time", "unsigned", "signed", "wide"]
+NUMBERS: Final = frozenset({"unsigned", "signed", "wide"})
+TEXTS: Final = frozenset({"name", "word", "time"})
+
+_LISTED: Final[dict[Kind, str]] = {
+    # Text from a log directory. It can contain bytes that are not UTF-8.
+    "name": """
+        aggregate auth_policy cleanup_policy control_type event_id event_type failure group_name
+        instance_id inventory_error log_dir marker member message named_topic part partitioner path
+        payload_digest problem producer state text topic transaction_marker transaction_state
+        transactional_id type who without_it
+    """,
+    # Text that the build chooses. `timestamp` is a deprecated time in another form.
+    "word": "event later_format newer_version shape timestamp",
+    # Any bytes.
+    "bytes": "content control_key control_value key metadata payload",
+    # UTC with nine decimal digits.
+    "time": """
+        as_of at began began_at built_at changed_at committed_after committed_at committed_before
+        ended first_committed_at last_commit modified_at updated_at written_at
+    """,
+    # Unsigned 64-bit numbers. `low` and `high` occur only in the queries of pages.
+    "unsigned": """
+        actual aggregate_version base_offset checkpoint_sequence committed_offset damaged_offsets
+        declared_partitions device effective_sequence epoch epoch_after epoch_before expected
+        expected_next first_missing first_offset first_open_offset first_revision floor found high
+        hwm hwm_checkpoint hwm_effective inode item_offset lag last_missing last_offset
+        last_revision lifecycle_epoch log_end log_offset log_sequence log_start lost_bytes
+        lost_first_offset lost_last_offset lost_records low marker_bytes marker_epoch marker_offset
+        missing_offsets missing_partitions next_offset offset_after offset_before outside_by
+        partitions previous_last previous_offset previous_revision record_offset records
+        registration_epoch replication_factor revision revision_step sequence stored truncate_epoch
+        truncate_revision undeclared_partitions version
+    """,
+    # Signed 64-bit numbers.
+    "signed": """
+        append_time_ms bytes checkpoint_epoch coordinator_epoch effective_epoch files generation
+        item_partition leader_epoch log_epoch named_partition partition producer_epoch reachable
+        refuses retention_bytes retention_hours snapshots
+    """,
+    # Numbers that can leave both 64-bit ranges.
+    "wide": "change ctime_ns difference mtime_ns next_epoch",
+}
+_DECLARED: Final[dict[str, Kind]] = {"text": "word", "integer": "signed", "blob": "bytes"}
+
+
+def kind(name: str) -> Kind | None:
+    """What the columns with this name contain, or ``None`` if the schema has no such column."""
+    return _kinds().get(name)
+
+
+@cache
+def _kinds() -> dict[str, Kind]:
+    declared = {
+        name: _DECLARED[type_]
+        for _, text in schema_scripts()
+        for name, type_ in re.findall(r"(?m)^    (\w+) (text|integer|blob)\b", text)
     }
-)
-#: Text that the build chooses.
-WORDS: Final = frozenset({"disposition", "kind", "later_format", "place"})
-#: Any bytes that a client has sent.
-BYTES: Final = frozenset({"control_key", "control_value", "key", "metadata", "payload"})
-#: Signed 64-bit numbers.
-SIGNED: Final = frozenset(
-    {
-        *("append_time_ms", "checkpoint_epoch", "coordinator_epoch", "effective_epoch"),
-        *("generation", "leader_epoch", "log_epoch", "named_partition", "partition"),
-        *("producer_epoch", "retention_bytes", "retention_hours"),
-        *("bytes", "files", "record_count", "refuses", "size", "snapshots"),
-        *("unreachable", "unread"),
-    }
-)
-#: Numbers that can leave both 64-bit ranges.
-WIDE: Final = frozenset({"change", "ctime_ns", "difference", "mtime_ns", "next_epoch"})
+    return declared | {name: kind for kind, names in _LISTED.items() for name in names.split()}

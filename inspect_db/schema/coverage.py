@@ -21,7 +21,7 @@ import apsw
 
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.partial import ONE_TOPIC, REPORTS
-from inspect_db.reading import Rows
+from inspect_db.schema import Rows
 
 _BUILT: Final = "This database was built from"
 _WHOLE: Final = "Build one from the whole log directory."

@@ -7,6 +7,8 @@ A file has a header and one statement::
     -- occasion: offsets and groups
     -- how to read: One row for each lifecycle epoch. …
     -- needs: records
+    -- needs in schema 2: metadata
+    -- if commits are missing: The history lacks these commits
     -- parameter group: Name of the group. (required)
     -- parameter limit: Maximum number of rows. (default 20) [integer]
     -- parameter backup: Path of the database of the backup. (required) [database]
@@ -15,7 +17,9 @@ A file has a header and one statement::
 ``how to read`` can continue on lines that begin with ``--   ``. Parameters are bound by name. A
 missing optional parameter is null. The value of a ``[database]`` parameter is the path of another
 database. In SQL, the name of the parameter is the schema name of this database. ``needs`` names
-data that a build can omit: ``records`` or ``payloads``.
+data that a build can omit: ``records`` or ``payloads``. An older schema can need more: the
+``records``, if it did not store the answer, or their ``metadata``, which it never has. ``if commits
+are missing`` ends the note that the answer gets after compaction (:mod:`inspect_db.sql.notes`).
 """
 
 from __future__ import annotations
@@ -44,10 +48,11 @@ OCCASIONS: Final = (
     "damage and backups",
     "space",
 )
-#: Queries whose answer an older schema did not store, so that it has to come from the records.
-_FROM_RECORDS: Final = {2: ("producer_gaps", "transaction_outcomes"), 4: ("behind_damage",)}
 Need = Literal["records", "payloads"]
-_FIELD: Final = re.compile(r"-- (title|question|occasion|how to read|needs): (.+)")
+_FIELD: Final = re.compile(
+    r"-- (title|question|occasion|how to read|needs|if commits are missing): (.+)"
+)
+_OLDER_NEED: Final = re.compile(r"-- needs in schema (\d+): (records|metadata)")
 _PARAMETER: Final = re.compile(
     r"-- parameter (\w+): (.+?)(?: \((?:(required)|default (.+))\))?"
     r"(?: \[(integer|time|database)\])?"
@@ -82,10 +87,13 @@ class NamedQuery:
     needs: tuple[Need, ...]
     parameters: tuple[Parameter, ...]
     sql: str
+    older_needs: tuple[tuple[int, str], ...] = ()
+    if_commits_are_missing: str | None = None
 
     def json(self) -> dict[str, Any]:
         """The query in the form of ``queries --json``."""
-        return asdict(self)
+        internal = {"older_needs", "if_commits_are_missing"}
+        return {key: value for key, value in asdict(self).items() if key not in internal}
 
     @property
     def databases(self) -> tuple[Parameter, ...]:
@@ -99,12 +107,12 @@ class NamedQuery:
 
         ``records``, ``payload_bytes`` and the schema ``version`` are from the table ``build``.
         """
-        if version == 2 and self.name == "backup_records":
+        if (version, "metadata") in self.older_needs:
             return (
-                f"The query {self.name} compares record metadata, which schema 2 did not store. "
-                "It needs a new build."
+                f"The query {self.name} compares record metadata, which schema {version} did not "
+                "store. It needs a new build."
             )
-        if (self.needs or self.name in _FROM_RECORDS.get(version, ())) and records != "all":
+        if (self.needs or (version, "records") in self.older_needs) and records != "all":
             return (
                 f"The query {self.name} needs the records of all topics. Build the database "
                 "again with --records all."
@@ -121,7 +129,8 @@ class NamedQuery:
         known = {item.name for item in self.parameters}
         for key in given:
             if key not in known:
-                names = ", ".join(sorted(known)) or "none"
+                current = (it for it in self.parameters if not it.help.startswith("Deprecated"))
+                names = ", ".join(sorted(it.name for it in current)) or "none"
                 raise QueryError(f"query {self.name} has no parameter {key!r} (it has: {names})")
         found: dict[str, SqlValue] = {}
         for item in self.parameters:
@@ -190,6 +199,7 @@ def deprecated_queries() -> dict[str, NamedQuery]:
 def _parse(query: str, text: str, defaults: Mapping[str, str] | None = None) -> NamedQuery:
     fields = dict(defaults or {})
     needs: list[Any] = []
+    older_needs: list[tuple[int, str]] = []
     parameters: list[Parameter] = []
     lines = text.splitlines()
     body = 0
@@ -200,6 +210,8 @@ def _parse(query: str, text: str, defaults: Mapping[str, str] | None = None) -> 
             fields[last] = match[2]
             if last == "needs":
                 needs.append(match[2])
+        elif match := _OLDER_NEED.fullmatch(line):
+            older_needs.append((int(match[1]), match[2]))
         elif match := _PARAMETER.fullmatch(line):
             kind: Any = match[5] or "name"
             parameters.append(Parameter(match[1], match[2], bool(match[3]), match[4], kind))
@@ -217,7 +229,17 @@ def _parse(query: str, text: str, defaults: Mapping[str, str] | None = None) -> 
         needs=tuple(needs),
         parameters=tuple(parameters),
         sql="\n".join(lines[body:]).strip(),
+        older_needs=tuple(older_needs),
+        if_commits_are_missing=fields.get("if commits are missing"),
     )
+
+
+def by_occasion() -> dict[str, list[NamedQuery]]:
+    """The queries under the heading of their occasion, as every listing shows them."""
+    found: dict[str, list[NamedQuery]] = {}
+    for query in named_queries().values():
+        found.setdefault(query.occasion.capitalize(), []).append(query)
+    return found
 
 
 def get(query: str, *, deprecated_columns: bool = False) -> NamedQuery:

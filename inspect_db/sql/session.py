@@ -1,11 +1,17 @@
-"""Open a database for queries, with SQL functions that read records."""
+"""Open a database for questions, and answer them.
+
+The command, the shell and Python programs only call :func:`ask`. Datasette has its own connections,
+so :mod:`inspect_db.datasette.asking` calls the same checks, conversion of parameters and notes.
+"""
 
 from __future__ import annotations
 
-import difflib
+from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from typing import Final
+from dataclasses import dataclass, replace
+from itertools import chain
+from typing import Any
 
 import apsw
 
@@ -18,32 +24,10 @@ from inspect_db.database import (
     reading,
 )
 from inspect_db.reading import EvidenceReader, open_directory
-from inspect_db.schema.coverage import coverage_of, lacking, statement_refusal
-from inspect_db.sql import functions
-from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
-from inspect_db.values import SqlValue
-
-#: Parameters whose value must exist in the database. Each has a noun for messages, and SQL that
-#: returns all valid values.
-_NAMED: Final[Mapping[str, tuple[str, str]]] = {
-    "group": (
-        "group",
-        "select group_name from group_lives union select group_name from _histories "
-        "union select group_name from historical_offsets",
-    ),
-    "topic": (
-        "topic",
-        "select topic from topics union select topic from partitions "
-        "union select topic from group_lives union select topic from _histories "
-        "union select topic from historical_offsets union select topic from staged_offsets",
-    ),
-    "transaction": (
-        "transactional id",
-        "select transactional_id from transactions "
-        "union select transactional_id from transaction_partitions "
-        "union select transactional_id from journal_frames",
-    ),
-}
+from inspect_db.schema.coverage import lacking, statement_refusal
+from inspect_db.sql import checks, functions, notes, parameters
+from inspect_db.sql.catalogue import NamedQuery, QueryError
+from inspect_db.values import SqlValue, name
 
 
 @contextmanager
@@ -57,8 +41,8 @@ def questioned(
     """
     with reading(path) as connection, _reader(log_dir) as reader:
         functions.register(connection, reader, connection.create_scalar_function)
-        for name, other in (attached or {}).items():
-            attach(connection, name, other)
+        for schema, other in (attached or {}).items():
+            attach(connection, schema, other)
         connection.authorizer = _allow
         # The handler lets Python react to Ctrl-C during a long statement.
         connection.set_progress_handler(lambda: False, 100_000)
@@ -76,71 +60,115 @@ def _reader(log_dir: str | None) -> Iterator[EvidenceReader | None]:
             yield reader
 
 
-def require_known(connection: apsw.Connection, sql: str) -> None:
-    """Raise :class:`QueryError` if a statement of a user needs more than the evidence had."""
-    try:
-        refusal = statement_refusal(connection, sql)
-    except apsw.Error as error:
-        raise QueryError(str(error)) from None
-    if refusal is not None:
-        raise QueryError(refusal)
-
-
 def _allow(operation: int, *_: object) -> int:
     denied = {apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH}
     return apsw.SQLITE_DENY if operation in denied else apsw.SQLITE_OK
 
 
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """An answer. Reading its ``rows`` can raise :class:`QueryError`."""
+
+    columns: tuple[str, ...]
+    rows: Iterator[tuple[SqlValue, ...]]
+    notes: tuple[str, ...]
+
+
+def ask(
+    connection: apsw.Connection,
+    question: NamedQuery | str,
+    given: Mapping[str, Any],
+    *,
+    typed: bool = True,
+) -> Reply:
+    """Check a named query or SQL, and run it. Raises :class:`QueryError`.
+
+    The values are text that a person has ``typed``, or else values that a program has chosen.
+    Several statements have one answer only if all their rows have the same columns.
+    """
+    replies = list(ask_each(connection, question, given, typed=typed))
+    if len(replies) == 1:
+        return replies[0]
+    filled = [
+        replace(reply, rows=chain([first], reply.rows))
+        for reply in replies
+        if (first := next(reply.rows, None)) is not None
+    ]
+    if len({reply.columns for reply in filled}) > 1:
+        raise QueryError(
+            f"{len(filled)} statements return rows with different columns, but this form of output "
+            "has room for one result; run each statement separately"
+        )
+    return Reply(
+        (filled or replies)[-1].columns,
+        chain.from_iterable(reply.rows for reply in filled),
+        tuple(dict.fromkeys(note for reply in replies for note in reply.notes)),
+    )
+
+
+def ask_each(
+    connection: apsw.Connection,
+    question: NamedQuery | str,
+    given: Mapping[str, Any],
+    *,
+    typed: bool = True,
+) -> Iterator[Reply]:
+    """Like :func:`ask`, but yield an answer for each statement that has one, and at least one."""
+    try:
+        if isinstance(question, NamedQuery):
+            query, values = _prepared(connection, question, given)
+            found = notes.on_query(connection, query, values)
+            yield Reply(*execute(connection, query.sql, values), found)
+            return
+        if typed:
+            parameters.require_values(question, given)
+        answered = False
+        *earlier, last = parameters.statements(question)
+        for sql in earlier:
+            reply = _statement(connection, sql, given, typed)
+            words = parameters.words_of(sql)
+            # Some pragmas repeat the value that they set.
+            if reply.columns and not (words[0] == "pragma" and "=" in words):
+                answered = True
+                yield reply
+            else:
+                deque(reply.rows, 0)
+        reply = _statement(connection, last, given, typed)
+        if reply.columns or not answered:
+            yield reply
+    except apsw.Error as error:
+        raise _failed(error) from None
+
+
+def _statement(
+    connection: apsw.Connection, sql: str, given: Mapping[str, Any], typed: bool
+) -> Reply:
+    if refusal := statement_refusal(connection, sql):
+        raise QueryError(refusal)
+    adapted = parameters.adapted(sql, given, typed=typed)
+    values = {key: name(text) for key, text in given.items()} if typed else given
+    columns, rows = execute(connection, adapted.sql, values)
+    return Reply(adapted.named(columns), rows, notes.on_statement(connection, sql))
+
+
 def run(
     connection: apsw.Connection, query: NamedQuery, given: Mapping[str, str]
 ) -> tuple[tuple[str, ...], Iterator[tuple[SqlValue, ...]]]:
-    """Run a query, and return the column names and the rows. Raises :class:`QueryError`.
-
-    Other databases remain attached, because the rows are read after this function returns.
-    """
-    old = deprecated_queries().get(query.name)
-    if old and any(item.name in given for item in {*old.parameters} - {*query.parameters}):
-        query = old
-    values = query.bind(given)
-    _check(connection, query, "main")
-    # If the query also reads another database, a name might be only in that database.
-    # A deprecated query answers with no rows, as it did when it was released.
-    if not query.databases and query.name in named_queries():
-        _check_names(connection, {key: values[key] for key in given if key in _NAMED})
-    for item in query.databases:
-        attach(connection, item.name, given[item.name])
-        _check(connection, query, item.name)
+    """The columns and rows of a named query, without notes. Raises :class:`QueryError`."""
+    query, values = _prepared(connection, query, given)
     return execute(connection, query.sql, values)
 
 
-def _check(connection: apsw.Connection, query: NamedQuery, schema: str) -> None:
-    """Raise :class:`QueryError` if the database lacks data that the query needs."""
-    coverage = coverage_of(connection, schema)
-    if coverage and (refusal := coverage.refusal(query.name)):
-        raise QueryError(refusal if schema == "main" else f"{schema}: {refusal}")
-    ((records, payload_bytes, version),) = connection.execute(
-        f"select records, payload_bytes, schema_version from {schema}.build"
-    ).fetchall()
-    missing = query.missing(str(records), int(str(payload_bytes)), int(str(version)))
-    if missing is not None:
-        raise QueryError(missing if schema == "main" else f"{schema}: {missing}")
-
-
-def _check_names(connection: apsw.Connection, given: Mapping[str, SqlValue]) -> None:
-    """Raise :class:`QueryError` if a name does not exist in the database."""
-    for parameter, value in given.items():
-        what, names = _NAMED[parameter]
-        if coverage := coverage_of(connection):
-            selects = names.split(" union ")
-            names = " union ".join(it for it in selects if it.split()[-1] in coverage.tables)
-        known_names = f"with known(name) as ({names}) select name from known"
-        found = connection.execute(f"{known_names} where name = ?", (value,))
-        if found.fetchone() is None:
-            known = connection.execute(f"{known_names} limit 1000")
-            texts = [str(name) for (name,) in known if isinstance(name, str)]
-            near = difflib.get_close_matches(str(value), texts, n=1)
-            hint = f"; did you mean {near[0]!r}?" if near else ""
-            raise QueryError(f"the database has no {what} {str(value)!r}{hint}")
+def _prepared(
+    connection: apsw.Connection, query: NamedQuery, given: Mapping[str, str]
+) -> tuple[NamedQuery, dict[str, SqlValue]]:
+    """Check a query. Its other databases remain attached, because the rows are read later."""
+    query, values = checks.checked(connection, query, given)
+    for item in query.databases:
+        attach(connection, item.name, given[item.name])
+        if message := checks.lack(connection, query, item.name):
+            raise QueryError(f"{item.name}: {message}")
+    return query, values
 
 
 def attach(connection: apsw.Connection, schema: str, path: str) -> None:
@@ -177,6 +205,8 @@ def execute(
         cursor = connection.cursor()
         cursor.exec_trace = described
         rows = iter(cursor.execute(sql, dict(values) if values else None))
+    except KeyError as error:
+        raise QueryError(f"the statement has no value for the parameter {error}") from None
     except (apsw.Error, ValueError, TypeError, OverflowError) as error:
         raise _failed(error) from None
     return tuple(columns), _rows(rows)

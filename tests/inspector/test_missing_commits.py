@@ -6,7 +6,11 @@ from support import database_help as help_
 from support.sent_evidence import said
 
 from inspect_db.sql.catalogue import get
-from inspect_db.sql.notes import note
+from inspect_db.sql.notes import missing_commits
+
+
+def note(rows, query, given):
+    return missing_commits(rows, query, query.bind(given))
 
 
 def day(number):

@@ -9,7 +9,8 @@ from support import database_help
 
 from inspect_db import fixtures
 from inspect_db.cli.program import cli
-from inspect_db.sql.parameters import execute_typed
+from inspect_db.sql.parameters import adapted
+from inspect_db.sql.session import execute
 
 SMALL = "small-healthy"
 SAVED = [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r")]
@@ -18,6 +19,12 @@ SAVED = [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "
 def inspect(command, *words, stdin=None):
     words = [command, str(database_help.built(SMALL)), *words]
     return CliRunner().invoke(cli, words, input=stdin, standalone_mode=False)
+
+
+def execute_typed(connection, sql, given):
+    statement = adapted(sql, given)
+    columns, rows = execute(connection, statement.sql, given)
+    return statement.named(columns), rows
 
 
 @pytest.fixture

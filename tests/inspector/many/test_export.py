@@ -20,6 +20,8 @@ from cursus.formats import record
 from inspect_db.fleet import tables
 from inspect_db.schema import schema_objects
 
+EXPORTED = {name: it for name, it in schema_objects().items() if name != "committed_records"}
+
 HEALTHY = "small-healthy"
 ODD = ["values-at-the-edge", "group-names-hostile", "payloads-of-all-kinds"]
 SAMPLE = ["damaged-zero-sector", *ODD]
@@ -73,7 +75,7 @@ def test_duckdb_and_pandas_read_the_values_of_sqlite(name, tmp_path, capsys):
     assert said(capsys, "export", database, "-o", folder, "--broker", "007")[0] == 0
     config = {"autoinstall_known_extensions": False}
     with closing(sqlite3.connect(database)) as stored, duckdb.connect(config=config) as duck:
-        for table, described in schema_objects().items():
+        for table, described in EXPORTED.items():
             columns = list(described.columns)
             names = ", ".join(f'"{column}"' for column in columns)
             rows = stored.execute(f"select {names} from {table}").fetchall()
@@ -128,7 +130,7 @@ def test_a_second_export_replaces_the_first_and_all_files_fit(tmp_path, capsys, 
     )
     assert out.split()[2:] == ["a-b"]
     assert "the table records is incomplete for 1 broker" in err
-    for table in schema_objects():
+    for table in EXPORTED:
         first, second = map(pq.read_schema, (folder / table).iterdir())
         assert first == second
 

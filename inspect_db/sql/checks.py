@@ -1,0 +1,82 @@
+"""Check a named query before it runs, so that no front end gives a misleading answer."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Mapping
+from typing import Final
+
+from inspect_db.schema import Rows
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
+from inspect_db.values import SqlValue
+
+#: Parameters whose value must exist in the database. Each has a noun for messages, and SQL that
+#: returns all valid values.
+_NAMED: Final[Mapping[str, tuple[str, str]]] = {
+    "group": (
+        "group",
+        "select group_name from group_lives union select group_name from _histories "
+        "union select group_name from historical_offsets",
+    ),
+    "topic": (
+        "topic",
+        "select topic from topics union select topic from partitions "
+        "union select topic from group_lives union select topic from _histories "
+        "union select topic from historical_offsets union select topic from staged_offsets",
+    ),
+    "transaction": (
+        "transactional id",
+        "select transactional_id from transactions "
+        "union select transactional_id from transaction_partitions "
+        "union select transactional_id from journal_frames",
+    ),
+}
+
+
+def checked(
+    rows: Rows, query: NamedQuery, given: Mapping[str, str]
+) -> tuple[NamedQuery, dict[str, SqlValue]]:
+    """The query to run and the values of its parameters. Raises :class:`QueryError`.
+
+    A deprecated parameter selects the deprecated form of the query.
+    """
+    old = deprecated_queries().get(query.name)
+    if old and any(item.name in given for item in {*old.parameters} - {*query.parameters}):
+        query = old
+    if message := lack(rows, query):
+        raise QueryError(message)
+    values = query.bind(given)
+    # If the query also reads another database, a name might be only in that database.
+    # A deprecated query answers with no rows, as it did when it was released.
+    if not query.databases and query.name in named_queries():
+        _check_names(rows, {key: values[key] for key in given if key in _NAMED})
+    return query, values
+
+
+def lack(rows: Rows, query: NamedQuery, schema: str = "main") -> str | None:
+    """Why a database cannot answer a query with any parameters, or ``None`` if it can."""
+    coverage = coverage_of(rows, schema)
+    if coverage and (refusal := coverage.refusal(query.name)):
+        return refusal
+    ((records, payload_bytes, version),) = rows.execute(
+        f"select records, payload_bytes, schema_version from {schema}.build"
+    ).fetchall()
+    return query.missing(str(records), int(payload_bytes), int(version))
+
+
+def _check_names(rows: Rows, given: Mapping[str, SqlValue]) -> None:
+    """Raise :class:`QueryError` if a name does not exist in the database."""
+    for parameter, value in given.items():
+        what, names = _NAMED[parameter]
+        if coverage := coverage_of(rows):
+            selects = names.split(" union ")
+            names = " union ".join(it for it in selects if it.split()[-1] in coverage.tables)
+        known_names = f"with known(name) as ({names}) select name from known"
+        found = rows.execute(f"{known_names} where name = ?", (value,))
+        if found.fetchone() is None:
+            known = rows.execute(f"{known_names} limit 1000")
+            texts = [str(name) for (name,) in known if isinstance(name, str)]
+            near = difflib.get_close_matches(str(value), texts, n=1)
+            hint = f"; did you mean {near[0]!r}?" if near else ""
+            raise QueryError(f"the database has no {what} {str(value)!r}{hint}")

@@ -169,6 +169,51 @@ def test_imports_inside_replay_go_down_only() -> None:
     ]
 
 
+#: The layers of ``inspect_db`` from the bottom up, as in docs/design.md. A module belongs to the
+#: longest name that matches it, and may import its own layer and those below.
+INSPECTOR_ORDER = (
+    "failure values children aggregate_gaps schema incident.result",
+    "sources reading",
+    "database compat load.intervals load.offset_runs load.partition_offsets",
+    "judging sql digest dump",
+    "salvage bootstrap",
+    "incident",
+    "verdict",
+    "load",
+    "opened models documents inventory diff fleet watch",
+    "fixtures datasette",
+    "serving pytest_plugin",
+    "cli __main__",
+)
+
+
+def layer_of(module: str) -> int:
+    layers = {name: n for n, row in enumerate(INSPECTOR_ORDER) for name in row.split()}
+    parts = module.split(".")[1:]
+    found = [layers[it] for n in range(len(parts), 0, -1) if (it := ".".join(parts[:n])) in layers]
+    assert found, f"add {parts[0]} to INSPECTOR_ORDER here, and to its table in docs/design.md"
+    return found[0]
+
+
+def test_imports_inside_the_inspector_go_down_only() -> None:
+    found = imports(SOURCES)
+    layer = {module: layer_of(module) for module in SOURCES if module.startswith("inspect_db.")}
+    assert not [
+        (module, name)
+        for module in layer
+        for name in sorted(found[module])
+        if layer.get(name, -1) > layer[module]
+    ]
+
+
+def test_the_design_shows_the_layers_of_the_inspector() -> None:
+    text = (ROOT / "docs" / "design.md").read_text("utf-8")
+    section = text.split("### Layers of the inspector")[1].split("\n#")[0]
+    rows = [line.split("|")[1] for line in section.splitlines() if line.startswith("| `")]
+    shown = [" ".join(row.split("`")[1::2]).replace("/", ".") for row in rows]
+    assert shown == list(INSPECTOR_ORDER)
+
+
 def test_there_is_no_import_cycle() -> None:
     assert not cycle(SOURCES)
 

@@ -23,6 +23,8 @@ MANIFEST_TEMP: Final = "__topic_metadata.json.tmp"
 JOURNAL: Final = "__transaction_state.journal"
 JOURNAL_MANIFEST: Final = "__transaction_state.manifest"
 LOG_DIR_LOCK: Final = ".cursus.lock"
+#: The list of checksums in a backup. No topic can have this name, because of the plus sign.
+CHECKSUM_LIST: Final = "SHA256SUMS+backup"
 RAFT: Final = "raft"
 LIFECYCLE_EPOCH: Final = ".cursus_lifecycle_epoch"
 LIFECYCLE_EPOCH_TEMP: Final = ".cursus_lifecycle_epoch.tmp"
@@ -56,6 +58,7 @@ class FileKind(StrEnum):
     JOURNAL = "journal"
     JOURNAL_COMPACTION_TEMP = "journal_compaction_temp"
     JOURNAL_MANIFEST = "journal_manifest"
+    CHECKSUM_LIST = "checksum_list"
     TOPIC_DIRECTORY = "topic_directory"
     SEGMENT_LOG = "segment_log"
     SEGMENT_INDEX = "segment_index"
@@ -114,6 +117,7 @@ _IN_LOG_DIR: Final = {
     MANIFEST_TEMP: FileKind.TOPIC_MANIFEST_TEMP,
     JOURNAL: FileKind.JOURNAL,
     JOURNAL_MANIFEST: FileKind.JOURNAL_MANIFEST,
+    CHECKSUM_LIST: FileKind.CHECKSUM_LIST,
     "__consumer_metadata_migration.json": FileKind.MIGRATION_AUTHORITY,
 }
 _IN_LOG_DIR_PATTERNS: Final = (

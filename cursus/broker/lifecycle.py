@@ -80,6 +80,14 @@ class Lifecycle:
         """Accept no more steps, and wait until the accepted steps are complete."""
         await self._steps.end()
 
+    async def between_steps(self, work: Callable[[], T]) -> T:
+        """Call ``work`` when no topic or group is half changed."""
+
+        async def step() -> T:
+            return work()
+
+        return await self._steps.run(step)
+
     # -- topics ----------------------------------------------------------------------------
 
     async def create_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:

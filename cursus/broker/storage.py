@@ -34,7 +34,8 @@ from cursus.formats.record import Record
 from cursus.replay.changes.storage_state import StorageState
 from cursus.replay.plan import Plan
 from cursus.storage.compaction import CompactionResult
-from cursus.storage.door import WORKERS, Door, Job, through
+from cursus.storage.cut import Cut, Cuts
+from cursus.storage.door import WORKERS, Door, Job, inline_door, through
 from cursus.storage.errors import StoreError, WriteRefusedError
 from cursus.storage.free_space import FreeSpaceGuard
 from cursus.storage.journal_log import Journal
@@ -72,7 +73,9 @@ class Storage:
         self.settings = settings
         self.machine = machine
         self._loop = loop
-        self._door = door
+        self._cuts = Cuts(machine.files, door)
+        # A script runs its jobs on its own thread, and nobody can ask it for a cut.
+        self._door = door if door is inline_door else self._cuts.door
         self._opener = Opener(machine.files, log_dir)
         self._journal: Journal | None = None
         self._topics: Topics | None = None
@@ -108,7 +111,7 @@ class Storage:
         around = Surroundings(
             self._loop,
             self._door,
-            machine.files,
+            self._cuts.files,
             self.log_dir,
             machine.now_ns,
             machine.lock_partition,
@@ -136,7 +139,7 @@ class Storage:
         self.coordinator = Coordinator(self.transactions, topics, groups, machine.moment, most)
 
     def _put_in_order(self, plan: Plan, state: StorageState) -> tuple[ManifestStore, JournalStore]:
-        files = self.machine.files
+        files = self._cuts.files
         self._refuse_if_held(plan)
         self._opener.carry_out(plan.openings)
         manifest = ManifestStore(
@@ -224,6 +227,24 @@ class Storage:
             return None
         return state.state, epoch
 
+    # -- backups ---------------------------------------------------------------------------
+
+    async def cut(self, cut: Cut) -> None:
+        """Choose the moment of ``cut``, and return when it can be listed. No request waits for it.
+
+        The caller closes the cut. Raises ``storage_closed``.
+        """
+
+        def begin() -> list[asyncio.Future[None] | None]:
+            cut.leftover = self.lifecycle.manifest.leftover
+            self._cuts.begin(cut)
+            running = [partition.log.running_job() for partition in self.topics.used]
+            return [*running, self.transactions.journal.running_job()]
+
+        for job in await self.lifecycle.between_steps(begin):
+            if job is not None:
+                await job
+
     # -- maintenance -----------------------------------------------------------------------
 
     async def retain(self, topic: str, partition: int) -> RetentionResult:
@@ -233,6 +254,8 @@ class Storage:
         retried record could be appended twice.
         """
         found = self.topics.partition(topic, partition)
+        if self._cuts.crowded:
+            return RetentionResult(skipped_reason="active_readers")
         *closed, active = found.log.extent.bases
         if closed and not await found.save_producers():
             return RetentionResult(skipped_reason="checkpoint_not_written")
@@ -240,7 +263,8 @@ class Storage:
 
     async def compact(self, topic: str, partition: int) -> CompactionResult:
         """Run one compaction pass over a partition."""
-        return await self.topics.partition(topic, partition).compact()
+        found = self.topics.partition(topic, partition)
+        return CompactionResult("active_readers") if self._cuts.crowded else await found.compact()
 
     async def forget_producers(self, topic: str, partition: int, ttl_ns: int) -> int | None:
         """Forget the producers of a partition that have been inactive for ``ttl_ns``.

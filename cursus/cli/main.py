@@ -26,6 +26,7 @@ COMMANDS: Final = {
     "consume": "Print the records of a topic.",
     "group": "List, describe and register consumer groups.",
     "offset": "Print or change the committed offsets of a group.",
+    "backup": "Copy a log directory, even while its broker runs.",
     "restore": "Send a salvage to a new broker.",
     "aggregate": "Append and read events and snapshots of aggregates.",
     "txn": "Show and abort transactions.",

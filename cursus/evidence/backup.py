@@ -1,8 +1,11 @@
-"""Is a copy of a log directory complete enough to be restored?
+"""Can a copy of a log directory be restored?
 
-A copy is ready if the inventory has no problems, every declared topic has a directory with all of
-its partitions, no other directory has logs, and every frame of the transaction journal is readable.
-This does not show whether the broker would start. Use ``inspect-db verdict`` for that.
+A copy is ready if all of this is true:
+
+* It matches its checksum list, if it has one.
+* The inventory has no problems, every declared topic has a directory with all of its partitions,
+  no other directory has logs, and every frame of the transaction journal is readable.
+* A broker would start on it, and nothing suggests that data is missing.
 
 Source: docs/spec/manifest.md, section 8.8; docs/spec/README.md, decision 18.
 """
@@ -14,10 +17,13 @@ from dataclasses import dataclass
 from cursus import layout
 from cursus.evidence.inventory import Inventory, Topic, take_inventory
 from cursus.evidence.inventory_documents import inventory_document
+from cursus.findings import Finding
 from cursus.formats.canonical_json import Writable
 from cursus.formats.topic_manifest import TopicDefinition
+from cursus.replay import startup
 from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import Evidence
+from cursus.replay.verdict_text import HEADLINES, place, signs_of_loss
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +57,9 @@ def validate_backup(evidence: Evidence) -> BackupReport:
     """Check a copy. Raises ``InventoryError`` if the inventory cannot be taken."""
     inventory = take_inventory(evidence)
     journal = _journal(evidence)
-    return BackupReport(inventory, journal, _alignment(inventory) or journal.problem)
+    changed = (item for item in evidence.walk_findings if item.code == "backup_checksum_mismatch")
+    problem = _problem(next(changed, None)) or _alignment(inventory) or journal.problem
+    return BackupReport(inventory, journal, problem or _startup(evidence))
 
 
 def backup_document(report: BackupReport) -> dict[str, Writable]:
@@ -65,6 +73,18 @@ def backup_document(report: BackupReport) -> dict[str, Writable]:
             "latest_transactions": report.journal.latest_transactions,
         },
     }
+
+
+def _problem(item: Finding | None) -> tuple[str, str] | None:
+    return item and (item.code, f"{place(item, length=False)}: {item.message}")
+
+
+def _startup(evidence: Evidence) -> tuple[str, str] | None:
+    plan = startup.plan(evidence)
+    if plan.verdict not in {"starts_clean", "starts_with_repairs"}:
+        code, text = _problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
+        return code, f"{HEADLINES[plan.verdict][1].rstrip('.')}: {text}"
+    return _problem(next(iter(signs_of_loss(plan.findings)), None))
 
 
 def _alignment(inventory: Inventory) -> tuple[str, str] | None:

@@ -17,10 +17,12 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from operator import attrgetter
 from typing import Final, Self
 
 from cursus import layout
+from cursus.evidence.checksums import first_mismatch
 from cursus.evidence.entry_findings import changed_while_reading, findings_of_names, unreadable
 from cursus.evidence.files import DIRECTORY_FLAGS, FILE_FLAGS, EvidenceFile, open_untouched
 from cursus.evidence.in_use import is_in_use, is_path_in_use
@@ -93,6 +95,7 @@ class LogDirectory:
         self.location = Location(log_dir, log_dir) if isinstance(log_dir, str) else log_dir
         self.log_dir = self.location.name
         self._fd = fd
+        self._held = held
         self._listing = Listing(children={"": []})
         self._open_directory: tuple[str, int] | None = None
         self._small = SmallSegments(DEFAULT.plain_below)
@@ -241,8 +244,14 @@ class LogDirectory:
 
     @property
     def walk_findings(self) -> Sequence[Finding]:
-        """Findings about unreadable entries, and about names."""
-        return tuple(self._listing.findings)
+        """Findings about unreadable entries, about names, and about the checksums of a backup."""
+        return (*self._listing.findings, *self._checksum_findings)
+
+    @cached_property
+    def _checksum_findings(self) -> tuple[Finding, ...]:
+        # The holder of the lock is a broker, and the list of a backup never matters for a start.
+        found = None if self._held else first_mismatch(self)
+        return () if found is None else (found,)
 
     def get(self, path: str) -> Entry | None:
         """Return the entry that the walk found at this path, or ``None``."""

@@ -6,7 +6,7 @@
     directory lock          if another process holds it, the process ends
     /live, /ready           available from now on; the broker is not ready yet
     check and open storage  if this fails, the broker waits for a signal in diagnostics mode
-    client port, /metrics, static groups
+    the channel for backups, client port, /metrics, static groups
     clients                 the broker is ready
 
 The client port opens last. In diagnostics mode, the client port remains closed. The broker then
@@ -34,6 +34,7 @@ from cursus.formats.terminal import counted
 from cursus.replay.verdict_text import headline, page, signs_of_loss
 from cursus.server import health, interpreter, listener, logs, metrics
 from cursus.server.clients import Clients
+from cursus.server.cuts import CutService
 from cursus.server.http import HttpServer
 from cursus.server.readiness import Phase, Readiness
 from cursus.server.reload import Reloader
@@ -76,6 +77,7 @@ class Process:
         self._opening: asyncio.Task[Runtime] | None = None
         self._runtime: Runtime | None = None
         self._serving: Serving | None = None
+        self._cuts: CutService | None = None
 
     async def run(self) -> None:
         """Start the broker, wait for a signal, and shut down. Raises :class:`FatalError`."""
@@ -198,6 +200,7 @@ class Process:
     async def _open(self, loop: asyncio.AbstractEventLoop, runtime: Runtime) -> None:
         storage = runtime.storage
         assert storage is not None
+        self._cuts = CutService(storage, loop)
         try:
             serving = self._serving = await Serving.open(self.config, storage, loop)
         except OSError as error:
@@ -225,6 +228,8 @@ class Process:
         log.info("stopped")
 
     async def _close(self) -> None:
+        if self._cuts is not None:
+            await self._cuts.close()
         if self._serving is not None:
             await self._serving.close()
         if self._metrics is not None:

@@ -265,6 +265,10 @@ class Journal:
         found: tuple[str, ...] = await self._queue.alone(partial(self._store.forget_topic, topic))
         return found
 
+    def running_job(self) -> asyncio.Future[None] | None:
+        """Return the end of the running job; see ``LogQueue``."""
+        return self._queue.running_job()
+
     async def close(self) -> None:
         """Write all added states, notify the waiting callers, then close the file."""
         await self._queue.close(self._store.close)

@@ -135,6 +135,14 @@ class LogQueue(Generic[Item]):
         """True if no job is running or waiting."""
         return not self._busy and not self._entries
 
+    def running_job(self) -> asyncio.Future[None] | None:
+        """Return a future that is done when the running job ends, or ``None`` if no job runs."""
+        if not self._busy:
+            return None
+        answer: asyncio.Future[None] = self._loop.create_future()
+        self._watching.append(answer)
+        return answer
+
     # -- requests from callers -----------------------------------------------------------
 
     def refuse_if_unavailable(self) -> None:
@@ -214,10 +222,8 @@ class LogQueue(Generic[Item]):
 
     async def between_jobs(self) -> None:
         """Wait until no job is running."""
-        while self._busy:
-            answer: asyncio.Future[None] = self._loop.create_future()
-            self._watching.append(answer)
-            await answer
+        while (job := self.running_job()) is not None:
+            await job
 
     async def cut(self, job: Job, end: int) -> None:
         """Run a job that truncates the log to ``end``. No data can be added until the job ends."""

@@ -33,7 +33,7 @@ class OpenLogs:
         self._loop = loop
         if limit is None:
             limit = descriptors.shares(descriptors.limit(), _OF_THE_PROGRAM).logs
-        self._limit = limit
+        self.limit = limit
         self._used: OrderedDict[Resting, float] = OrderedDict()
         self._tasks: set[asyncio.Task[None]] = set()
         #: The partitions that have open files now. Jobs change this set in their own threads,
@@ -43,7 +43,7 @@ class OpenLogs:
     @property
     def crowded(self) -> bool:
         """Must a job close the files that it has opened?"""
-        return len(self.holding) > self._limit
+        return len(self.holding) > self.limit
 
     def __len__(self) -> int:
         return len(self._used)
@@ -52,7 +52,7 @@ class OpenLogs:
         """Record that this log has open files and was just used."""
         self._used[log] = self._loop.time()
         self._used.move_to_end(log)
-        if len(self._used) > self._limit:
+        if len(self._used) > self.limit:
             self._rest(next((other for other in self._used if other.idle), None))
 
     def gone(self, log: Resting) -> None:

@@ -382,6 +382,10 @@ class PartitionLog:
 
     # -- jobs of the queue -------------------------------------------------------------------
 
+    def running_job(self) -> asyncio.Future[None] | None:
+        """Return the end of the running job; see ``LogQueue``."""
+        return self._queue.running_job()
+
     async def open(self) -> None:
         """Open the files now instead of at first use. Raises an error if this fails."""
         await self._queue.alone(self._files.open, lasting=True)

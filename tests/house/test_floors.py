@@ -34,7 +34,8 @@ ALLOWED = {
 }
 ALLOWED["cursus.storage"] = ALLOWED["cursus.evidence"]
 ALLOWED["cursus.broker"] = ALLOWED["cursus.storage"] | {"cursus.evidence", "cursus.storage"}
-ALLOWED["cursus.server"] = ALLOWED["cursus.broker"] | {"cursus.broker"}
+ALLOWED["cursus.backup"] = ALLOWED["cursus.broker"]
+ALLOWED["cursus.server"] = ALLOWED["cursus.broker"] | {"cursus.broker", "cursus.backup"}
 ALLOWED["cursus.cli"] = ALLOWED["cursus.server"] | {"cursus.server", "cursus.client", "cursus"}
 ALLOWED["cursus.client"] = {"cursus.findings", "cursus.layout", "cursus.wire", "cursus.formats"}
 ALLOWED["cursus.restore"] = ALLOWED["cursus.client"] | {"cursus.client"}

@@ -1,0 +1,221 @@
+"""Make a backup in a hidden folder, and give it its name when it is complete and durable.
+
+::
+
+    .cursus-backup-XXXXXXXX/lock       held while the command runs
+                            manifest   moved into the copy last; no copy validates without it
+                            copy/      renamed to the name that the user has chosen
+
+A killed command leaves the hidden folder. The next backup into the same parent removes it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from cursus import layout
+from cursus.backup.copying import BackupError, Copier, Owner, Progress, Source, finish
+from cursus.backup.sources import owner_of, source_of
+from cursus.evidence.folder import recognise
+from cursus.formats import checksum_list
+from cursus.storage.cut import CutLostError
+from cursus.storage.durable import DIRECTORY_MODE, FILE_MODE
+from cursus.storage.errors import reason
+from cursus.storage.locks import FileLock, StorageLockedError
+from cursus.storage.orphan_archive import rename_exclusively
+
+_PREFIX: Final = ".cursus-backup-"
+#: A cut is lost if the broker removes very many files at once, for example with a large topic.
+_CUTS: Final = 5
+_UNSUPPORTED: Final = {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EBADF}
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """A finished backup. ``size`` is in bytes, with holes. ``running`` says whether a broker ran.
+
+    ``left_out`` lists links and special files. ``owned`` is false if root could not give the copy
+    to the broker's account.
+    """
+
+    path: str
+    files: int
+    size: int
+    running: bool
+    left_out: tuple[str, ...]
+    owned: bool
+
+
+def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: None) -> Backup:
+    """Copy ``log_dir`` to the new directory ``target``. Raises :class:`BackupError`."""
+    try:
+        log_dir, target = _checked(log_dir, target)
+        _remove_abandoned(os.path.dirname(target))
+        for _ in range(_CUTS):
+            try:
+                with _hidden_folder(os.path.dirname(target)) as hidden:
+                    return _back_up(log_dir, hidden, target, progress)
+            except CutLostError as error:
+                lost = error
+    except OSError as error:
+        denied = isinstance(error, PermissionError) and os.geteuid() != 0
+        advice = "; run the command as the broker's account or as root" if denied else ""
+        raise BackupError(f"{error.filename or target}: {reason(error)}{advice}") from error
+    raise BackupError(f"the directory changed too much during {_CUTS} attempts: {lost}")
+
+
+def _checked(log_dir: str, target: str) -> tuple[str, str]:
+    if not log_dir.strip() or not target.strip():
+        raise BackupError("the name of a directory is empty")
+    log_dir = os.path.realpath(log_dir)
+    os.listdir(log_dir)  # raises the reason why it cannot be read
+    folder = recognise(log_dir)
+    if folder.mistake is not None or folder.kind == "empty":
+        raise BackupError(folder.mistake or f"{log_dir} is empty, so there is nothing to back up")
+    if os.path.lexists(target.rstrip("/") or "/"):
+        raise _exists(target)
+    parent, name = os.path.split(target.rstrip("/"))
+    parent = os.path.realpath(parent)
+    if os.path.commonpath([log_dir, parent]) == log_dir:
+        raise BackupError(f"{target} is inside the log directory; choose a place outside it")
+    if not os.path.isdir(parent):
+        raise BackupError(f"{parent} is not a directory; create it first")
+    return log_dir, os.path.join(parent, name)
+
+
+def _exists(target: str) -> BackupError:
+    return BackupError(f"{target} exists, and a backup never overwrites; choose a new name")
+
+
+@contextmanager
+def _hidden_folder(parent: str) -> Iterator[str]:
+    try:
+        hidden = tempfile.mkdtemp(prefix=_PREFIX, dir=parent)
+    except OSError as error:
+        raise BackupError(f"cannot write in {parent}: {reason(error)}") from error
+    try:
+        with FileLock(os.path.join(hidden, "lock")):
+            yield hidden
+    finally:
+        _remove(hidden)
+
+
+def _remove(hidden: str) -> None:
+    """Remove the manifest first, so that a part of a copy never has one."""
+    with suppress(OSError):
+        os.unlink(os.path.join(hidden, "copy", layout.MANIFEST))
+    for directory, _, _ in os.walk(hidden):  # the copy of a read-only directory is read-only
+        with suppress(OSError):
+            os.chmod(directory, 0o700)
+    shutil.rmtree(os.path.join(hidden, "copy"), ignore_errors=True)
+    shutil.rmtree(hidden, ignore_errors=True)
+
+
+def _remove_abandoned(parent: str) -> None:
+    with suppress(OSError):
+        for name in os.listdir(parent):
+            hidden = os.path.join(parent, name)
+            if not name.startswith(_PREFIX) or os.path.islink(hidden):
+                continue
+            with suppress(OSError, StorageLockedError):
+                # A command creates the copy only after it has taken its lock.
+                ours = os.lstat(hidden).st_uid == os.geteuid()
+                if ours and {"lock", "copy"} <= set(os.listdir(hidden)):
+                    FileLock(os.path.join(hidden, "lock")).close()
+                    _remove(hidden)
+
+
+def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Backup:
+    copy, manifest = os.path.join(hidden, "copy"), os.path.join(hidden, "manifest")
+    os.mkdir(copy, DIRECTORY_MODE)
+    with source_of(log_dir) as source:
+        directories = [path for path, item in source.others.items() if item.type == "directory"]
+        for path in directories:
+            os.mkdir(os.path.join(copy, path), DIRECTORY_MODE)
+        owner = owner_of(log_dir) if os.geteuid() == 0 else None
+        owned = owner is None or _can_give(copy, owner)
+        owner = owner if owned else None
+
+        def place(path: str) -> str:
+            return manifest if path == layout.MANIFEST else os.path.join(copy, path)
+
+        digests = Copier(source, place, owner).run(progress)
+    _write_list(copy, digests, owner)
+    _finish_directories(copy, directories, source, owner)
+    if layout.MANIFEST in digests:
+        os.rename(manifest, os.path.join(copy, layout.MANIFEST))
+    with _directory(copy) as descriptor:
+        _sync(descriptor)
+    _rename(hidden, target)
+    left_out = tuple(sorted(source.others.keys() - directories))
+    return Backup(target, len(digests), source.size, source.running, left_out, owned)
+
+
+def _can_give(path: str, owner: tuple[int, int]) -> bool:
+    """Give ``path`` to ``owner``. A share may not let root do this."""
+    try:
+        os.chown(path, *owner)
+    except OSError:
+        return False
+    return True
+
+
+def _write_list(copy: str, digests: Mapping[str, bytes], owner: Owner) -> None:
+    with open(os.path.join(copy, layout.CHECKSUM_LIST), "xb") as file:
+        file.writelines(checksum_list.encode_line(*item) for item in sorted(digests.items()))
+        file.flush()
+        finish(file.fileno(), FILE_MODE, time.time_ns(), owner)
+        os.fsync(file.fileno())
+
+
+def _finish_directories(copy: str, paths: list[str], source: Source, owner: Owner) -> None:
+    for path in reversed(paths):
+        with _directory(os.path.join(copy, path)) as descriptor:
+            finish(descriptor, source.others[path].mode, source.others[path].mtime_ns, owner)
+            _sync(descriptor)
+
+
+@contextmanager
+def _directory(path: str) -> Iterator[int]:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _sync(directory: int) -> None:
+    try:
+        os.fsync(directory)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:  # some shares cannot sync a directory
+            raise
+
+
+def _rename(hidden: str, target: str) -> None:
+    """Give the copy its name, unless something has got this name in the meantime."""
+    with ExitStack() as stack:
+        inner, outer = (
+            stack.enter_context(_directory(p)) for p in (hidden, os.path.dirname(hidden))
+        )
+        try:
+            try:
+                rename_exclusively(inner, "copy", outer, os.path.basename(target))
+            except (NotImplementedError, OSError) as error:
+                if isinstance(error, OSError) and error.errno not in _UNSUPPORTED:
+                    raise
+                # NFS has no exclusive rename. A plain one can replace only an empty directory.
+                if os.path.lexists(target):
+                    raise FileExistsError from None
+                os.rename(os.path.join(hidden, "copy"), target)
+        except FileExistsError:
+            raise _exists(target) from None
+        _sync(outer)

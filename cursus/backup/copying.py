@@ -1,0 +1,206 @@
+"""Copy the files of a cut, with their holes, modes and times, and compute their checksums."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from threading import Event
+from typing import Final, Protocol
+
+from cursus import layout
+from cursus.backup.channel import OpenFile
+from cursus.formats.offset_index import without_entries_from
+from cursus.layout import FileKind
+from cursus.storage.durable import FILE_MODE, FileStatus, ReadableFile
+from cursus.storage.errors import reason
+
+_PIECE: Final = 1 << 20
+_ZEROS: Final = memoryview(bytes(_PIECE))
+#: Some threads compute checksums while others wait for an fsync.
+_THREADS: Final = 4
+
+#: The user and the group that a file is given to, or ``None`` if it keeps its creator.
+Owner = tuple[int, int] | None
+#: Called with the number of bytes that were copied, and the number of all bytes.
+Progress = Callable[[int, int], None]
+
+
+class BackupError(Exception):
+    """No backup was made. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """An open file of a cut. For ``log_bytes``, see :func:`log_bytes`."""
+
+    path: str
+    status: FileStatus
+    file: OpenFile
+    log_bytes: int | None
+
+
+class Source(Protocol):
+    """A cut whose files have ``size`` bytes. ``others`` are its entries that are not files.
+
+    Any thread may call the methods. They raise ``CutLostError`` unless the files ``copied`` were
+    intact until now.
+    """
+
+    running: bool
+    size: int
+    others: Mapping[str, FileStatus]
+
+    def take(self, copied: Sequence[str]) -> Taken | None:
+        """Return the next file, or ``None`` after the last one."""
+
+    def confirm(self, copied: Sequence[str]) -> None:
+        """Check the cut. This also tells a broker that the command is alive."""
+
+
+def log_bytes(path: str, listing: Mapping[str, FileStatus]) -> int | None:
+    """If ``path`` is an offset index, return the size of its log in the cut."""
+    name = layout.classify(tuple(path.split("/")), directory=False)
+    if name.kind is not FileKind.SEGMENT_INDEX or name.topic is None:
+        return None
+    log_name = layout.segment_log(name.partition or 0, name.base or 0)
+    log = listing.get(layout.topic_file(name.topic, log_name))
+    return log.size if log is not None else None
+
+
+def pieces(
+    file: ReadableFile, start: int, end: int, log_size: int | None
+) -> Iterator[tuple[int, bytes]]:
+    """Yield the positions and bytes of a range, as they were at the moment of the cut.
+
+    A broker adds entries to an index in place. With ``log_size``, the later entries become zeros.
+    Raises ``OSError``.
+    """
+    while start < end:
+        length = min(_PIECE, end - start)
+        data = file.pread(length, start)
+        if len(data) < length:
+            raise OSError(errno.EIO, "the file has become shorter")
+        yield start, data if log_size is None else without_entries_from(data, log_size)
+        start += length
+
+
+def _data_ranges(descriptor: int, size: int) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each range below ``size`` that is not a hole."""
+    end = 0
+    while end < size:
+        try:
+            start = os.lseek(descriptor, end, os.SEEK_DATA)
+            end = min(os.lseek(descriptor, start, os.SEEK_HOLE), size)
+        except OSError as error:
+            if error.errno == errno.ENXIO and os.fstat(descriptor).st_size >= size:
+                return
+            start, end = end, size  # the file system knows no holes, or reading will fail
+        if start >= size:
+            return
+        yield start, end
+
+
+def _zeros(count: int) -> Iterator[memoryview]:
+    return (_ZEROS[: count - start] for start in range(0, count, _PIECE))
+
+
+@lru_cache(maxsize=8)
+def _digest_of_hole(size: int) -> bytes:
+    """Most indexes of a quiet broker are one hole of the same size."""
+    digest = hashlib.sha256()
+    for zeros in _zeros(size):
+        digest.update(zeros)
+    return digest.digest()
+
+
+def finish(descriptor: int, mode: int, mtime_ns: int, owner: Owner) -> None:
+    """Give a file or directory its mode, time and owner. Raises ``OSError``."""
+    with suppress(PermissionError):  # some shares have fixed modes
+        os.fchmod(descriptor, mode & 0o777)
+    os.utime(descriptor, ns=(mtime_ns, mtime_ns))
+    if owner is not None:
+        os.fchown(descriptor, *owner)
+
+
+class _StoppedError(Exception):
+    """Another thread has failed, or the user has interrupted the command."""
+
+
+class Copier:
+    """Copies all files of ``source``. ``place`` returns where a file of the cut is written."""
+
+    def __init__(self, source: Source, place: Callable[[str], str], owner: Owner) -> None:
+        self._source = source
+        self._place = place
+        self._owner = owner
+        self._stop = Event()
+        self._done = [0] * _THREADS
+        self._digests: dict[str, bytes] = {}
+
+    def run(self, progress: Progress) -> dict[str, bytes]:
+        """Copy and sync the files. Return the SHA-256 of each."""
+        with ThreadPoolExecutor(_THREADS) as pool:
+            try:
+                working = {pool.submit(self._work, number) for number in range(_THREADS)}
+                confirmed = time.monotonic()
+                while working:
+                    ended, working = wait(working, 0.1, FIRST_EXCEPTION)
+                    for thread in ended:
+                        thread.result()
+                    progress(sum(self._done), self._source.size)
+                    if time.monotonic() - confirmed > 1:
+                        self._source.confirm(())
+                        confirmed = time.monotonic()
+            finally:
+                self._stop.set()
+        return self._digests
+
+    def _work(self, number: int) -> None:
+        copied: list[str] = []
+        while (taken := self._source.take(copied)) is not None:
+            try:
+                with taken.file:
+                    self._digests[taken.path] = self._copy(taken, number)
+            except OSError as error:
+                self._source.confirm(())  # a lost cut explains a file that has become shorter
+                raise BackupError(f"cannot copy {taken.path}: {reason(error)}") from error
+            copied = [taken.path]
+
+    def _copy(self, taken: Taken, number: int) -> bytes:
+        size, digest, position = taken.status.size, hashlib.sha256(), 0
+
+        def count(data: bytes | memoryview) -> None:
+            if self._stop.is_set():
+                raise _StoppedError
+            digest.update(data)
+            self._done[number] += len(data)
+
+        with open(self._place(taken.path), "xb", opener=_private) as copy:
+            for start, end in _data_ranges(taken.file.descriptor, size):
+                for zeros in _zeros(start - position):
+                    count(zeros)
+                copy.seek(start)
+                for _, data in pieces(taken.file, start, end, taken.log_bytes):
+                    count(data)
+                    copy.write(data)
+                position = end
+            copy.truncate(size)
+            finish(copy.fileno(), taken.status.mode, taken.status.mtime_ns, self._owner)
+            os.fsync(copy.fileno())
+        if not position:
+            self._done[number] += size
+            return _digest_of_hole(size)
+        for zeros in _zeros(size - position):
+            count(zeros)
+        return digest.digest()
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, FILE_MODE)

@@ -1,0 +1,83 @@
+"""``cursus backup``: copy a log directory from one point in time."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Final
+
+import click
+
+from cursus.backup.aside import back_up
+from cursus.backup.copying import BackupError, Progress
+from cursus.cli.output import say
+from cursus.cli.signals import exit_code
+from cursus.formats.display import safe_text
+from cursus.formats.terminal import counted
+
+_FAILED: Final = 1
+_LEFT_OUT: Final = 3
+
+
+@click.command()
+@click.option("--log-dir", required=True, metavar="DIR", help="The log directory to copy.")
+@click.option(
+    "-o", "--output", required=True, metavar="NEW_DIR", help="The backup. It must not exist yet."
+)
+def backup(log_dir: str, output: str) -> None:
+    """Copy a log directory from one point in time, whether its broker runs or not.
+
+    The copy has everything that was acknowledged before the command began, and a list of checksums.
+    Run the command on the broker's machine, as the broker's account or as root. Example:
+
+    \b
+        cursus backup --log-dir /var/lib/cursus -o /var/backups/cursus/monday
+    """
+    try:
+        with _cleaning_up(), _progress() as progress:
+            made = back_up(log_dir, output, progress)
+    except BackupError as error:
+        say(f"error: no backup was made: {error}")
+        sys.exit(_FAILED)
+    for path in made.left_out:
+        say(f"warning: {path} was left out, because it is a link or a special file")
+    if not made.owned:
+        say("warning: this file system does not let root give the copy to the broker's account")
+    broker = "a running" if made.running else "a stopped"
+    click.echo(safe_text(f"Copied {counted(made.files, 'file')} of {broker} broker to {made.path}"))
+    check = f"cursus-storage backup validate --log-dir {shlex.quote(made.path)}"
+    click.echo(safe_text(f"Check the copy with: {check}"))
+    if made.left_out:
+        sys.exit(_LEFT_OUT)
+
+
+@contextmanager
+def _cleaning_up() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP remove the unfinished copy, like Ctrl-C."""
+
+    def end(number: int, _frame: object) -> None:
+        sys.exit(exit_code(signal.Signals(number)))
+
+    with ExitStack() as stack:
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                stack.callback(signal.signal, number, signal.signal(number, end))
+        yield
+
+
+@contextmanager
+def _progress() -> Iterator[Progress]:
+    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+        yield lambda _done, _size: None
+        return
+    from rich import progress as rich
+    from rich.console import Console
+
+    # The default columns show a percentage. A number of bytes would count the holes of indexes.
+    with rich.Progress(console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task("Copying", total=None)
+        yield lambda done, size: bar.update(task, completed=done, total=size)

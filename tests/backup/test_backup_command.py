@@ -1,0 +1,317 @@
+"""``cursus backup`` with real processes, files and accounts."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from server.running import wait_for
+from support.broker_process import BrokerProcess
+
+from cursus import layout
+from cursus.backup import aside, copying
+from cursus.backup.aside import back_up
+from cursus.backup.copying import BackupError
+from cursus.backup.sources import source_of
+from cursus.cli import storage
+from cursus.client.sync import Client, Consumer, Producer
+from cursus.evidence.looking import judged
+from cursus.storage.locks import StorageLockedError, lock_log_directory
+
+LOG = f"rides/{layout.segment_log(0, 0)}"
+INDEX = f"rides/{layout.segment_index(0, 0)}"
+NOBODY = 65534
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs a second account")
+
+
+def send(broker: BrokerProcess, topic: str, values: range) -> None:
+    with Client(broker.address) as client, Producer(client) as producer:
+        for value in values:
+            producer.put(topic, f"{value:0200}", key=str(value))
+
+
+def read(broker: BrokerProcess, topic: str) -> list[int]:
+    with Client(broker.address) as client, Consumer(client, topic, until="end") as consumer:
+        return sorted(int(record.value) for record in consumer)
+
+
+def create(broker: BrokerProcess, topic: str, partitions: int, values: range) -> None:
+    with Client(broker.address) as client:
+        client.create_topic(topic, partitions)
+    send(broker, topic, values)
+
+
+def command(log_dir: Path, target: Path) -> subprocess.CompletedProcess[str]:
+    words = ["-m", "cursus.cli.main", "backup", "--log-dir", str(log_dir), "-o", str(target)]
+    return subprocess.run([sys.executable, *words], capture_output=True, text=True, check=False)
+
+
+def validate(log_dir: Path, capsys: pytest.CaptureFixture[str]) -> str:
+    """Return the error of ``backup validate``, which is empty if the copy is ready."""
+    capsys.readouterr()
+    status = storage.main(["backup", "validate", "--log-dir", str(log_dir)])
+    out, err = capsys.readouterr()
+    assert (status, json.loads(out)["ready"]) == ((1, False) if err else (0, True))
+    return err
+
+
+def names(directory: Path) -> set[str]:
+    return {str(path.relative_to(directory)) for path in directory.rglob("*")}
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
+    """A broker whose path is too long for the address of a socket."""
+    with BrokerProcess(tmp_path_factory.mktemp("broker") / ("long" * 50)) as running:
+        create(running, "rides", 1, range(100))
+        wait_for((running.log_dir / "rides" / layout.hwm(0)).exists)
+        yield running
+
+
+@pytest.fixture
+def copy(broker: BrokerProcess, tmp_path: Path) -> Path:
+    return Path(back_up(str(broker.log_dir), str(tmp_path / "copy")).path)
+
+
+def test_a_backup_is_checked_served_and_backed_up_again(broker, tmp_path, capsys) -> None:
+    first, second = tmp_path / "first", tmp_path / "second"
+    done = command(broker.log_dir, first)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.endswith(f"cursus-storage backup validate --log-dir {first}\n")
+    assert os.listdir(tmp_path) == ["first"]
+    subprocess.run(
+        ["sha256sum", "--quiet", "--strict", "-c", layout.CHECKSUM_LIST], cwd=first, check=True
+    )
+    assert validate(first, capsys) == ""
+    for path in (LOG, INDEX):
+        old, new = (broker.log_dir / path).stat(), (first / path).stat()
+        assert (new.st_size, new.st_mtime_ns, new.st_mode) == (
+            old.st_size,
+            old.st_mtime_ns,
+            old.st_mode,
+        )
+    assert (first / INDEX).stat().st_blocks * 512 < (first / INDEX).stat().st_size // 10
+    with judged(str(first)) as (_, plan):
+        assert (plan.verdict, [item.code for item in plan.findings]) == ("starts_clean", [])
+    with BrokerProcess(first) as restored:
+        send(restored, "rides", range(100, 110))
+        assert read(restored, "rides") == list(range(110))
+        back_up(str(first), str(second))
+        restored.kill(signal.SIGTERM)
+    assert validate(second, capsys) == ""
+    with judged(str(first)) as (_, plan):
+        notes = [(item.code, item.severity) for item in plan.findings]
+        assert (plan.verdict, notes) == ("starts_clean", [("backup_checksum_mismatch", "info")])
+    (first / layout.CHECKSUM_LIST).unlink()  # the advice of this note
+    assert validate(first, capsys) == ""
+
+
+def change_a_payload(copy: Path) -> None:
+    (copy / LOG).write_bytes((copy / LOG).read_bytes().replace(b"0" * 199, b"0" * 198 + b"1", 1))
+
+
+def cut_the_list(copy: Path) -> None:
+    os.truncate(copy / layout.CHECKSUM_LIST, 100)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "said"),
+    [
+        (change_a_payload, f"{LOG}: the content differs"),
+        (lambda copy: (copy / "rides" / layout.hwm(0)).unlink(), "it is missing"),
+        (lambda copy: (copy / "rides" / layout.segment_log(0, 100)).touch(), "not in the checksum"),
+        (lambda copy: (copy / layout.CHECKSUM_LIST).write_bytes(b""), "not in the checksum list"),
+        (lambda copy: os.truncate(copy / layout.CHECKSUM_LIST, 1 << 40), "is damaged"),
+        (cut_the_list, "line 1 of the checksum list is damaged"),
+    ],
+)
+def test_a_changed_backup_fails_the_validation_but_starts(copy, spoil, said, capsys) -> None:
+    spoil(copy)
+    assert said in validate(copy, capsys)
+    with judged(str(copy)) as (_, plan):
+        assert plan.verdict == "starts_clean"
+        assert "backup_checksum_mismatch" in {item.code for item in plan.findings}
+
+
+def test_a_copy_without_a_list_is_ready_only_if_it_starts_without_a_loss(broker, copy, capsys):
+    with Client(broker.address) as client:
+        client.create_topic("pay", 1)
+        client.truncate_topic("pay", client.topic("pay").revision)
+        old = Path(back_up(str(broker.log_dir), f"{copy}-old").path)
+        with client.transaction("teller") as transaction:
+            transaction.put("pay", "10")
+        new = Path(back_up(str(broker.log_dir), f"{copy}-new").path)
+    for made in (old, new):
+        (made / layout.CHECKSUM_LIST).unlink()
+        assert validate(made, capsys) == ""
+    shutil.rmtree(new / "pay")
+    shutil.copytree(old / "pay", new / "pay")
+    assert "data that was here before is missing" in validate(new, capsys)
+    (old / "pay" / layout.LIFECYCLE_EPOCH).unlink()
+    assert "a broker does not start" in validate(old, capsys)
+
+
+def test_a_stopped_directory_is_locked_and_copied_with_odd_names(copy, tmp_path, capsys) -> None:
+    (copy / "a\\b\nc\udcff").write_text("notes")
+    (copy / "lost+found").mkdir()
+    (copy / "lost+found" / "#12").touch()
+    (copy / "a link").symlink_to("/nowhere")
+    refusals = []
+
+    def start_a_broker(_done: int, _size: int) -> None:
+        with pytest.raises(StorageLockedError) as refused:
+            lock_log_directory(str(copy))
+        refusals.append(refused)
+
+    again = tmp_path / "again"
+    made = back_up(str(copy), str(again), start_a_broker)
+    assert refusals
+    assert (made.running, made.left_out) == (False, ("a link",))
+    assert names(copy) - names(again) == {"a link", "lost+found", "lost+found/#12", ".cursus.lock"}
+    subprocess.run(["sha256sum", "--quiet", "-c", layout.CHECKSUM_LIST], cwd=again, check=True)
+    assert validate(again, capsys) == ""
+
+
+def test_a_holder_without_a_cut_is_refused(copy, tmp_path) -> None:
+    with lock_log_directory(str(copy)), pytest.raises(BackupError, match="gives no cut"):
+        back_up(str(copy), str(tmp_path / "again"))
+    assert os.listdir(tmp_path) == ["copy"]
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "said"),
+    [
+        ("copy", "empty", "never overwrites"),
+        ("copy", "dangling/", "never overwrites"),
+        ("copy", "copy/rides/new", "inside the log directory"),
+        ("copy", "missing/new", "create it first"),
+        ("copy/rides", "new", "the folder of one topic"),
+        ("empty", "new", "nothing to back up"),
+        ("missing", "new", "No such file"),
+    ],
+)
+def test_a_mistake_changes_nothing(copy, tmp_path, source, target, said) -> None:
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "dangling").symlink_to("nowhere")
+    before = names(tmp_path)
+    with pytest.raises(BackupError, match=said):
+        back_up(f"{tmp_path}/{source}", f"{tmp_path}/{target}")
+    assert names(tmp_path) == before
+
+
+@pytest.mark.parametrize("exclusive", [True, False])
+def test_a_name_that_appears_meanwhile_is_not_replaced(copy, tmp_path, monkeypatch, exclusive):
+    def unsupported(*_arguments: object) -> None:
+        raise OSError(errno.EINVAL, "as on NFS")
+
+    if not exclusive:
+        monkeypatch.setattr(aside, "rename_exclusively", unsupported)
+    new = tmp_path / "new"
+    with pytest.raises(BackupError, match="never overwrites"):
+        back_up(str(copy), str(new), lambda *_: new.mkdir(exist_ok=True))
+    new.rmdir()
+    back_up(str(copy), str(new))
+    assert sorted(os.listdir(tmp_path)) == ["copy", "new"]
+
+
+def test_a_full_disk_leaves_nothing(broker, tmp_path, monkeypatch) -> None:
+    def full(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "fsync", full)
+    with pytest.raises(BackupError, match="No space left"):
+        back_up(str(broker.log_dir), str(tmp_path / "new"))
+    assert os.listdir(tmp_path) == []
+
+
+def test_a_killed_command_leaves_no_backup(broker, tmp_path, capsys) -> None:
+    program = (
+        "import os, sys; from cursus.backup.aside import back_up;"
+        "back_up(*sys.argv[1:], lambda *_: os.kill(os.getpid(), 9))"
+    )
+    words = [sys.executable, "-c", program, str(broker.log_dir), str(tmp_path / "new")]
+    assert subprocess.run(words, check=False).returncode == -9
+    [left] = tmp_path.iterdir()
+    assert left.name.startswith(".")
+    assert validate(left / "copy", capsys)
+    back_up(str(broker.log_dir), str(tmp_path / "new"))
+    assert os.listdir(tmp_path) == ["new"]
+
+
+def test_the_broker_goes_on_beside_a_command_that_waits(broker) -> None:
+    create(broker, "gone", 3, range(600))
+    create(broker, "emptied", 1, range(600))
+    logs = {
+        str(path.relative_to(broker.log_dir)): path.read_bytes()
+        for path in broker.log_dir.glob("*/*.log")
+    }
+    with source_of(str(broker.log_dir)) as source, Client(broker.address) as client:
+        send(broker, "gone", range(10))
+        client.delete_topic("gone")
+        client.truncate_topic("emptied", client.topic("emptied").revision)
+        create(broker, "gone", 5, range(5))
+        found = {}
+        while (taken := source.take([])) is not None:
+            with taken.file as file:
+                found[taken.path] = file.pread(taken.status.size, 0)
+        client.delete_topic("gone")
+        client.delete_topic("emptied")
+    assert {path: data for path, data in found.items() if path.endswith(".log")} == logs
+
+
+def test_few_descriptors_cost_a_new_cut_and_a_killed_broker_leaves_nothing(
+    tmp_path, monkeypatch, capsys, size
+) -> None:
+    broker = BrokerProcess(tmp_path / "logs", log_index_size_bytes=100_000)
+    limited = "import resource as r, sys; r.setrlimit(r.RLIMIT_NOFILE, (200, 200));"
+    broker.program = ["-c", f"{limited} from cursus.cli.main import run; sys.exit(run())"]
+    accidents, run = [], copying.Copier.run
+
+    def after_an_accident(self, progress):
+        if accidents:
+            accidents.pop()()
+        return run(self, progress)
+
+    monkeypatch.setattr(copying.Copier, "run", after_an_accident)
+    with broker, Client(broker.address) as client:
+        create(broker, "wide", size(70, 1000), range(50))
+        create(broker, "gone", 20, range(20))
+        accidents.append(lambda: client.delete_topic("gone"))
+        back_up(str(broker.log_dir), str(tmp_path / "copy"))
+        assert validate(tmp_path / "copy", capsys) == ""
+        assert len(list(tmp_path.glob("copy/wide/*.log"))) == size(70, 1000)
+        assert not (tmp_path / "copy" / "gone").exists()
+        accidents.append(broker.kill)
+        with pytest.raises(BackupError, match="the broker has stopped"):
+            back_up(str(broker.log_dir), str(tmp_path / "second"))
+    assert sorted(os.listdir(tmp_path)) == ["copy", "logs"]
+
+
+@as_root
+def test_a_backup_by_root_belongs_to_the_brokers_account(copy, tmp_path) -> None:
+    for path in copy.rglob("*"):
+        os.chown(path, NOBODY, NOBODY)
+    again = Path(back_up(str(copy), str(tmp_path / "again")).path)
+    made = [again, *again.rglob("*"), copy / layout.LOG_DIR_LOCK]
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in made} == {(NOBODY, NOBODY)}
+
+
+@as_root
+def test_another_account_gets_no_cut_even_if_it_can_read_the_lock(broker) -> None:
+    (broker.log_dir / layout.LOG_DIR_LOCK).chmod(0o644)
+    broker.log_dir.chmod(0o755)
+    program = (
+        "import os; from cursus.backup.sources import source_of;"
+        f"os.setuid({NOBODY}); source_of('.').__enter__()"
+    )
+    words = [sys.executable, "-c", program]
+    done = subprocess.run(words, cwd=broker.log_dir, capture_output=True, text=True, check=False)
+    assert "only its own account or root may make a backup" in done.stderr

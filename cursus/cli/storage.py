@@ -13,8 +13,9 @@ Source: docs/spec/manifest.md, sections 8.1, 8.8 and 9.
 from __future__ import annotations
 
 import os
+import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -22,7 +23,7 @@ from cursus import __version__
 from cursus.evidence.backup import BackupReport, backup_document, validate_backup
 from cursus.evidence.collector import collect_rarely
 from cursus.evidence.folder import require_log_directory
-from cursus.evidence.inventory import Inventory, InventoryError, take_inventory
+from cursus.evidence.inventory import Inventory, InventoryError, Problem, take_inventory
 from cursus.evidence.inventory_documents import (
     consumer_document,
     inventory_document,
@@ -36,7 +37,7 @@ from cursus.formats.canonical_json import Writable, pretty
 from cursus.formats.display import safe_text
 from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError
-from cursus.storage.orphan_archive import ArchiveError, ArchiveResult, archive_orphan
+from cursus.storage.orphan_archive import ArchiveError, ArchiveResult, ProblemView, archive_orphan
 
 USAGE: Final = """\
 usage:
@@ -219,9 +220,26 @@ def _orphan_archive(given: Arguments) -> int:
             "destination": result.destination,
         }
         if result.problems:
-            found["problems"] = problems_document(result.problems)
+            # A renamed folder has a problem for each record. Programs get all of them.
+            shown = (
+                _folded(result.problems) if sys.stdout and sys.stdout.isatty() else result.problems
+            )
+            found["problems"] = problems_document(shown)
         _print(found)
     return DONE
+
+
+def _folded(problems: Iterable[ProblemView]) -> list[ProblemView]:
+    """One problem for all that differ only in their numbers."""
+    alike: dict[str, list[ProblemView]] = {}
+    for item in problems:
+        alike.setdefault(re.sub("[0-9]+", "", f"{item.path}\0{item.message}"), []).append(item)
+    return [
+        Problem(first.path, f"{first.message} (and {len(more):,} more like this)")
+        if more
+        else first
+        for first, *more in alike.values()
+    ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+import msgspec
+
+from cursus.replay.verdict_text import DOUBTFUL
 from inspect_db.documents import (
     FINDING,
     LINES,
@@ -22,13 +25,21 @@ from inspect_db.documents.inventory import strays
 from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.topics import TOPICS
 from inspect_db.documents.transactions import blocking
-from inspect_db.judging import stored_headline, stored_release
+from inspect_db.incident import text
+from inspect_db.incident.result import Assessment
+from inspect_db.judging import stored_assessment, stored_headline, stored_release
 from inspect_db.reading import Rows
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.catalogue import named_queries
+from inspect_db.verdict import assessment_json
 
 #: Number of rows in each short list of the first page.
 _TOP: Final = 5
+#: The original broker registers this group by itself. Without a commit, nobody waits for its lag.
+_UNUSED: Final = (
+    "(g.group_name = 'default-group' and not exists "
+    "(select 1 from committed_offsets as c where c.group_name = g.group_name))"
+)
 
 
 def overview(rows: Rows) -> Object:
@@ -44,13 +55,16 @@ def overview(rows: Rows) -> Object:
     if build is None:
         raise LookupError("the table build is empty")
     word, sentence = stored_headline(rows, build["verdict"])
-    coverage = coverage_of(rows)
+    coverage, assessed = coverage_of(rows), stored_assessment(rows)
+    if assessed and assessed.impact and build["verdict"] == "starts_clean":
+        word, sentence = DOUBTFUL
     return {
         **partial_note(rows),
         "build": build,
         "word": word,
         "sentence": sentence,
         "release": stored_release(rows).notice or None,
+        **_assessment(assessed),
         "steps": findings.steps(rows),
         "first_cause": _first_cause(rows),
         **findings.found(rows),
@@ -58,9 +72,15 @@ def overview(rows: Rows) -> Object:
         **findings.lost(rows),
         **(if_known(lambda: _topics(rows)) or dict.fromkeys(("topics", "topics_total"))),
         **(if_known(lambda: _groups(rows)) or dict.fromkeys(("groups", "groups_total"))),
-        **(dict.fromkeys(("records", "files", "bytes")) if coverage else _sums(rows)),
+        **(
+            dict.fromkeys(("records", "data_records", "files", "bytes"))
+            if coverage
+            else _sums(rows)
+        ),
         "largest_topics": if_known(lambda: _top(rows, TOPICS)),
-        "most_lag": if_known(lambda: _top(rows, replace(GROUPS, where="s.lag > 0"))),
+        "most_lag": if_known(
+            lambda: _top(rows, replace(GROUPS, where=f"s.lag > 0 and not {_UNUSED}"))
+        ),
         "troubled_groups": if_known(
             lambda: _top(rows, replace(GROUPS, where=GROUPS.filters["troubled"]))
         ),
@@ -94,6 +114,20 @@ def queries(rows: Rows) -> list[Object]:
     ]
 
 
+def _assessment(found: Assessment | None) -> Object:
+    """The members of the verdict's JSON. The rows of the impact also have their words."""
+    document = assessment_json(found)
+    if found is not None:
+        shown = text.foremost(found.impact, text.ROWS)
+        document["impact"] = [
+            msgspec.structs.asdict(item)
+            | {"subject": text.subject(item), "what": text.MEASURES[item.measure]}
+            | {"figure": text.figure(item)}
+            for item in shown
+        ]
+    return document | {"impact_total": None if found is None else len(found.impact)}
+
+
 def _top(rows: Rows, listing: Listing) -> Object:
     found = replace(listing, size=_TOP).read(rows, Choice())
     return {key: found[key] for key in ("items", "items_total")}
@@ -102,6 +136,9 @@ def _top(rows: Rows, listing: Listing) -> Object:
 def _sums(rows: Rows) -> Object:
     return {
         "records": total(rows, "select coalesce(sum(live_records), 0) from partitions"),
+        "data_records": total(
+            rows, "select coalesce(sum(coalesce(data_records, live_records)), 0) from partitions"
+        ),
         "files": total(rows, "select count(*) from files where type = 'file'"),
         "bytes": total(rows, "select coalesce(sum(size), 0) from files where type = 'file'"),
     }

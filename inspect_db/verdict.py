@@ -37,7 +37,7 @@ from inspect_db.failure import Failure
 from inspect_db.incident import causes, text
 from inspect_db.incident.result import Assessment
 from inspect_db.judging import Judgement, examined, judge
-from inspect_db.sources import Source
+from inspect_db.sources import Source, opened
 
 EXIT_CODES: Final[Mapping[str, int]] = {
     "starts_clean": 0,
@@ -78,6 +78,9 @@ def assessment(
 ) -> Assessment:
     """The incident, the impact and the way out. If nothing has happened, nothing is read."""
     if not any(causes.incidents(plan, causes.evidence_of(plan))):
+        for path in fill_from:  # a wrong path is an error, even if the copy is not needed
+            with opened(path) as copy, examined(copy.files()):
+                pass
         return Assessment()
     from inspect_db.incident.assess import assess
     from inspect_db.incident.way_out import Setting

@@ -21,7 +21,7 @@ from cursus.replay.older_generations import GENERATIONS, has_manifest, never_sto
 _KEEP: Final = (
     "Keep the directory as it is, and start the release that wrote it. To move the data to this "
     "release, use `inspect-db salvage`, and `cursus restore` on a broker with another directory. "
-    "If no later release ever ran here, a version number is damaged: see the runbook, parts 4 to 6."
+    "If no later release ever ran here, a version number is damaged, and the same move helps."
 )
 _UNCERTAIN: Final = (
     "Keep the directory as it is. A later release wrote it, so this may be either damage or a "

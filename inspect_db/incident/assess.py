@@ -11,31 +11,31 @@ from functools import cached_property
 from typing import Final
 
 from cursus import layout
-from cursus.findings import Finding
-from cursus.formats.terminal import counted
 from cursus.replay import release
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
-from inspect_db.incident import causes, history, impact, renames, way_out
+from inspect_db import aggregate_gaps, bootstrap
+from inspect_db.failure import Failure
+from inspect_db.incident import causes, history, impact, way_out
 from inspect_db.incident.impact import Reader
-from inspect_db.incident.losses import Count, Loss, Losses, application_keys
-from inspect_db.incident.result import Assessment, Impact, Incident, Step
+from inspect_db.incident.losses import UNKNOWN, Count, Loss, loss_of
+from inspect_db.incident.renames import Rename, incidents_of, undone
+from inspect_db.incident.result import Assessment, Impact, Step
 from inspect_db.incident.way_out import Setting
-from inspect_db.salvage import definitions
+from inspect_db.salvage import Directory, definitions, opened_copies
 
-#: A broker starts with these findings, but its consumers stop, skip new records, or get two.
+#: A broker starts with these findings, but its consumers stop, fail, or get an offset twice.
 _UNUSABLE: Final = frozenset(
     {
-        "committed_offset_out_of_range",
         "segment_offsets_overlap",
         "stream_index_gap",
         "txn_marker_decision_conflict",
         "txn_record_unresolved",
     }
 )
-#: No record is affected by these findings, and their own advice is the whole way out.
+#: No route helps until somebody has corrected these findings.
 _OWN_ADVICE: Final = frozenset(
     {
         "checkpoint_not_regular",
@@ -49,7 +49,9 @@ _OWN_ADVICE: Final = frozenset(
         "topic_storage_without_definition",
     }
 )
-_OF_LOST_COMMITS: Final = frozenset({"damaged_bytes", "missing", "unknown"})
+_HIDE_NOTHING: Final = frozenset({"checkpoint_not_regular", "topic_capacity_exceeded"})
+#: The original broker registers this group by itself.
+_DEFAULT_GROUP: Final = "default-group"
 
 
 def assess(evidence: Evidence, plan: Plan, config: StartupConfig | None, at: Setting) -> Assessment:
@@ -57,53 +59,52 @@ def assess(evidence: Evidence, plan: Plan, config: StartupConfig | None, at: Set
     if plan.release.age == "later":
         item = next(filter(release.later_format, plan.findings))
         return Assessment(tuple(causes.incidents(plan, {})), (), (Step(item.action),))
-    with renames.undone(evidence, plan, config) as (view, after, renamed):
-        return _Case(view, after, renamed, at, plan).assessment()
+    with (
+        undone(evidence, plan, config) as (view, after, renamed),
+        opened_copies(at.fill_from) as copies,
+    ):
+        incidents = incidents_of(after, renamed)
+        mixed = any(item.kind == "different_times" for item in incidents)
+        try:
+            case = _Case(evidence, Directory(view, after, copies), renamed, at, mixed=mixed)
+            return Assessment(incidents, *case.outcome())
+        except (Failure, OSError) as error:  # a file has changed, or cannot be read any more
+            steps = (Step(f"The loss cannot be counted: {error}."), way_out.REPEAT)
+            return Assessment(incidents, tuple(impact.row("possibly_missing", UNKNOWN)), steps)
 
 
 class _Case:
-    """``plan`` is about the directory without the ``renamed`` names, and ``before`` with them."""
+    """``real`` is the directory as it is, and ``salvage`` reads it without the renames."""
 
     def __init__(
         self,
-        evidence: Evidence,
-        plan: Plan,
-        renamed: Sequence[renames.Rename],
+        real: Evidence,
+        salvage: Directory,
+        renamed: Sequence[Rename],
         at: Setting,
-        before: Plan,
+        *,
+        mixed: bool,
     ) -> None:
-        self.evidence, self.plan, self.renamed, self.at = evidence, plan, renamed, at
-        self.before = before
-        self.found = causes.evidence_of(plan)
-        self.grave = [item for item in causes.weighty(plan) if not release.is_of_format(item)]
-        self.incidents = (*self._renames(), *causes.incidents(plan, self.found))
-        self.mixed = any(item.kind == "different_times" for item in self.incidents)
-        self.keys = application_keys(plan)
+        self.real, self.salvage, self.renamed, self.at = real, salvage, renamed, at
+        self.evidence, self.plan, self.keys = salvage.evidence, salvage.plan, salvage.wanted
+        self.mixed = mixed
+        self.found = causes.evidence_of(self.plan)
+        self.grave = [it for it in causes.weighty(self.plan) if not release.is_of_format(it)]
+        crash = self.found.get("crash", ())
+        self.unborn = [
+            it.path for it in crash if it.code == "declared_topic_partition_out_of_range"
+        ]
 
-    def assessment(self) -> Assessment:
+    def outcome(self) -> tuple[tuple[Impact, ...], tuple[Step, ...]]:
         blocked = [it for it in self.grave if it.effect == "unknown" or it.code in _OWN_ADVICE]
         if blocked:
-            unknown = impact.row("possibly_missing", Count(0, None))
-            steps = (way_out.own_advice(blocked[0]), Step("Then repeat the verdict."))
-            return Assessment(self.incidents, tuple(unknown) if self._hides(blocked) else (), steps)
+            hidden = Count() if all(item.code in _HIDE_NOTHING for item in blocked) else UNKNOWN
+            steps = (way_out.own_advice(blocked[0]), way_out.REPEAT)
+            return tuple(impact.row("possibly_missing", hidden)), steps
         restored = self._needs_restore()
         readers = self._saved_readers() if restored else self._kept_readers()
         rows = tuple(self._impact(readers, restored=restored))
-        route = list(self._route(rows, restored=restored))
-        return Assessment(self.incidents, rows, tuple(route))
-
-    @staticmethod
-    def _hides(blocked: Sequence[Finding]) -> bool:
-        harmless = {"checkpoint_not_regular", "topic_capacity_exceeded"}
-        return any(item.code not in harmless for item in blocked)
-
-    def _renames(self) -> Iterator[Incident]:
-        if self.renamed:
-            first, more = self.renamed[0], len(self.renamed) - 1
-            how = "compressed" if first.packed else "renamed"
-            text = f"{first.original} was {how} to {first.found}, as its contents show"
-            rest = f" ({counted(more, 'more file')})" if more else ""
-            yield Incident("renamed", f"Something was renamed. {text}{rest}.")
+        return rows, (*self._about_copies(rows), *self._route(readers, restored=restored))
 
     # -- partitions ------------------------------------------------------------------------
 
@@ -136,22 +137,20 @@ class _Case:
                 troubled.update(state.partitions())
         orphans = set(self.plan.topics.undeclared)
         keys = [k for k in self.keys if {k, (k[0], None)} & troubled and k[0] not in orphans]
-        if not keys:
-            return {}
-        losses = Losses(self.evidence, self.plan, self.commits)
-        return {key: losses.of(key, stale=key[0] in self.stale) for key in keys}
+        return {k: loss_of(self.salvage, k, self.commits, stale=k[0] in self.stale) for k in keys}
 
     def _needs_restore(self) -> bool:
         orphans = self.plan.topics.undeclared
-        return (
-            self.plan.release.age == "older"
-            or any(
-                (item.effect == "refuses" or item.code in _UNUSABLE)
-                and causes.part(item) not in orphans
-                for item in self.grave
-            )
-            or any(loss.filled for loss in self.losses.values())
-        )
+        grave = [it for it in self.grave if causes.part(it) not in orphans]
+        grave = [item for item in grave if item.path not in self.unborn]
+        if self.plan.release.age == "older" or any(loss.filled for loss in self.losses.values()):
+            return True
+        if any(item.effect == "refuses" or item.code in _UNUSABLE for item in grave):
+            return True
+        # A group that is ahead of its log skips new records. A restore corrects that, but it would
+        # cost more if groups had to begin again.
+        ahead = any(item.code == "committed_offset_out_of_range" for item in grave)
+        return ahead and not any(group.doubt for group in self.salvage.positions.groups)
 
     def _records(self, topic: str) -> int:
         keys = (key for key in self.keys if key[0] == topic)
@@ -165,16 +164,20 @@ class _Case:
         yield from self._recoverable()
         for loss in losses.values():
             yield from impact.of_partition(loss, restored=restored)
+        unsure = bool(self.salvage.positions.missing) if restored else self._metadata_is_behind()
         for reader in readers:
-            yield from impact.of_group(reader, plan, self.keys, losses, restored=restored)
-        if self._groups_may_be_missing() and not restored:
+            if reader.name != _DEFAULT_GROUP or reader.name in self._ever_committed:
+                yield from impact.of_group(reader, plan, self.keys, losses, restored=restored)
+        if unsure:
             total = sum(impact.unread(plan, key, 0, losses.get(key)) for key in self.keys)
             yield from impact.row("read_again", Count(0, total))
-        for loss in losses.values():
-            yield from impact.of_aggregates(loss, {})
+        for found in aggregate_gaps.examined(self.evidence, plan) if self.losses else ():
+            if (key := (found.topic, found.partition)) in self.losses:
+                proven = {gap.key: gap.last for gap in sorted(found.gaps, key=lambda it: it.last)}
+                yield from impact.of_aggregates(losses[key], proven)
         if self.mixed and causes.was_running(plan):
-            yield from impact.row("possibly_missing", Count(0, None))
-            yield from impact.row("never_read", Count(0, None))
+            yield from impact.row("possibly_missing", UNKNOWN)
+            yield from impact.row("never_read", UNKNOWN)
 
     def _recoverable(self) -> Iterator[Impact]:
         """The records in renamed logs."""
@@ -193,21 +196,22 @@ class _Case:
 
     # -- groups ----------------------------------------------------------------------------
 
-    def _groups_may_be_missing(self) -> bool:
-        """Is the consumer metadata older than other files, or incomplete?"""
-        lost = (
-            it for kind, items in self.found.items() if kind in _OF_LOST_COMMITS for it in items
-        )
-        return (
-            bool(causes.unregistered(self.plan, self.found))
-            or any(item.code == "committed_offset_behind_journal" for item in self.grave)
-            or any(causes.part(it) == layout.INTERNAL_TOPIC and it in self.grave for it in lost)
+    @cached_property
+    def _ever_committed(self) -> set[str]:
+        return {item.group for item in definitions.last_commits(self.plan)}
+
+    def _metadata_is_behind(self) -> bool:
+        """Is the consumer metadata older than the journal, or incomplete?"""
+        return bool(causes.unregistered(self.plan, self.found)) or any(
+            item.code == "committed_offset_behind_journal"
+            or (causes.part(item) == layout.INTERNAL_TOPIC and "log_end" not in item.detail)
+            for item in self.grave
         )
 
     @cached_property
     def stored(self) -> dict[str, Reader]:
         """The groups as a broker would start with them."""
-        exact = not (self.mixed or self._groups_may_be_missing())
+        exact = not (self.mixed or self._metadata_is_behind())
         return {
             group.group: Reader(group.group, group.topic, _flat(group.offsets), exact)
             for group in definitions.replayed_groups(self.plan)
@@ -216,7 +220,7 @@ class _Case:
     @cached_property
     def moves(self) -> dict[str, dict[PartitionKey, int]]:
         """The offsets in the journal that are above those of their groups."""
-        if not self._groups_may_be_missing():
+        if not self._metadata_is_behind():
             return {}
         plan, found = self.plan, {}
         for name, offsets in self.commits.offsets.items():
@@ -229,7 +233,9 @@ class _Case:
                 continue  # its pattern is unknown
             stored = self.stored[name].offsets if group else {}
             ends = {
-                key: plan.partitions[key].log.next_offset for key in offsets if key in self.keys
+                key: plan.partitions[key].log.next_offset
+                for key in offsets
+                if key in plan.partitions
             }
             ahead = {k: to for k, to in offsets.items() if stored.get(k, 0) < to <= ends.get(k, 0)}
             if ahead:
@@ -244,37 +250,40 @@ class _Case:
         return list(found.values())
 
     def _saved_readers(self) -> list[Reader]:
-        if definitions.doubt_about_offsets(self.plan):
-            groups = definitions.readable_groups(self.plan)
-            return [Reader(group.group, group.topic, {}, False) for group in groups]
-        return list(self.stored.values())
+        return [
+            Reader(it.group, it.topic, _flat(it.offsets), not (it.doubt or self.mixed))
+            for it in self.salvage.positions.groups
+        ]
 
     # -- the route -------------------------------------------------------------------------
 
-    def _route(self, rows: Sequence[Impact], *, restored: bool) -> Iterator[Step]:
+    def _about_copies(self, rows: Sequence[Impact]) -> Iterator[Step]:
+        if not self.at.fill_from:
+            lost = (it for it in rows if it.measure in {"destroyed", "possibly_missing"})
+            if any(item.topic not in self.plan.topics.undeclared for item in lost):
+                yield way_out.look_for_copies(self.at)
+        for key, loss in self.losses.items():
+            if loss.unfilled:
+                yield Step(f"Look for another copy of {key[0]}/{key[1]}: {loss.unfilled[0]}.")
+                return
+
+    def _route(self, readers: Sequence[Reader], *, restored: bool) -> Iterator[Step]:
         at, orphans = self.at, self.plan.topics.undeclared
-        lost = any(
-            it.measure in {"destroyed", "possibly_missing"}
-            for it in rows
-            if it.topic not in orphans
-        )
-        if lost and not at.fill_from:
-            yield way_out.look_for_copies(at)
         if at.archived:
             yield way_out.elsewhere(restored=restored)
-        elif self.plan.in_use and restored:
-            yield way_out.STOP
-            yield Step("Repeat the verdict. It gives the commands when no broker is running.")
+        elif restored and self.plan.in_use:
+            yield from (way_out.STOP, way_out.REPEAT)
         elif restored:
-            yield from way_out.rebuild(at)
+            found = bootstrap.plan_of(self.real, self.salvage, self.renamed, at.settings)
+            yield from way_out.rebuild(found, sum(sum(it.offsets.values()) for it in readers))
         else:
-            if self.renamed or orphans:
-                yield way_out.STOP
-            if self.renamed:
-                yield way_out.undo(at, self.renamed)
+            repairs = [way_out.undo(at, self.renamed)] if self.renamed else []
+            repairs += [way_out.remove_empty(at, self.unborn)] if self.unborn else []
             for topic in orphans:
-                yield from way_out.archive(at, topic, self._records(topic))
-            if self.renamed or orphans or not self.plan.in_use:
+                repairs += way_out.archive(at, topic, self._records(topic))
+            if repairs:
+                yield from (way_out.STOP, *repairs)
+            if repairs or not self.plan.in_use:
                 yield way_out.START
             if self.moves:
                 new = [name for name in self.moves if name not in self.stored]

@@ -92,6 +92,10 @@ def of_group(
         if loss is not None:
             lost = loss.destroyed(start) + Count(0, loss.beyond.high)
             lost += loss.left_out(start) if restored else Count()
+        found = plan.partitions.get(key)
+        if found and not restored:
+            # A broker never lowers an offset, so the group also skips new records.
+            lost += Count(0, max(0, start - found.log.next_offset))
         never[topic] = never.get(topic, Count()) + (lost if reader.exact else Count(0, lost.high))
         if not reader.exact:
             most = unread(plan, key, start, loss)
@@ -113,8 +117,7 @@ def unread(plan: Plan, key: PartitionKey, start: int, loss: Loss | None) -> int:
     markers = [item.offset for item in found.transactions.markers.values()] if found else []
     later = sum(offset >= start for offset in markers)
     if loss is not None:
-        holes = sum(max(0, stop - max(first, start)) for first, stop in loss.holes)
-        return min(loss.saved, max(0, loss.end - start - later - holes) + due)
+        return min(loss.saved, max(0, loss.end - start - later - loss.offsets(start)) + due)
     if found is None:
         return due
     log = found.log

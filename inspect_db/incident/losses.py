@@ -7,22 +7,20 @@ of offsets is only an upper bound of the lost records, unless the files exclude 
 from __future__ import annotations
 
 import os
-from bisect import bisect_left
-from collections import Counter
-from collections.abc import Iterator
+from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
+from typing import Final
 
-from cursus import layout
-from cursus.formats import control_marker, record, record_lines
+from cursus.formats import control_marker, record
+from cursus.formats.record import Record
 from cursus.formats.salvage_report import Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.interfaces import Evidence
-from cursus.replay.plan import Partition, Plan
-from cursus.replay.survey.partition_files import PartitionListing, survey_partition
+from cursus.replay.plan import Partition
 from inspect_db.incident.history import Commits
-from inspect_db.salvage.partition import PartitionSalvage
-from inspect_db.salvage.problems import known_ends
-from inspect_db.salvage.transactions import Journal
+from inspect_db.salvage import Directory
+from inspect_db.salvage.log import Log
+
+_MARKER_PRODUCERS: Final = control_marker.PRODUCERS.decode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +37,9 @@ class Count:
 
     def __bool__(self) -> bool:
         return self.high != 0
+
+
+UNKNOWN: Final = Count(0, None)
 
 
 @dataclass(slots=True)
@@ -59,13 +60,18 @@ class Loss:
     undecided: list[int] = field(default_factory=list)
     saved: int = 0
     filled: int = 0
+    #: Why a copy does not fill a hole.
+    unfilled: tuple[str, ...] = ()
     #: The number of saved versions of each aggregate, and the highest one.
     versions: dict[bytes, tuple[int, int]] = field(default_factory=dict)
 
+    def offsets(self, start: int = 0) -> int:
+        """The number of offsets in the holes from ``start`` on."""
+        return sum(max(0, stop - max(first, start)) for first, stop in self.holes)
+
     def destroyed(self, start: int = 0) -> Count:
         """The lost records from the offset ``start`` up to ``end``."""
-        size = sum(stop - first for first, stop in self.holes)
-        part = sum(max(0, stop - max(first, start)) for first, stop in self.holes)
+        size, part = self.offsets(), self.offsets(start)
         most = size if self.markers.high is None else self.markers.high
         return Count(max(0, part - most), min(part, size - self.markers.low))
 
@@ -78,142 +84,104 @@ class Loss:
         return Count(sure, sure + unsure)
 
 
-class Losses:
-    """Examines partitions of one directory."""
+def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale: bool) -> Loss:
+    """``stale`` means that other files show that the partition may be an older copy."""
+    log, loss = directory.log(key), Loss(key)
+    events = bool(log.definition and log.definition.event_sourcing) and not log.older
 
-    def __init__(self, evidence: Evidence, plan: Plan, commits: Commits) -> None:
-        self._evidence, self._plan, self._commits = evidence, plan, commits
-        self._journal = Journal(evidence, plan.journal)
+    def see(folder: str, item: Record, offset: int | None) -> None:
+        if folder:
+            if offset is not None:
+                loss.undecided.append(offset)
+            return
+        loss.saved += 1
+        if events and item.aggregate_version and offset is not None:
+            count, highest = loss.versions.get(item.key, (0, 0))
+            if item.aggregate_version > highest:
+                loss.versions[item.key] = count + 1, item.aggregate_version
+            if item.aggregate_version > count + 1:
+                loss.held_back.append(offset)
 
-    def of(self, key: PartitionKey, *, stale: bool) -> Loss:
-        """``stale`` means that other files show that the partition may be an older copy."""
-        evidence, plan = self._evidence, self._plan
-        storage = plan.topics.topics.get(key[0])
-        listing = (storage.partitions.get(key[1]) if storage else None) or PartitionListing()
-        files = survey_partition(evidence, *key, listing, internal=False)
-        definition = plan.manifest.by_name.get(key[0])
-        salvage = PartitionSalvage(evidence, plan, self._journal, files, definition, trusted=True)
-        loss = Loss(key)
-        whole: set[bytes] = set()
-        counts: Counter[str] = Counter()
-        for folder, data in salvage._lines():
-            line = record_lines.decode(data)
-            counts[folder] += 1
-            if line.offset is None:
-                continue
-            if folder:
-                if not any(it.first <= line.offset <= it.last for it in salvage._gaps):
-                    loss.undecided.append(line.offset)
-                continue
-            loss.saved += 1
-            if line.aggregate_version and definition and definition.event_sourcing:
-                name = str(line.key).encode()
-                count, highest = loss.versions.get(name, (0, 0))
-                if line.aggregate_version > highest:
-                    loss.versions[name] = count + 1, line.aggregate_version
-                if line.aggregate_version > count + 1:
-                    whole.add(name)
-                    loss.held_back.append(line.offset)
-        loss.undecided.sort()
-        found = Salvaged(*key, "", counts[""], 0, None, salvage._markers, salvage._gaps, 0)
-        loss.end = salvage._end
-        loss.holes = [(gap.first, gap.last + 1) for gap in found.lost]
-        known = max((end for _, end in known_ends(evidence, plan, files)), default=0)
-        # The offsets of a group can also be from an earlier life of the topic.
-        disputed = max(0, known - loss.end) if stale else 0
-        if known > loss.end and not stale:
-            loss.holes.append((loss.end, known))
-            loss.end = known
-        if not listing.logs and listing.indexes:
-            # The segments before the first index may have expired.
-            first = min(listing.indexes) if self._expires(key) else 0
-            loss.holes = [(max(start, first), stop) for start, stop in loss.holes if stop > first]
-        loss.markers = self._markers(loss, found, listing)
-        loss.beyond = self._beyond(loss, stale=stale)
-        if disputed and not loss.markers:
-            loss.beyond = Count(disputed, None)
-        return loss
-
-    def _expires(self, key: PartitionKey) -> bool:
-        topic = self._plan.manifest.by_name.get(key[0])
-        return topic is None or (
-            "delete" in topic.policy.cleanup_policy and not topic.event_sourcing
-        )
-
-    def _markers(self, loss: Loss, found: Salvaged, listing: PartitionListing) -> Count:
-        """How many offsets of the holes had no record before the incident?"""
-        topic = self._plan.manifest.by_name.get(loss.key[0])
-        checked = self._plan.partitions.get(loss.key)
-        compacts = topic is None or "compact" in topic.policy.cleanup_policy or listing.markers
-        headless = not (listing.logs or listing.indexes) and self._expires(loss.key)
-        if compacts or headless or checked is None or self._plan.release.age != "current":
-            return Count(0, None)
-        committed = self._commits.records.get(loss.key, {})
-        lost = len(committed) - found.markers
-        size = sum(stop - first for first, stop in loss.holes)
-        accounted = sum(committed.values()) + len(committed) == loss.end
-        if accounted and 0 <= lost <= size and found.lost == found.gaps:
-            return Count(lost, lost)  # the journal still has every transaction of this log
-        if committed or found.markers or found.undecided or checked.transactions.open:
-            return Count(0, None)
-        # A broker remembers the producer of each marker in its checkpoint.
-        state = checked.producers
-        if state.checkpoint is None:
-            return Count(0, None if state.present or not checked.hwm.present else 0)
-        prefix = control_marker.PRODUCERS.decode()
-        return Count(
-            0, None if any(n.startswith(prefix) for n in state.checkpoint.producers) else 0
-        )
-
-    def _beyond(self, loss: Loss, *, stale: bool) -> Count:
-        """A checkpoint follows its log with a delay, so it does not prove where a log ended."""
-        checked = self._plan.partitions.get(loss.key)
-        active = checked.log.active if checked else None
-        if checked is None or active is None:
-            return Count(0, None)
-        tail = sum(stop - first for first, stop in self._tail(loss))
-        ahead = any(
-            it.code == "producer_checkpoint_ahead_of_log" for it in checked.producers.findings
-        )
-        if stale or ahead or active.end == "unreadable":
-            return Count(0 if tail or loss.filled else self._unwritten(checked), None)
-        if active.end != "damaged":
-            return Count(0, None if tail else 0)
-        # The file has kept its size, and each record needs some of its last, unreadable bytes.
-        read = max([active.end_position, *(it.position + it.length for it in active.unreachable)])
-        smallest = 4 + record.encoded_size(record.Record(topic=os.fsencode(loss.key[0])))
-        room = (active.segment.size - read) // smallest
-        return Count(0, None if tail > room + 1 else max(0, room + bool(tail) - tail))
-
-    @staticmethod
-    def _tail(loss: Loss) -> Iterator[tuple[int, int]]:
-        end = loss.end
-        for first, stop in reversed(loss.holes):
-            if stop != end:
-                return
-            yield first, stop
-            end = first
-
-    def _unwritten(self, checked: Partition) -> int:
-        """The records of the commits that follow the last commit of the same ID in the log."""
-        if checked.log.damaged or not checked.log.is_whole:
-            return 0
-        last: dict[str, int] = {}
-        for name, epoch in (*checked.transactions.markers, *checked.transactions.open):
-            last[os.fsdecode(name)] = max(epoch, last.get(os.fsdecode(name), 0))
-        commits = self._commits.records.get((checked.log.topic, checked.log.partition), {})
-        return sum(
-            count for (name, epoch), count in commits.items() if epoch > last.get(name, epoch)
-        )
+    found = directory.preview(key, see)
+    loss.filled, loss.unfilled = sum(item.records for item in found.filled), found.unfilled
+    loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in found.lost]
+    implied = log.implied_end()[1]
+    # In an intact log, the higher offset of a group can also be from an earlier life of the topic.
+    if implied > loss.end and not stale:
+        loss.holes.append((loss.end, implied))
+        loss.end = implied
+    if _expires(log) and not log.files.files.logs:
+        first = min(log.reasons.bases, default=0)
+        loss.holes = [(max(start, first), stop) for start, stop in loss.holes if stop > first]
+    # A doubtful record whose offset is in a hole is counted there.
+    loss.undecided = sorted(offset for offset in loss.undecided if not _in_hole(loss, offset))
+    loss.markers = _markers(log, loss, found, commits)
+    loss.beyond = _beyond(log, loss, stale=stale)
+    checked = directory.plan.partitions.get(key)
+    if (further := max([implied, *log.longer.values()]) - loss.end) > 0 and not loss.markers:
+        loss.beyond = Count(further, None)
+    elif stale and checked and not loss.holes and not loss.filled:
+        loss.beyond = Count(_unwritten(checked, commits), None)
+    return loss
 
 
-def application_keys(plan: Plan) -> list[PartitionKey]:
-    """The partitions that have files or are reported as missing, without those of the broker."""
-    keys = set(plan.partitions)
-    for item in plan.findings:
-        if item.code == "declared_topic_partition_missing":
-            keys.add((item.path, int(str(item.detail["partition"]))))
-        elif item.code.startswith(("declared_topic_storage_", "lifecycle_reset_pending")):
-            count = min(plan.manifest.by_name[item.path].partitions, 100)
-            keys.update((item.path, number) for number in range(count))
-    return sorted(key for key in keys if key[0] != layout.INTERNAL_TOPIC)
+def _in_hole(loss: Loss, offset: int) -> bool:
+    after = bisect_right(loss.holes, offset, key=lambda hole: hole[0])
+    return bool(after) and offset < loss.holes[after - 1][1]
+
+
+def _expires(log: Log) -> bool:
+    topic = log.definition
+    return topic is None or ("delete" in topic.policy.cleanup_policy and not topic.event_sourcing)
+
+
+def _markers(log: Log, loss: Loss, found: Salvaged, commits: Commits) -> Count:
+    """How many offsets of the holes had no record before the incident?"""
+    topic, checked = log.definition, log.plan.partitions.get(loss.key)
+    compacts = topic is None or "compact" in topic.policy.cleanup_policy or log.files.files.markers
+    headless = _expires(log) and not log.reasons.bases
+    if compacts or headless or checked is None or log.plan.release.age != "current":
+        return UNKNOWN
+    committed = commits.records.get(loss.key, {})
+    lost = len(committed) - found.markers
+    accounted = sum(committed.values()) + len(committed) == loss.end
+    if committed and accounted and 0 <= lost <= loss.offsets() and found.lost == found.gaps:
+        return Count(lost, lost)  # the journal still has every transaction of this log
+    if committed or found.markers or found.undecided or checked.transactions.open:
+        return UNKNOWN
+    # A broker remembers the producer of each marker in its checkpoint.
+    state = checked.producers
+    if state.checkpoint is None:
+        return UNKNOWN if state.present or not checked.hwm.present else Count()
+    marked = any(name.startswith(_MARKER_PRODUCERS) for name in state.checkpoint.producers)
+    return UNKNOWN if marked else Count()
+
+
+def _beyond(log: Log, loss: Loss, *, stale: bool) -> Count:
+    """A checkpoint follows its log with a delay, so it does not prove where a lost end was."""
+    checked = log.plan.partitions.get(loss.key)
+    active = checked.log.active if checked else None
+    if stale or checked is None or active is None or active.end == "unreadable":
+        return UNKNOWN
+    tail = log.tail()
+    if active.end == "damaged" and tail is not None:
+        if tail in log.repaired:
+            return Count()
+        # Each record needs some of the unreadable bytes, unless the file has also become shorter.
+        smallest = 4 + record.encoded_size(Record(topic=os.fsencode(loss.key[0])))
+        more = -(-tail.length // smallest) - max(0, loss.end - tail.start)
+        return Count(0, more) if more >= 0 else UNKNOWN
+    ahead = any(it.code == "producer_checkpoint_ahead_of_log" for it in checked.producers.findings)
+    own_end = max(active.expected_next, *(run.last_offset + 1 for run in active.unreachable), 0)
+    return UNKNOWN if ahead or (loss.end > own_end and active.end != "damaged") else Count()
+
+
+def _unwritten(checked: Partition, commits: Commits) -> int:
+    """The records of the commits that follow the last commit of the same ID in the log."""
+    if checked.log.damaged or not checked.log.is_whole:
+        return 0
+    last: dict[str, int] = {}
+    for name, epoch in (*checked.transactions.markers, *checked.transactions.open):
+        last[os.fsdecode(name)] = max(epoch, last.get(os.fsdecode(name), 0))
+    found = commits.records.get((checked.log.topic, checked.log.partition), {})
+    return sum(count for (name, epoch), count in found.items() if epoch > last.get(name, epoch))

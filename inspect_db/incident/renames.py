@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any, Final
 
 from cursus import layout
@@ -23,6 +24,7 @@ from cursus.evidence.segment_scan import scan_segment
 from cursus.findings import Finding, FormatError
 from cursus.formats import record
 from cursus.formats.offset_index import Prefix
+from cursus.formats.terminal import counted
 from cursus.layout import FileKind
 from cursus.replay import startup
 from cursus.replay.interfaces import (
@@ -36,13 +38,17 @@ from cursus.replay.interfaces import (
 )
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
+from inspect_db.incident import causes
 from inspect_db.incident.causes import weighty
+from inspect_db.incident.result import Incident
 
 #: The command that unpacks a file in place, by its ending.
 UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "zstd -qdf --rm"}
 #: A compressed log is not followed beyond this size.
 _LARGEST: Final = 4 << 30
 _CHUNK: Final = 1 << 20
+#: The number of places at which a first record is tried.
+_TRIES: Final = 8
 _REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
 _LOG_NAME: Final = re.compile(r"partition_[0-9]+_segment_[0-9]{20}\.log")
 _STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
@@ -82,10 +88,26 @@ def undone(
         yield evidence, plan, ()
 
 
+def incidents_of(plan: Plan, renames: Sequence[Rename]) -> tuple[Incident, ...]:
+    """Everything that has happened. The arguments are results of :func:`undone`."""
+    others = tuple(causes.incidents(plan, causes.evidence_of(plan)))
+    if not renames:
+        return others
+    first = renames[0]
+    text = f"{first.original} is now {first.found}, as its contents show"
+    more = f" ({counted(len(renames) - 1, 'more file')})" if len(renames) > 1 else ""
+    return (Incident("renamed", f"Something was renamed. {text}{more}."), *others)
+
+
 def _is_confirmed(rename: Rename, after: Plan) -> bool:
     """Is the content at home under its old name? Damage in it does not speak against that."""
     foreign = {"record_identity_mismatch", "segment_first_offset_mismatch"}
+    # If the name is valid, a damaged offset is as likely as a rename. So nothing may stay wrong.
+    valid = layout.classify(tuple(rename.found.split("/")), directory=False)
     for item in weighty(after):
+        topic = item.detail.get("topic", causes.part(item))
+        if valid.kind is FileKind.SEGMENT_LOG and topic == valid.topic:
+            return False
         if item.code == "segment_offsets_overlap" and "/" in rename.original:
             if os.path.dirname(item.path) == os.path.dirname(rename.original):
                 return False
@@ -128,21 +150,23 @@ def _topic_of(evidence: Evidence, folder: str) -> str | None:
     for entry in evidence.children(folder):
         is_log = entry.type == "file" and _LOG_NAME.fullmatch(os.path.basename(entry.path))
         if is_log and (first := _first_record(evidence, entry.path)):
-            return os.fsdecode(first.topic)
+            return os.fsdecode(first[1].topic)
     return None
 
 
 def _log(evidence: Evidence, entry: Entry, found: Sequence[Finding]) -> Iterator[Rename]:
     topic, _, name = entry.path.rpartition("/")
-    first = _first_record(evidence, entry.path)
+    position, first = _first_record(evidence, entry.path) or (0, None)
     if first is None or os.fsdecode(first.topic) != topic:
         return
+    hint = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
+    named = layout.classify((topic, hint[0]), directory=False) if hint else None
     base = first.offset
-    if entry.kind is not FileKind.SEGMENT_LOG and (hint := _LOG_NAME.match(name)):
-        # Compaction can have removed the first records of the segment.
-        named = layout.classify((topic, hint[0]), directory=False)
-        if named.partition == first.partition:
-            base = min(base, named.base or 0)
+    if named and named.partition == first.partition:
+        # Compaction or damage can have removed the first records of the segment.
+        base = min(base, named.base or 0)
+    elif position:
+        return
     log, index = (
         layout.topic_file(topic, make(first.partition, base))
         for make in (layout.segment_log, layout.segment_index)
@@ -224,12 +248,18 @@ def _content(evidence: Evidence, path: str) -> Iterator[io.BufferedIOBase]:
             raise OSError(str(error)) from None
 
 
-def _first_record(evidence: Evidence, path: str) -> record.Record | None:
-    with suppress(OSError, FormatError), _content(evidence, path) as stream:
-        head = stream.read(8)
-        length = int.from_bytes(head[:4], "big")
-        if head[4:] == record.MAGIC and 4 <= length <= record.MAX_RECORD_BYTES:
-            return record.decode(head[4:] + stream.read(length - 4))
+def _first_record(evidence: Evidence, path: str) -> tuple[int, record.Record] | None:
+    """The first readable record near the start of a file, and its position."""
+    with suppress(OSError), _content(evidence, path) as stream:
+        data = stream.read(_CHUNK)
+        if data[4:8] == record.MAGIC:
+            length = min(int.from_bytes(data[:4], "big"), record.MAX_RECORD_BYTES)
+            data += stream.read(max(0, 4 + length - len(data)))
+        for found in islice(re.compile(record.MAGIC).finditer(data, 4), _TRIES):
+            start = found.start()
+            end = start + int.from_bytes(data[start - 4 : start], "big")
+            with suppress(FormatError):
+                return start - 4, record.decode(data[start:end])
     return None
 
 

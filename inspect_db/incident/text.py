@@ -18,7 +18,6 @@ MEASURES: Final[Mapping[str, str]] = {
     "never_read": "records it never gets",
     "missing_versions": "versions missing",
 }
-OWNER: Final = "For the owner of the application, outside the supported bootstrap."
 NOT_STORED: Final = (
     "This database has no incident, impact or way out. To get them, run `inspect-db verdict` of "
     "this release on the whole log directory."
@@ -62,7 +61,7 @@ def lines(found: Assessment, *, everything: bool) -> Iterator[str]:
         yield from (f"  {safe_text(item.text)}" for item in told)
     if found.impact:
         yield from ("", "Impact, after the way out")
-        yield from _table(found.impact if everything else _foremost(found.impact))
+        yield from _table(found.impact if everything else foremost(found.impact, ROWS))
         if not everything and len(found.impact) > ROWS:
             yield f"  … and {len(found.impact) - ROWS:,} more (--all shows them)"
     elif all(item.kind not in {"unknown", "other_release"} for item in found.incidents):
@@ -70,18 +69,18 @@ def lines(found: Assessment, *, everything: bool) -> Iterator[str]:
     if found.way_out:
         yield from ("", "Way out")
     for number, step in enumerate(found.way_out, 1):
-        text = f"{OWNER} {step.text} Without this step, {step.without}" if step.owner else step.text
+        text = f"{step.text} {step.without}" if step.without else step.text
         yield f"  {number}. {safe_text(text)}"
         if step.command is not None:
             yield Command(f"       {step.command}")
 
 
-def _foremost(rows: Sequence[Impact]) -> list[Impact]:
+def foremost(rows: Sequence[Impact], count: int) -> list[Impact]:
     """The largest figures of each measure in turn, so that no measure is hidden."""
     ranks, seen = {}, dict.fromkeys(MEASURES, 0)
     for at in sorted(range(len(rows)), key=lambda at: -(rows[at].records or 0)):
         ranks[at] = seen[rows[at].measure] = seen[rows[at].measure] + 1
-    return [rows[at] for at in sorted(sorted(ranks, key=ranks.__getitem__)[:ROWS])]
+    return [rows[at] for at in sorted(sorted(ranks, key=ranks.__getitem__)[:count])]
 
 
 def _table(rows: Sequence[Impact]) -> Iterator[str]:

@@ -5,16 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import count
 from typing import Any, Final
 
 from cursus.findings import Finding
 from cursus.formats.terminal import counted
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.limited import listed
-from inspect_db import bootstrap
-from inspect_db.bootstrap.steps import quote
-from inspect_db.failure import Failure
+from inspect_db.bootstrap import BootstrapPlan
+from inspect_db.bootstrap.steps import addresses, new_paths, quote
 from inspect_db.incident.renames import UNPACK, Rename
 from inspect_db.incident.result import Step
 
@@ -34,7 +32,9 @@ class Setting:
         return quote(os.path.join(self.log_dir, relative))
 
 
-STOP: Final = Step("Stop the broker and its clients.", "systemctl stop cursus")
+STOP: Final = Step("Stop the applications and the broker.", "systemctl stop cursus")
+_OWNER: Final = "Outside the supported bootstrap: the application's owner"
+REPEAT: Final = Step("Then run `inspect-db verdict` again.")
 START: Final = Step("Start the broker.", "systemctl start cursus")
 
 
@@ -57,7 +57,21 @@ def elsewhere(*, restored: bool) -> Step:
 
 def own_advice(item: Finding) -> Step:
     """The step for a finding that no route covers."""
-    return Step(f"{item.path or 'The log directory'}: {item.action}")
+    where = item.path or "The log directory"
+    if "not_regular" in item.code or item.code.endswith("not_directory"):
+        return Step(
+            f"Move {where} out of the log directory: {item.message}. If you have the original "
+            "from the same point in time, put it in its place."
+        )
+    return Step(f"{where}: {item.action}")
+
+
+def remove_empty(at: Setting, paths: Sequence[str]) -> Step:
+    """Remove the logs of partitions that a broker had created, but not yet declared."""
+    return Step(
+        "Remove the empty logs of the partitions that the broker had not finished adding.",
+        f"find {' '.join(map(at.path, paths))} -maxdepth 0 -type f -empty -delete",
+    )
 
 
 def undo(at: Setting, renames: Sequence[Rename]) -> Step:
@@ -79,15 +93,15 @@ def undo(at: Setting, renames: Sequence[Rename]) -> Step:
 def archive(at: Setting, topic: str, records: int) -> Iterator[Step]:
     """Move an orphan out of the log directory, and save its records first."""
     here = quote(at.log_dir)
+    # The last command renames the folder, so the archive must be on the same file system.
+    ends = (f"{topic[:100]}-saved", "orphans")
+    saved, target = map(quote, new_paths(at.log_dir, os.path.dirname(at.log_dir), ends))
     if records:
-        saved = _new_path(os.getcwd(), at, f"{topic[:100]}-saved")
         yield Step(
             f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
             f"topic, `cursus restore {saved} --execute` brings it back after the start.",
             f"inspect-db salvage {here} --topic {quote(topic)} -o {saved} || [ $? -eq 3 ]",
         )
-    # The command renames the folder, so the archive must be on the same file system.
-    target = _new_path(os.path.dirname(at.log_dir), at, f"{os.path.basename(at.log_dir)}-orphans")
     yield Step(
         f'Move "{topic}" out of the log directory.',
         f"cursus-storage orphan archive --log-dir {here} --archive-dir {target} "
@@ -95,18 +109,11 @@ def archive(at: Setting, topic: str, records: int) -> Iterator[Step]:
     )
 
 
-def _new_path(folder: str, at: Setting, name: str) -> str:
-    if f"{folder}/".startswith(f"{at.log_dir}/"):
-        folder = os.path.dirname(at.log_dir)
-    paths = (os.path.join(folder, name + (f"-{n}" if n > 1 else "")) for n in count(1))
-    return quote(next(path for path in paths if not os.path.lexists(path)))
-
-
 def move_groups(
     at: Setting, moves: Mapping[str, Mapping[PartitionKey, int]], new: Sequence[str], again: int
 ) -> Step:
     """Commit the offsets that the journal proves. The groups in ``new`` are registered first."""
-    client, commands = "", []
+    client, commands = addresses(at.settings)[0], []
     for group, offsets in moves.items():
         if group in new:
             topic = quote(next(iter(offsets))[0])
@@ -117,37 +124,18 @@ def move_groups(
             for (topic, partition), offset in sorted(offsets.items())
         ]
     return Step(
-        f"Before the consumers start, move {listed(moves)} to the offsets in the journal.",
+        f"{_OWNER} moves {listed(moves)} to the offsets that the journal proves.",
         " && ".join(commands),
         owner=True,
-        without=f"up to {counted(again, 'more record')} will be processed twice.",
+        without=f"Without this step, up to {counted(again, 'more record')} are processed twice.",
     )
 
 
-def rebuild(at: Setting) -> Iterator[Step]:
-    """The clean bootstrap, with a salvage and a restore."""
-    try:
-        found = bootstrap.plan(at.log_dir, at.settings)
-    except Failure as error:
-        yield Step(f"No commands can be given: {error}.")
-        return
+def rebuild(found: BootstrapPlan, again: int) -> Iterator[Step]:
+    """The clean bootstrap. Without the owner's step, the groups read ``again`` records."""
     if found.dangers:
-        yield Step(f"Not safe yet: {found.dangers[0]}. Correct this, and repeat the verdict.")
-        return
-    steps = [commands for _, commands in found.steps]
-    yield STOP
-    yield Step(
-        "Save the records, and archive the directory.", " ".join(steps[3][0].split("\n      "))
-    )
-    yield Step("Empty the directory. Its files remain in the archive.", steps[4][0])
-    yield START
-    yield Step("Restore topics, groups and records.", f"{steps[5][-1]} || [ $? -eq 3 ]")
-    if steps[5][-1].startswith("cursus restore"):
-        saved = steps[5][-1].split()[2]
-        yield Step(
-            "Before the consumers start, apply the positions of the groups.",
-            f"[ ! -e {saved}/positions.json ] || "
-            f"cursus offset reset --from {saved}/positions.json --execute",
-            owner=True,
-            without="every group reads from the beginning.",
-        )
+        yield Step(f"The directory cannot be emptied safely yet: {found.dangers[0]}. Correct this.")
+        yield REPEAT
+    without = f"Without this step, every group reads from the beginning: up to {again:,} records."
+    for step in found.route:
+        yield Step(step.text, step.command, step.owner, without if step.owner else None)

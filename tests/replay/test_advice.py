@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from cursus.evidence.walk import LogDirectory
-from cursus.formats.record import Record, encode_frame
 from cursus.replay import verdict_text
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
@@ -20,18 +19,6 @@ LOG = "partition_0_segment_{:020}.log"
 def judged(log_dir: Path) -> Plan:
     with LogDirectory.at(str(log_dir)) as evidence:
         return plan(evidence)
-
-
-def test_swapped_files_are_renamed_through_a_temporary_name(tmp_path: Path) -> None:
-    (tmp_path / "t").mkdir()
-    for base, offsets in ((0, range(3, 6)), (3, range(3))):
-        data = b"".join(encode_frame(Record(topic=b"t", offset=at)) for at in offsets)
-        (tmp_path / "t" / LOG.format(base)).write_bytes(data)
-    found = judged(tmp_path)
-    advice = {i.action for i in found.findings if i.code == "segment_first_offset_mismatch"}
-    assert len(advice) == 1
-    one, two = LOG.format(0), LOG.format(3)
-    assert f"rename {one} to a temporary name, then {two} to {one}, and then" in advice.pop()
 
 
 @pytest.mark.parametrize(

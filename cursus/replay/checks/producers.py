@@ -285,7 +285,7 @@ def _ahead_of_log(
         "producer_checkpoint_ahead_of_log",
         path,
         message=f"the checkpoint names records of {listed(names, last)} that the log does not "
-        f"hold. The log ends at offset {end}. The broker may not have acknowledged these records",
+        f"hold. The log ends at offset {end}",
         producers=tuple(names),
     )
 

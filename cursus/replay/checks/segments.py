@@ -163,24 +163,11 @@ def _with_right_name(
     """Explain in a finding that the file of ``scan`` should have the name of ``other``."""
     name = _name(other)
     text = f"the names of some files were swapped, and this one should be {name}"
-    rename = (
-        "give every file with a wrong name a temporary name, so that no file overwrites another. "
-        f"Then give each file its correct name, which is {name} for this file"
-    )
     if other.first_offset == scan.segment.base:
         text = f"the names of this file and {name} were swapped"
-        one, two = sorted([_name(scan), name])
-        rename = (
-            f"rename {one} to a temporary name, then {two} to {one}, and then the file with the "
-            f"temporary name to {two}. In any other order, one file overwrites the other"
-        )
     return replace(
         item,
         message=f"{text}: {item.message}{'. No record is missing' if whole else ''}",
-        action=f"Make a writable copy of the log directory. In the copy, {rename}. Do the same "
-        "with the .index files. Check the copy with `inspect-db verdict`, then start the broker on "
-        "it."
-        f"{' Nothing is lost.' if whole else ''}",
         detail={**item.detail, "names_exchanged_with": other.segment.path},
     )
 

@@ -86,7 +86,7 @@ class TopicsReplay:
     def advised(self, item: Finding) -> Finding:
         """Return a finding with the advice for an orphan, if it is about a file of one.
 
-        The usual advice is for declared topics, and can end with deleting all data.
+        The usual advice is for declared topics.
         """
         name, inside, _ = item.path.partition("/")
         if not inside or item.severity == "info" or item.effect == "unknown":
@@ -441,9 +441,8 @@ def _judge_unexpected_marker(evidence: Evidence, topic: TopicStorage) -> Iterabl
         )
         yield replace(
             ahead,
-            action="A broker starts, but with the topic settings of the older manifest. Look for "
-            "the newer manifest. If it is lost, check the retention and access settings of all "
-            "topics before you start the broker.",
+            action="A broker starts, but with the topic settings of the older manifest. Check the "
+            "retention and access settings of all topics before you start the broker.",
         )
 
 

@@ -1,0 +1,393 @@
+"""The incident, the impact and the way out, against directories whose content the test wrote."""
+
+import gzip
+import json
+import lzma
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from support.browse_help import Site
+from support.warm_commands import warm_commands
+
+import inspect_db
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.machine import this_machine
+from cursus.formats.record import Record
+from cursus.formats.transaction_journal import Message, StagedOffset, StagedRecord
+from inspect_db import fixtures, sources, verdict
+from inspect_db.cli.program import run
+from inspect_db.judging import judge
+
+FIRST, SECOND, ACTIVE = (f"rides/{layout.segment_log(0, base)}" for base in (0, 10, 20))
+PAYMENTS, CARTS = (f"{topic}/{layout.segment_log(0, 0)}" for topic in ("payments", "carts"))
+
+
+def bill(storage, ride):
+    """One transaction: a payment, its marker, and the offset after the ride."""
+    epoch, now = storage.next_transaction_epoch("bill"), this_machine().moment()
+    message = Message(producer_id="txn-bill", epoch=epoch, sequence=1, payload=f"pay-{ride}")
+    state = {"id": "bill", "producer": "txn-bill", "epoch": epoch}
+    state |= {"created_at": now, "updated_at": now}
+    state["messages"] = [StagedRecord("payments", 0, message)]
+    state["offsets"] = [StagedOffset("rides", "billing", "m", 1, 0, ride + 1, 1)]
+    for number, name in enumerate(("open", "committing"), 1):
+        storage.journal_append(state | {"state": name, "revision": 3 * epoch + number})
+    storage.finish_transaction("bill")
+
+
+def work(storage, start, stop):
+    for ride in range(start, stop):
+        if ride in {10, 20}:
+            storage.partition("rides", 0).roll()
+        storage.publish("rides", 0, [Record(payload=b"ride-%d" % ride)])
+    for ride in range(start // 2, stop // 2):
+        bill(storage, ride)
+    storage.commit_offsets("notify", "rides", {0: stop // 2 - 2})
+
+
+@pytest.fixture(scope="module")
+def history(tmp_path_factory):
+    """``old`` has 20 rides and ``new`` 30. Half are paid, and notify is two rides behind that."""
+    root = tmp_path_factory.mktemp("history")
+    with BlockingRuntime.start(str(root / "new")) as runtime:
+        storage = runtime.storage
+        for topic in ("rides", "payments"):
+            storage.create_topic(topic, {"partitions": 1})
+        storage.create_topic("carts", {"partitions": 1, "event_sourcing": True})
+        for group in ("billing", "notify"):
+            storage.register_group(group, "rides", 1)
+        for number in range(10):
+            key, version = (b"a", b"b")[number % 2], number // 2 + 1
+            event = Record(key=key, payload=b"e", event_type=b"E", aggregate_version=version)
+            storage.append_event("carts", 0, event)
+        work(storage, 0, 20)
+    copy(root / "new", root / "old")
+    with BlockingRuntime.start(str(root / "new")) as runtime:
+        work(runtime.storage, 20, 30)
+    return root
+
+
+@pytest.fixture
+def logs(history, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return copy(history / "new", tmp_path / "it's here")
+
+
+def copy(source, target):
+    subprocess.run(["cp", "-aT", source, target], check=True)  # keeps the holes of indexes
+    return target
+
+
+def swap(logs, history, part):
+    shutil.rmtree(logs / part)
+    copy(history / "old" / part, logs / part)
+
+
+def zero(path, first, last):
+    """Overwrite the records from ``first`` to ``last`` of a segment, by their place in it."""
+    data, starts = bytearray(path.read_bytes()), [0]
+    while starts[-1] < len(data):
+        starts.append(starts[-1] + 4 + int.from_bytes(data[starts[-1] : starts[-1] + 4]))
+    # The length field stays, so that the record before it is not doubtful.
+    data[starts[first] + 4 : starts[last + 1]] = bytes(starts[last + 1] - starts[first] - 4)
+    path.write_bytes(data)
+
+
+def assessed(logs, *copies):
+    with sources.opened(str(logs)) as source:
+        found = verdict.assessed(source, fill_from=list(map(str, copies)))
+    return verdict.verdict_json(found)
+
+
+def kinds(document):
+    return [item["kind"] for item in document["incidents"]]
+
+
+def figures(document):
+    return {
+        (row["aggregate"] or row["group"] or row["topic"], row["measure"]): (
+            row["precision"],
+            row["records"],
+        )
+        for row in document["impact"]
+    }
+
+
+def follow(document):
+    """Run the commands that need no broker."""
+    path = f"{warm_commands()}:{os.environ['PATH']}"
+    for step in document["way_out"]:
+        if step["command"] and not step["command"].startswith("systemctl"):
+            subprocess.run(
+                ["sh", "-c", step["command"]], check=True, env=os.environ | {"PATH": path}
+            )
+
+
+def files(root):
+    found = (path for path in Path(root).rglob("*") if path.is_file() and path.suffix != ".index")
+    return {path.relative_to(root): path.read_bytes() for path in found}
+
+
+def test_nothing_has_happened_to_a_healthy_directory(logs, capsys):
+    document = assessed(logs)
+    assert (document["incidents"], document["impact"], document["way_out"]) == ([], [], [])
+    assert run(["verdict", str(logs)]) == 0
+    assert len(capsys.readouterr().out.splitlines()) == 4
+    assert run(["verdict", str(logs), "--fill-from", "nowhere"]) == 1
+
+
+def test_a_crash_needs_only_a_start(logs):
+    data = (logs / ACTIVE).read_bytes()
+    (logs / ACTIVE).write_bytes(data + data[:20])
+    document = assessed(logs)
+    assert (kinds(document), document["impact"]) == (["crash"], [])
+    assert [step["command"] for step in document["way_out"]] == ["systemctl start cursus"]
+
+
+def test_a_log_that_was_cut_below_its_checkpoint_is_no_crash(logs):
+    data = (logs / ACTIVE).read_bytes()
+    (logs / ACTIVE).write_bytes(data[: len(data) * 3 // 4])
+    document = assessed(logs)
+    assert kinds(document) == ["missing"]
+    assert figures(document)["rides", "destroyed"] == ("at_least", 3)
+    assert figures(document)["notify", "never_read"] == ("at_least", 3)
+
+
+# -- renames -----------------------------------------------------------------------------
+
+
+def rotate(logs, ending, pack=bytes):
+    data = (logs / ACTIVE).read_bytes()
+    (logs / (ACTIVE + ending)).write_bytes(pack(data))
+    (logs / ACTIVE).write_bytes(b"")
+
+
+def exchange(logs):
+    for one, other in ((FIRST, "x"), (SECOND, FIRST), ("x", SECOND)):
+        (logs / one).rename(logs / other)
+
+
+RENAMES = {
+    "folder": (lambda logs: (logs / "rides").rename(logs / "rides.old"), 30),
+    "odd folder": (lambda logs: (logs / "rides").rename(logs / "-rides $(id)\n"), 30),
+    "offsets": (lambda logs: (logs / layout.INTERNAL_TOPIC).rename(logs / "offsets"), None),
+    "first log": (lambda logs: (logs / FIRST).rename(logs / f"{FIRST}.1"), 10),
+    "any name": (lambda logs: (logs / SECOND).rename(logs / "rides/what"), 10),
+    "rotated": (lambda logs: rotate(logs, ".1"), 10),
+    "gzip": (lambda logs: rotate(logs, ".1.gz", gzip.compress), 10),
+    "xz": (lambda logs: rotate(logs, ".xz", lzma.compress), 10),
+    "exchanged": (exchange, 20),
+    "manifest": (lambda logs: (logs / layout.MANIFEST).rename(f"{logs / layout.MANIFEST}~"), None),
+    "journal": (lambda logs: (logs / layout.JOURNAL).rename(f"{logs / layout.JOURNAL}.1"), None),
+}
+
+
+@pytest.mark.parametrize("name", RENAMES)
+def test_undoing_a_rename_gives_the_same_files(name, logs, history):
+    accident, records = RENAMES[name]
+    accident(logs)
+    before = files(logs)
+    document = assessed(logs)
+    assert files(logs) == before
+    assert kinds(document) == ["renamed"]
+    assert figures(document) == ({("rides", "recoverable"): ("exact", records)} if records else {})
+    follow(document)
+    assert files(logs) == files(history / "new")
+
+
+def retire(logs):
+    (logs / SECOND).rename(logs / f"{SECOND}.deleted.1")
+
+
+def rivals(logs):
+    (logs / SECOND).rename(logs / f"{SECOND}.1")
+    shutil.copy(logs / f"{SECOND}.1", logs / f"{SECOND}.2")
+
+
+def impostor(logs):
+    (logs / SECOND).unlink()
+    shutil.copy(logs / PAYMENTS, logs / f"{SECOND}.1")
+
+
+def broken_archive(logs):
+    rotate(logs, ".gz", lambda data: gzip.compress(data)[:-12])
+
+
+def other_topic(logs):
+    shutil.rmtree(logs / "rides")
+    copy(logs / "payments", logs / "rides.old")
+
+
+def spare_of_an_expired_segment(logs):
+    (logs / FIRST).rename(logs / f"{FIRST}.bak")
+    (logs / FIRST).with_suffix(".index").unlink()
+    (logs / SECOND).write_bytes(b"")
+
+
+def flipped_offset(logs):
+    data = bytearray((logs / ACTIVE).read_bytes())
+    data[data.index((20).to_bytes(8)) + 7] ^= 0x40
+    (logs / ACTIVE).write_bytes(data)
+
+
+@pytest.mark.parametrize(
+    "accident",
+    [
+        flipped_offset,
+        retire,
+        rivals,
+        impostor,
+        broken_archive,
+        other_topic,
+        spare_of_an_expired_segment,
+    ],
+)
+def test_no_rename_is_named_without_proof(accident, logs):
+    accident(logs)
+    assert "renamed" not in kinds(assessed(logs))
+
+
+def test_a_renamed_log_is_recognised_after_its_first_records_are_lost(logs):
+    zero(logs / SECOND, 0, 1)
+    (logs / SECOND).rename(logs / f"{SECOND}.1")
+    document = assessed(logs)
+    assert kinds(document) == ["renamed", "damaged_bytes"]
+    assert figures(document)["rides", "destroyed"] == ("exact", 2)
+
+
+def test_a_rename_is_not_undone_if_the_broker_would_still_refuse(logs):
+    zero(logs / SECOND, 2, 3)
+    (logs / "rides").rename(logs / "rides.old")
+    document = assessed(logs)
+    assert kinds(document) == ["renamed", "damaged_bytes"]
+    assert not any("rides.old" in (step["command"] or "") for step in document["way_out"])
+    assert figures(document)["rides", "destroyed"] == ("exact", 2)
+
+
+# -- losses ------------------------------------------------------------------------------
+
+
+def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
+    zero(logs / SECOND, 2, 6)  # offsets 12 to 16; notify is at 13, and billing at 15
+    document = assessed(logs)
+    assert kinds(document) == ["damaged_bytes"]
+    assert figures(document) == {
+        ("rides", "destroyed"): ("exact", 5),
+        ("notify", "never_read"): ("exact", 4),
+        ("billing", "never_read"): ("exact", 2),
+    }
+    assert "--fill-from" in document["way_out"][0]["text"]
+    assert [step["owner"] for step in document["way_out"]][-2:] == [False, True]
+
+
+def test_a_backup_fills_what_it_has(logs, history):
+    zero(logs / SECOND, 2, 6)
+    zero(logs / ACTIVE, 1, 2)
+    document = assessed(logs, history / "old")
+    assert figures(document)["rides", "recoverable"] == ("exact", 5)
+    assert figures(document)["rides", "destroyed"] == ("exact", 2)
+    assert any(f"--fill-from {history}/old" in (it["command"] or "") for it in document["way_out"])
+
+
+def test_markers_are_not_records(logs):
+    zero(logs / PAYMENTS, 4, 9)
+    assert figures(assessed(logs)) == {("payments", "destroyed"): ("exact", 3)}
+    (logs / layout.JOURNAL).unlink()
+    assert figures(assessed(logs))["payments", "destroyed"] == ("at_most", 6)
+
+
+def test_aggregates_are_named_with_the_events_that_cannot_follow(logs):
+    zero(logs / CARTS, 4, 6)  # a3, b3 and a4; then b4, a5 and b5 are intact
+    assert figures(assessed(logs)) == {
+        ("carts", "destroyed"): ("exact", 3),
+        ("carts", "left_out"): ("exact", 3),
+        ("a", "missing_versions"): ("exact", 2),
+        ("b", "missing_versions"): ("exact", 1),
+    }
+
+
+def test_a_broker_that_starts_keeps_its_directory_unless_a_backup_helps(logs, history):
+    (logs / SECOND).unlink()
+    document = assessed(logs)
+    assert (kinds(document), figures(document)["rides", "destroyed"]) == (
+        ["missing"],
+        ("exact", 10),
+    )
+    assert [step["command"] for step in document["way_out"]] == [None, "systemctl start cursus"]
+    filled = assessed(logs, history / "old")
+    assert figures(filled) == {("rides", "recoverable"): ("exact", 10)}
+    assert any("cursus restore" in step["command"] for step in filled["way_out"])
+
+
+def test_older_offsets_concern_every_group(logs, history):
+    swap(logs, history, layout.INTERNAL_TOPIC)
+    document = assessed(logs)
+    assert kinds(document) == ["different_times"]
+    assert figures(document)["notify", "read_again"] == ("at_most", 30 - 8)
+    assert figures(document)["billing", "read_again"] == ("at_most", 30 - 15)
+    owner = document["way_out"][-1]
+    assert owner["owner"]
+    assert "--partition 0 --to 15 --execute -- billing" in owner["command"]
+    assert "5 more records" in owner["without"]
+
+
+def test_an_older_topic_lacks_what_the_journal_has(logs, history):
+    swap(logs, history, "payments")
+    document = assessed(logs)
+    assert kinds(document) == ["different_times"]
+    assert figures(document)["payments", "possibly_missing"] == ("at_least", 5)
+
+
+def test_an_orphan_is_saved_and_moved_away(logs, tmp_path):
+    manifest = json.loads((logs / layout.MANIFEST).read_text())
+    manifest["topics"] = [item for item in manifest["topics"] if item["name"] != "carts"]
+    (logs / layout.MANIFEST).write_text(json.dumps(manifest))
+    document = assessed(logs)
+    assert kinds(document) == ["orphan"]
+    assert figures(document) == {("carts", "possibly_missing"): ("at_most", 10)}
+    follow(document)
+    assert judge(str(logs)).verdict == "starts_clean"
+    assert len(next(tmp_path.glob("*/carts-0.jsonl")).read_bytes().splitlines()) == 10
+
+
+def test_the_empty_log_of_an_undeclared_partition_is_removed(logs, history):
+    (logs / "rides" / layout.segment_log(1, 0)).touch()
+    document = assessed(logs)
+    assert (kinds(document), document["impact"]) == (["crash"], [])
+    follow(document)
+    assert files(logs) == files(history / "new")
+
+
+# -- where the answers are shown -----------------------------------------------------------
+
+
+def test_the_database_and_the_overview_have_the_same_answers(logs, tmp_path):
+    (logs / SECOND).unlink()
+    inspect_db.build(logs, tmp_path / "a.db")
+    direct, stored = assessed(logs), assessed(tmp_path / "a.db")
+    for member in ("incidents", "impact", "way_out"):
+        assert stored[member] == direct[member] != []
+    page = Site({"a": tmp_path / "a.db"}).page("/-/cursus/a")
+    order = ["Something is missing", "records destroyed", "systemctl start", "lets a broker start"]
+    assert sorted(order, key=page.index) == order
+
+
+def test_an_archive_gets_figures_but_no_commands(logs, tmp_path):
+    (logs / "rides").rename(logs / "rides.old")
+    subprocess.run(["tar", "-cSzf", "a.tgz", logs.name], check=True)
+    document = assessed(tmp_path / "a.tgz")
+    assert figures(document) == {("rides", "recoverable"): ("exact", 30)}
+    assert [step["command"] for step in document["way_out"]] == [None]
+
+
+@pytest.mark.parametrize("name", ["folder", "rotated"])
+def test_a_reduced_case_keeps_the_incident(name, logs, tmp_path):
+    RENAMES[name][0](logs)
+    assert run(["fixture", "new", str(logs), "case", "--into", "cases", "--reduce"]) == 0
+    (tmp_path / "again").mkdir()
+    case = fixtures.load(tmp_path / "cases" / "case")
+    assert kinds(assessed(fixtures.materialise(case, tmp_path / "again"))) == ["renamed"]

@@ -88,6 +88,15 @@ def decode(line: bytes) -> RecordLine:
         raise ValueError(str(error)) from None
 
 
+def as_written(block: bytes) -> list[RecordLine] | None:
+    """Decode many lines at once, if they have exactly the bytes that :func:`encode` gives them."""
+    try:
+        lines = _DECODER.decode_lines(block)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+    return lines if _ENCODER.encode_lines(lines) == block else None
+
+
 def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
     """Decode each line of a binary file, as editors and Windows save it. Empty lines give ``None``.
 

@@ -10,27 +10,28 @@ Source: docs/spec/wire-v2.md, section 8.2.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice, starmap
+from operator import attrgetter, itemgetter
 from typing import Final
 
 from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record, answers
+from cursus.client.batches import Extras, Numbering, Outgoing, encode
 from cursus.client.client import Shared
 from cursus.client.errors import unsendable
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.restore.source import Content, Progress, RestoreError, SavedLog
+from cursus.restore.source import Content, Progress, RestoreError, Row, SavedLog
 from cursus.wire import reasons
-from cursus.wire.batch import Batch, BatchHead, encode_batch
+from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
-from cursus.wire.record import WireRecord
 
-_PRODUCER: Final = b"restore"
-_BATCH_BYTES: Final = 1 << 20
-#: Approximate size of a record without its texts.
-_OTHER_FIELDS: Final = 100
+_PRODUCER: Final = "restore"
+_ROW: Final = attrgetter(*Content._fields)
+_RARE: Final = itemgetter(2, 3, 4, 5)
+_NOTHING_RARE: Final = ("", 0, 0, b"")
 
 
 @dataclass
@@ -56,7 +57,7 @@ async def compare(
     if not end:
         return Held()
     compacted = "compact" in topic.policy.cleanup_policy
-    saved, at, compared = log.contents(), 0, 0
+    saved, at, compared = chain.from_iterable(log.contents()), 0, 0
     last: Record | None = None
     reader = Consumer(
         client, log.topic, partitions=[log.partition], until="end", committed_only=False
@@ -66,16 +67,15 @@ async def compare(
             # Retention removes whole segments, so it never leaves a gap inside a page.
             if not compacted and page[-1].offset - page[0].offset >= len(page):
                 raise _other(log, f"offsets after {page[0].offset} have no record")
-            for last in page:
-                wanted = next(islice(saved, last.offset - at, None), None)
-                if last.transactional_id or _content(last) != wanted:
-                    raise _other(log, f"the record at offset {last.offset} is not the saved one")
-                at = last.offset + 1
+            last = page[-1]
+            if (offset := _first_difference(page, saved, at)) is not None:
+                raise _other(log, f"the record at offset {offset} is not the saved one")
+            at = last.offset + 1
             compared += len(page)
             progress("comparing", len(page))
     if last is None or at < end:
         raise _other(log, f"the record at offset {end - 1} cannot be compared")
-    ours = last.producer_id == _PRODUCER and last.epoch + last.sequence == at
+    ours = last.producer_id == _PRODUCER.encode() and last.epoch + last.sequence == at
     return Held(at, compared, last.epoch if ours else at)
 
 
@@ -90,22 +90,27 @@ def _other(log: SavedLog, sign: str) -> RestoreError:
     return RestoreError(f"{log} holds other records: {sign}")
 
 
-def _content(record: Record) -> Content:
-    return Content(
-        record.value,
-        record.key,
-        record.event_type.encode("utf-8", "surrogateescape"),
-        record.schema_version,
-        record.aggregate_version,
-        record.metadata,
-    )
+def _first_difference(page: Sequence[Record], saved: Iterator[Row], at: int) -> int | None:
+    """Compare a page with the saved records, of which the next one has the offset ``at``."""
+    first = page[0].offset
+    if page[-1].offset - first + 1 == len(page):
+        wanted = list(islice(saved, first - at, first - at + len(page)))
+        if list(map(_ROW, page)) == wanted and not any(map(attrgetter("transactional_id"), page)):
+            return None
+        saved, at = iter(wanted), first
+    for record in page:
+        row = next(islice(saved, record.offset - at, None), None)
+        if record.transactional_id or _ROW(record) != row:
+            return record.offset
+        at = record.offset + 1
+    return None
 
 
 async def send(client: Client, log: SavedLog, held: Held, progress: Progress) -> None:
     """Send the records that the broker lacks, and advance ``held``."""
     shared = Shared(client)
     try:
-        for batch in _batches(islice(log.contents(), held.end, None)):
+        for batch in _after(log.contents(), held.end):
             try:
                 last = await _publish(client, shared, log, held, batch)
             except CursusError as error:
@@ -121,46 +126,30 @@ async def send(client: Client, log: SavedLog, held: Held, progress: Progress) ->
         await shared.close()
 
 
-def _batches(contents: Iterator[Content]) -> Iterator[list[Content]]:
-    batch: list[Content] = []
-    total = 0
-    for item in contents:
-        size = len(item.value) + len(item.key) + len(item.event_type) + len(item.metadata)
-        if batch and total + size > _BATCH_BYTES:
-            yield batch
-            batch, total = [], 0
-        batch.append(item)
-        total += size + _OTHER_FIELDS
-    if batch:
-        yield batch
+def _after(contents: Iterator[list[Row]], skipped: int) -> Iterator[list[Row]]:
+    for batch in contents:
+        if len(batch) > skipped:
+            yield batch[skipped:]
+        skipped = max(skipped - len(batch), 0)
 
 
 async def _publish(
-    client: Client, shared: Shared, log: SavedLog, held: Held, batch: list[Content]
+    client: Client, shared: Shared, log: SavedLog, held: Held, batch: list[Row]
 ) -> int:
     """Return the offset of the last record. The sequence numbers make every repetition safe."""
-    first = held.end - held.epoch + 1
-    head = BatchHead(log.topic.encode(), log.partition, "all", True, first, first + len(batch) - 1)
-    records = [
-        WireRecord(
-            payload=item.value,
-            producer_id=_PRODUCER,
-            sequence=sequence,
-            epoch=held.epoch,
-            key=item.key,
-            event_type=item.event_type,
-            schema_version=item.schema_version,
-            aggregate_version=item.aggregate_version,
-            metadata=item.metadata,
-        )
-        for sequence, item in enumerate(batch, first)
-    ]
+    head = BatchHead(log.topic.encode(), log.partition, "all", True, 0, 0)
+    numbering = Numbering(_PRODUCER, held.epoch, held.end - held.epoch + 1)
+    records = Outgoing()
+    records.values, records.keys = list(map(itemgetter(0), batch)), list(map(itemgetter(1), batch))
+    rare = list(map(_RARE, batch))
+    if rare.count(_NOTHING_RARE) < len(rare):
+        records.extras = dict(enumerate(starmap(Extras, rare)))
     loop = asyncio.get_running_loop()
     deadline, doubt = loop.time() + client.timeout, None
     while True:
         try:
             link = await shared.link(deadline)
-            answer = await link.ask(Command.PUBLISH, encode_batch(Batch(head, records)), deadline)
+            answer = await link.ask(Command.PUBLISH, encode(records, head, numbering), deadline)
             client.backoff.served()
             return answers.last_offset(answer)
         except WireError as error:

@@ -1,18 +1,23 @@
 """The files of a salvage. :mod:`cursus.formats.salvage_report` describes them.
 
-Files are read line by line, so memory grows only with the number of aggregates in a topic.
+Files are read in blocks, so memory grows only with the number of aggregates in a topic. A block
+that a salvage wrote is decoded at once. Reading line by line defines the result, and takes over at
+the first block that somebody has edited.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import compress, islice
+from operator import attrgetter
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 from cursus import layout
 from cursus.formats import record_lines, salvage_report
@@ -23,8 +28,9 @@ from cursus.formats.terminal import counted
 
 #: Called with the name of a stage, and the number of records that it has just finished.
 Progress = Callable[[str, int], None]
-#: Lines between two reports of progress. At the same points, Ctrl-C takes effect.
-_STEP: Final = 5000
+#: A block has about this size, or one longer line. It becomes one batch. Progress is reported
+#: between blocks, and Ctrl-C takes effect there.
+_BLOCK_BYTES: Final = 1 << 19
 #: JSON needs at most six bytes for a byte of a record.
 _LONGEST_LINE: Final = 7 * MAX_RECORD_BYTES
 _SNAPSHOTS: Final = "snapshots"
@@ -50,6 +56,18 @@ class Content(NamedTuple):
     schema_version: int
     aggregate_version: int
     metadata: bytes
+
+
+#: A :class:`Content` as a plain tuple, with the event type as the text that a consumer gets.
+Row = tuple[bytes, bytes, str, int, int, bytes]
+
+
+class Block(NamedTuple):
+    """Consecutive records, their old offsets, and their lines as a salvage writes them."""
+
+    rows: list[Row]
+    offsets: list[int | None]
+    text: bytes
 
 
 class LinesFile:
@@ -84,11 +102,94 @@ class LinesFile:
             digest.update(record_lines.encode(item[0]))
             count += 1
             yield item
+        self._compare(count, digest.hexdigest())
+
+    def blocks(self) -> Iterator[Block]:
+        """The same records as ``iter(self)``, in blocks."""
+        count = 0
+        try:
+            if self.path.is_file():
+                with self.path.open("rb") as file:
+                    while (text := _next_lines(file)) and (block := self._as_written(text)):
+                        count += len(block.rows)
+                        yield block
+                if not text:
+                    return
+        except OSError as error:
+            raise RestoreError(f"{self.path}: {error.strerror}") from error
+        yield from _in_blocks(islice(self, count, None))
+
+    def checked_blocks(self) -> Iterator[Block]:
+        """Like :meth:`blocks`, and compare the file with the report."""
+        digest, count = hashlib.sha256(), 0
+        for block in self.blocks():
+            digest.update(block.text)
+            count += len(block.rows)
+            yield block
+        self._compare(count, digest.hexdigest())
+
+    def _as_written(self, text: bytes) -> Block | None:
+        """Return ``None`` unless all lines are valid. Reading them one by one names the error."""
+        lines = record_lines.as_written(text)
+        if not lines or set(map(attrgetter("topic", "partition"), lines)) != {self._key}:
+            return None
+        values, keys, types, schemas, versions, metadata = (
+            list(map(attrgetter(name), lines)) for name in Content._fields
+        )
+        try:
+            values, keys, metadata = _raw(values), _raw(keys), _raw(metadata)
+            longest = [max(map(len, keys)), max(map(len, metadata))]
+            if any(types):
+                longest.append(max(map(len, types := _raw(types))))
+                types = [item.decode("utf-8", "surrogateescape") for item in types]
+            _require_sizes(max(longest), max(map(len, values)))
+            for pick in (min, max):
+                _require_versions(pick(schemas), pick(versions))
+        except ValueError:
+            return None
+        rows = list(zip(values, keys, types, schemas, versions, metadata, strict=True))
+        return Block(rows, list(map(attrgetter("offset"), lines)), text)
+
+    def _compare(self, count: int, sha256: str) -> None:
         if self.count is not None and count != self.count:
             state = f"has {counted(count, 'line')}" if self.path.exists() else "is missing"
             self.change = f"{self.path} {state}, but the salvage wrote {self.count:,}"
-        elif self._sha256 not in {None, digest.hexdigest()}:
+        elif self._sha256 not in {None, sha256}:
             self.change = f"{self.path} has changed since the salvage wrote it"
+
+
+def _next_lines(file: BinaryIO) -> bytes:
+    text = file.read(_BLOCK_BYTES)
+    if end := text.rfind(b"\n") + 1:
+        file.seek(end - len(text), os.SEEK_CUR)
+        return text[:end]
+    return text + file.readline(_LONGEST_LINE)
+
+
+def _raw(column: list[Any]) -> list[Any]:
+    if not any(column):
+        return [b""] * len(column)
+    try:
+        return list(map(str.encode, column))
+    except TypeError:  # some values are in Base64
+        return list(map(raw, column))
+
+
+def _in_blocks(items: Iterable[tuple[RecordLine, Content]]) -> Iterator[Block]:
+    rows: list[Row] = []
+    offsets: list[int | None] = []
+    text = bytearray()
+    for line, (value, key, event_type, schema, version, metadata) in items:
+        written = record_lines.encode(line)
+        if rows and len(text) + len(written) > _BLOCK_BYTES:
+            yield Block(rows, offsets, bytes(text))
+            rows, offsets, text = [], [], bytearray()
+        kind = event_type.decode("utf-8", "surrogateescape")
+        rows.append((value, key, kind, schema, version, metadata))
+        offsets.append(line.offset)
+        text += written
+    if rows:
+        yield Block(rows, offsets, bytes(text))
 
 
 def _lines(path: Path) -> Iterator[tuple[int, RecordLine]]:
@@ -115,12 +216,19 @@ def _content(line: RecordLine) -> Content:
         line.aggregate_version,
         raw(line.metadata),
     )
-    longest = max(len(found.key), len(found.event_type), len(found.metadata))
-    if longest > MAX_TEXT or len(found.value) > MAX_RECORD_BYTES:
-        raise ValueError("a field is too long for a record")
-    if not (0 <= found.schema_version < 1 << 32 and 0 <= found.aggregate_version < 1 << 64):
-        raise ValueError("a version is out of range")
+    _require_sizes(max(map(len, (found.key, found.event_type, found.metadata))), len(found.value))
+    _require_versions(found.schema_version, found.aggregate_version)
     return found
+
+
+def _require_sizes(text: int, value: int) -> None:
+    if text > MAX_TEXT or value > MAX_RECORD_BYTES:
+        raise ValueError("a field is too long for a record")
+
+
+def _require_versions(schema: int, aggregate: int) -> None:
+    if not (0 <= schema < 1 << 32 and 0 <= aggregate < 1 << 64):
+        raise ValueError("a version is out of range")
 
 
 @dataclass
@@ -143,29 +251,36 @@ class SavedLog:
     def __str__(self) -> str:
         return f"{self.topic} partition {self.partition}"
 
-    def contents(self) -> Iterator[Content]:
-        """The records to send."""
-        return (content for _, content in self._sendable(self.file, {}, {}))
+    def contents(self) -> Iterator[list[Row]]:
+        """The records to send, in batches."""
+        return (block.rows for block in self._sendable(self.file.blocks(), {}, {}))
 
     def _sendable(
         self,
-        lines: Iterable[tuple[RecordLine, Content]],
+        blocks: Iterable[Block],
         versions: dict[bytes, int],
         held_back: dict[bytes, tuple[int, int]],
-    ) -> Iterator[tuple[RecordLine, Content]]:
+    ) -> Iterator[Block]:
         """Omit the events after a missing version.
 
         With a single gap in its log, a broker refuses commands on all aggregates of a partition.
         """
-        for item in lines:
-            key, version = item[1].key, item[1].aggregate_version
-            if self.events and key and version:
+
+        def follows(row: Row) -> bool:
+            _, key, _, _, version, _ = row
+            if key and version:
                 due = versions.get(key, 0) + 1
                 if version > due:
                     held_back[key] = held_back.get(key, (0, 0))[0] + 1, due
-                    continue
+                    return False
                 versions[key] = max(version, due - 1)
-            yield item
+            return True
+
+        for block in blocks:
+            if self.events and not all(kept := list(map(follows, block.rows))):
+                rows, offsets = compress(block.rows, kept), compress(block.offsets, kept)
+                block = block._replace(rows=list(rows), offsets=list(offsets))
+            yield block
 
     async def scan(self, committed: Iterable[int], progress: Progress) -> dict[bytes, int]:
         """Check and count the records, and find the new place of each ``committed`` offset.
@@ -174,15 +289,16 @@ class SavedLog:
         """
         versions: dict[bytes, int] = {}
         waiting, count = sorted(set(committed), reverse=True), 0
-        for line, _ in self._sendable(self.file.checked(), versions, self.held_back):
-            # Nobody knows whether a group has read a record without an offset, so it is unread.
-            while waiting and (line.offset is None or line.offset >= waiting[-1]):
-                self.positions[waiting.pop()] = count
-            count += 1
-            if count % _STEP == 0:
-                progress("checking", _STEP)
-                await asyncio.sleep(0)
-        progress("checking", count % _STEP)
+        for block in self._sendable(self.file.checked_blocks(), versions, self.held_back):
+            known = filter(None, block.offsets)
+            if waiting and (None in block.offsets or max(known, default=0) >= waiting[-1]):
+                for new, old in enumerate(block.offsets, count):
+                    # Nobody knows whether a group has read a record without an offset.
+                    while waiting and (old is None or old >= waiting[-1]):
+                        self.positions[waiting.pop()] = new
+            count += len(block.rows)
+            progress("checking", len(block.rows))
+            await asyncio.sleep(0)
         self.records = count
         self.positions.update(dict.fromkeys(waiting, count))
         if self.saved is not None and not self.saved.complete:

@@ -246,7 +246,7 @@ def test_a_late_batch_of_a_killed_restore_is_not_stored_twice(broker, client, sa
         async with Client(f"127.0.0.1:{broker.port}") as connection:
             first, second = [await restore.plan(connection, restore.Salvage(saved)) for _ in "12"]
             await restore.execute(connection, first)
-            monkeypatch.setattr(records, "_BATCH_BYTES", 250)
+            monkeypatch.setattr("cursus.restore.source._BLOCK_BYTES", 150)
             await restore.execute(connection, second)
 
     asyncio.run(overlap())

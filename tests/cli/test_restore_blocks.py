@@ -1,0 +1,70 @@
+"""Reading a salvage in blocks gives the same as reading it line by line."""
+
+import json
+import random
+from base64 import b64encode
+from itertools import chain
+
+import pytest
+
+from cursus.restore import source
+from cursus.restore.source import LinesFile, RestoreError
+
+
+def written(seed):
+    """The lines of a salvage, written without the project's encoder, and their records."""
+    rng, lines, rows = random.Random(seed), [], []
+    texts = [b"", b"plain", 'é"\\\n'.encode(), b"x" * 700, b"\xff\x00"][: rng.randint(2, 5)]
+
+    def shown(value):
+        return {"base64": b64encode(value).decode()} if b"\xff" in value else value.decode()
+
+    for offset in range(200):
+        value, key, kind, metadata = (rng.choice(texts) for _ in range(4))
+        version = rng.choice([0, offset, 2**64 - 1])
+        if seed % 2:
+            kind, metadata, version = b"", b"", 0
+        line = {"value": shown(value), "topic": "t", "partition": 0, "offset": offset}
+        optional = {"key": shown(key), "event_type": shown(kind), "aggregate_version": version}
+        line |= {name: it for name, it in (optional | {"metadata": shown(metadata)}).items() if it}
+        lines.append(json.dumps(line, ensure_ascii=False, separators=(",", ":")).encode() + b"\n")
+        rows.append((value, key, kind.decode("utf-8", "surrogateescape"), 0, version, metadata))
+    return lines, rows
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch):
+    monkeypatch.setattr(source, "_BLOCK_BYTES", 600)
+
+
+@pytest.mark.parametrize("edited_from", [0, 77, 200])
+@pytest.mark.parametrize("seed", range(8))
+def test_blocks_have_the_records_of_the_lines(seed, edited_from, tmp_path, monkeypatch):
+    lines, rows = written(seed)
+    path = tmp_path / "t-0.jsonl"
+    edited = [line[:-1] + b"\r\n" for line in lines[edited_from:]]
+    path.write_bytes(b"".join(lines[:edited_from] + edited))
+    if not edited:
+        monkeypatch.delattr(source, "_in_blocks")  # such a file never needs the slow way
+    blocks = list(LinesFile(path, ("t", 0), None, None).blocks())
+    assert list(chain.from_iterable(block.rows for block in blocks)) == rows
+    assert list(chain.from_iterable(block.offsets for block in blocks)) == list(range(200))
+    assert b"".join(block.text for block in blocks) == b"".join(lines)
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        ('"","topic":"u","partition":0', "must name t"),
+        ('"","topic":"t","partition":0,"schema_version":-1', "out of range"),
+        (f'"","topic":"t","partition":0,"event_type":"{"é" * 40_000}"', "too long"),
+        ('{"base64":"?"},"topic":"t","partition":0', "base64"),
+    ],
+    ids=["topic", "version", "length", "base64"],
+)
+def test_a_wrong_line_in_a_block_is_named(line, reason, tmp_path):
+    lines, _ = written(1)
+    lines[150] = f'{{"value":{line}}}\n'.encode()
+    (tmp_path / "t-0.jsonl").write_bytes(b"".join(lines))
+    with pytest.raises(RestoreError, match=f"line 151: .*{reason}"):
+        list(LinesFile(tmp_path / "t-0.jsonl", ("t", 0), None, None).blocks())

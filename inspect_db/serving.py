@@ -85,14 +85,9 @@ def instance(database: str, evidence: str | None, base_url: str = "/") -> Any:
     name of the variable.
     """
     require_datasette()
-    # Import the application before the handler. Otherwise, Datasette does not register the handler.
     application = importlib.import_module("datasette.app")
-    handler = importlib.import_module("datasette.handle_exception")
     from inspect_db.datasette.databases import PLUGIN
 
-    # If rich is installed, Datasette prints all local variables with every error, even if the
-    # requested URL does not exist. These variables include the signing secret.
-    vars(handler)["rich"] = None
     plugins = {}
     if evidence is not None:
         os.environ[EVIDENCE] = os.path.abspath(evidence)

@@ -22,7 +22,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from functools import cached_property, partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -96,6 +96,7 @@ class Installed:
         yield from (f"relation {name}" for name in sorted(schema_objects()))
         yield from (f"json {name}" for name in self._json)
         yield "routes browser"
+        yield from self._row_addresses()
         if _exists("cursus.server"):
             yield from (f"broker {part}" for part in ("settings", "commands", "metrics"))
         seen: set[object] = set()
@@ -160,6 +161,29 @@ class Installed:
 
         return [re.sub(r"\?P<\w+>", "", pattern) for pattern, _ in ROUTES]
 
+    def _row_addresses(self) -> Iterator[str]:
+        """The tables of the sample whose rows have pages. Datasette fails on some keys."""
+        sql = (
+            "select json_group_array(name || '/' || coalesce((select group_concat(name) from ("
+            "select name from pragma_table_info(t.name) where pk order by pk)), 'rowid')) "
+            "from sqlite_master as t where type = 'table' and name not glob '_*'"
+        )
+        for address in sorted(json.loads(self._rows(sql, {})[1][0])):
+            with suppress(LookupError):
+                if not address.startswith("sqlite_") and self._of_row(address):
+                    yield f"row {address}"
+
+    def _of_row(self, address: str) -> list[str]:
+        """The JSON keys of Datasette's page for a row. ``address`` is ``TABLE/COLUMN,COLUMN``."""
+        from datasette.utils import tilde_encode
+
+        table, key = address.split("/")
+        values = self._rows(f'select {key} from "{table}" limit 1', {})[1]
+        if values is None:
+            raise LookupError(f"{table} has no rows")
+        path = f"/sample/{table}/{','.join(tilde_encode(str(value)) for value in values)}"
+        return sorted(self._get(f"{path}.json"))
+
     def _of_broker(self, part: str) -> list[str]:
         if part == "commands":
             return sorted(one.name for one in resolve_name("cursus.server.registry:COMMANDS"))
@@ -205,11 +229,6 @@ class Installed:
     @cached_property
     def pages(self) -> dict[str, Any]:
         """The JSON document of one page of each kind."""
-        return asyncio.run(self._pages())
-
-    async def _pages(self) -> dict[str, Any]:
-        from inspect_db import serving
-
         first = "select file_id from files where path like 'orders/%.log' order by path"
         pages = {
             "overview": "overview",
@@ -220,13 +239,23 @@ class Installed:
             "partition": "topic/orders/0",
             "record": f"record/{self._rows(first, {})[1][0]}/0",
         }
-        datasette = serving.instance(self._database, str(self._log_dir))
-        await datasette.invoke_startup()
-        found = {}
-        for name, path in pages.items():
-            answer = await datasette.client.get(f"/-/cursus/sample/{path}.json")
-            found[name] = answer.raise_for_status().json()
-        return found
+        return {name: self._get(f"/-/cursus/sample/{path}.json") for name, path in pages.items()}
+
+    @cached_property
+    def _datasette(self) -> Any:
+        from inspect_db import serving
+
+        return serving.instance(self._database, str(self._log_dir))
+
+    def _get(self, path: str) -> Any:
+        async def get() -> Any:
+            await self._datasette.invoke_startup()
+            answer = await self._datasette.client.get(path)
+            if answer.status_code != 200:
+                raise LookupError(f"{path} has status {answer.status_code}")
+            return answer.json()
+
+        return asyncio.run(get())
 
     def _python(self, place: str, seen: set[object]) -> Iterator[str]:
         module, _, only = place.partition(":")

@@ -9,6 +9,7 @@ that were built with ``inspect-db build``.
 :mod:`databases`    find our databases, and restrict their connections
 :mod:`connections`  open our databases, and limit the cost of a request
 :mod:`requests`     check requests before Datasette processes them
+:mod:`permissions`  check that the user may view what a page or query has read
 :mod:`releases`     handle differences between releases of Datasette
 :mod:`metadata`     describe tables, columns and named queries
 :mod:`cells`        render the values in tables, with links and units

@@ -27,8 +27,9 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, UndefinedError
 
 from cursus import __version__
 from cursus.formats.display import safe_text
-from inspect_db.datasette import databases, markup, releases
+from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.addresses import Addresses, addresses_in, decode, typed_name
+from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.show import FILTERS, finalize, short
 from inspect_db.documents import Object, partial_note
 from inspect_db.documents.listing import Choice, ChoiceError
@@ -232,8 +233,8 @@ _IMPOSSIBLE: Final = (
 def on_database(view: View, *, evidence: bool = False) -> Callable[..., Any]:
     """Create the request handler for a view of one database.
 
-    The handler finds the database, checks the permissions, and calls the view with a connection
-    that has a time limit. With ``evidence``, the view also gets a reader for the log directory.
+    The handler finds the database, and calls the view with a connection that has a time limit.
+    With ``evidence``, the view also gets a reader for the log directory.
     """
 
     async def handle(datasette: Any, request: Any) -> Any:
@@ -246,7 +247,9 @@ def on_database(view: View, *, evidence: bool = False) -> Callable[..., Any]:
 
         try:
             database = _database(datasette, tilde_decode(request.url_vars["database"]))
-            await releases.check(datasette, request.actor, database.name)
+            unchecked = not isinstance(database, EvidenceDatabase)
+            if unchecked or (evidence and databases.evidence_of(datasette, database.name)):
+                await permissions.require(datasette, database.name, [permissions.EVIDENCE])
             at = addresses_in(datasette, database)
             return await database.execute_fn(show)
         except Absent as absent:

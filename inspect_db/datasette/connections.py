@@ -33,7 +33,7 @@ from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
 from inspect_db.database import DatabaseFileError, read_only_uri, readable_path, reading
-from inspect_db.datasette import csv_files
+from inspect_db.datasette import csv_files, permissions
 from inspect_db.datasette.metadata import LABELS
 from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import coverage_of, lacking, statement_refusal
@@ -48,6 +48,12 @@ _INSTRUCTIONS: Final = 10_000
 
 #: Tables that SQLite uses internally.
 _STATISTICS: Final = ("sqlite_stat1", "sqlite_stat4")
+#: Views that were tables in an earlier release. Their rows keep their addresses.
+_KEYS: Final = {
+    "consumer_records": ["file_id", "position"],
+    "snapshots": ["file_id", "position"],
+    "snapshot_offsets": ["file_id", "position", "partition"],
+}
 
 Lane = Literal["page", "table", "sql"]
 Signature = tuple[int, int, int, int]
@@ -73,7 +79,7 @@ class Cost:
 
     ``query`` is true if the page can report that rows were omitted. On other pages, a response that
     is too large is an error. ``table`` is the requested table or named query, and ``export`` is
-    true if the client asks for JSON or CSV.
+    true if the client asks for JSON or CSV. ``row`` is true if it asks for one row by its key.
     """
 
     lane: Lane
@@ -82,6 +88,7 @@ class Cost:
     table: str = ""
     export: bool = False
     database: str | None = None
+    row: bool = False
     held: int = 0
     ended: bool = False
 
@@ -177,6 +184,23 @@ class EvidenceConnection(sqlite3.Connection):
 
     seen: Signature | None = None
     refusal: str | None = None
+    _authorizer: Callable[..., int] | None = None
+
+    def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
+        """Set the function that allows or refuses each operation."""
+        self._authorizer = authorizer_callback
+        super().set_authorizer(authorizer_callback)
+
+    def note_reads(self, reads: set[str]) -> None:
+        """Add what is read from now on to ``reads``. SQLite compiles cached statements again."""
+
+        def noted(action: int, first: Any, second: Any, database: Any, view: Any) -> int:
+            permissions.note_read(reads, action, first, second, view)
+            if self._authorizer is None:
+                return sqlite3.SQLITE_OK
+            return self._authorizer(action, first, second, database, view)
+
+        super().set_authorizer(noted)
 
 
 class Mistake(sqlite3.OperationalError, BadRequest):  # type: ignore[misc]  # no types
@@ -190,11 +214,13 @@ class _Work:
         self.function = function
         self.seconds = seconds
         self.abandoned = False
+        self.reads: set[str] = set()
 
     def run(self, connection: EvidenceConnection) -> Any:
         """Call the function. SQLite stops after the time limit or when the client disconnects."""
         end = time.monotonic() + self.seconds
         connection.refusal = None
+        connection.note_reads(self.reads)
         connection.set_progress_handler(
             lambda: self.abandoned or time.monotonic() > end, _INSTRUCTIONS
         )
@@ -245,6 +271,13 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         """The column that other tables show when they refer to a row of this table."""
         return LABELS.get(table)
 
+    async def primary_keys(self, table: str) -> list[str]:
+        """The columns in the address of a row. The page of a view needs none."""
+        cost = _current.get()
+        if cost is not None and cost.row and table in _KEYS:
+            return list(_KEYS[table])
+        return list(await super().primary_keys(table))
+
     def connect(self, write: bool = False) -> sqlite3.Connection:
         """Open the file for reading.
 
@@ -283,10 +316,28 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         return self._of_thread.connection
 
     async def execute_fn(
-        self, fn: Callable[[sqlite3.Connection], Any], seconds: float | None = None
+        self,
+        fn: Callable[[sqlite3.Connection], Any],
+        seconds: float | None = None,
+        *,
+        ours: bool = True,
     ) -> Any:
-        """Run ``fn`` on a connection to the current file."""
+        """Run ``fn`` on a connection to the current file.
+
+        Raises ``Forbidden`` if it has read what the user may not view, in place of its result or
+        its own error. If the SQL is not ``ours``, Datasette has checked all but the evidence.
+        """
         work = _Work(fn, seconds or self.ds.setting("sql_time_limit_ms") / 1000)
+        try:
+            return await self._run(work)
+        except asyncio.CancelledError:
+            work.reads = set()  # nobody receives the result
+            raise
+        finally:
+            reads = work.reads if ours else work.reads & {permissions.EVIDENCE}
+            await permissions.require(self.ds, self.name, reads)
+
+    async def _run(self, work: _Work) -> Any:
         threads = self.ds.setting("num_sql_threads")
         if not threads:
             return work.run(self._connection())
@@ -342,8 +393,9 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 self._require_known(connection, sql)
             return Results(rows, cut, description)
 
+        visit = permissions.current_visit()
         try:
-            return await self.execute_fn(ask, milliseconds / 1000)
+            return await self.execute_fn(ask, milliseconds / 1000, ours=bool(visit and visit.added))
         except sqlite3.Error as error:
             if error.args == ("interrupted",):
                 raise QueryInterrupted(error, sql, params) from None

@@ -9,11 +9,12 @@ from typing import Any
 
 from datasette import hookimpl
 
-from inspect_db.datasette import cells, databases, metadata, pages, releases, requests
+from inspect_db.datasette import cells, databases, metadata, pages, permissions, releases, requests
 from inspect_db.datasette.addresses import QUERY, Addresses, addresses_in
 from inspect_db.datasette.connections import current_cost
 
 __all__ = [
+    "actor_from_request",
     "asgi_wrapper",
     "canned_queries",
     "database_actions",
@@ -33,6 +34,10 @@ __all__ = [
 @hookimpl
 def startup(datasette: Any) -> Any:
     """Open our databases, and add descriptions to them."""
+    # We install rich. Datasette would then log all local variables for every error of any
+    # database, even for a 404, and these include its signing secret.
+    if handler := sys.modules.get("datasette.handle_exception"):
+        vars(handler)["rich"] = None
     try:
         databases.adopt(datasette)
     except (AttributeError, TypeError) as error:
@@ -69,8 +74,13 @@ def get_metadata(
         if database in {None, name}:
             entry = metadata.of_database(addresses_in(datasette, item), key, table)
             if entry:
-                found[name] = entry
+                found[name] = _copied(entry)
     return {"databases": found} if found else {}
+
+
+def _copied(entry: dict[str, Any]) -> dict[str, Any]:
+    """Datasette writes the user's metadata into ours, which would share one ``allow`` among all."""
+    return {key: _copied(it) if type(it) is dict else it for key, it in entry.items()}
 
 
 @hookimpl
@@ -127,13 +137,21 @@ def _ours(datasette: Any, database: str | None) -> str | None:
 def _static(datasette: Any, database: str | None, *names: str) -> list[str]:
     if _ours(datasette, database) is None:
         return []
-    return [str(datasette.urls.static_plugins(databases.PLUGIN, name)) for name in names]
+    # Datasette sees from the type of each URL that it already begins with `base_url`.
+    return [datasette.urls.static_plugins(databases.PLUGIN, name) for name in names]
 
 
 @hookimpl
 def register_routes() -> list[tuple[str, Callable[..., Any]]]:
     """The URLs of our pages, and the functions that handle them."""
-    return pages.ROUTES
+    return [(pattern, permissions.protected(view)) for pattern, view in pages.ROUTES]
+
+
+@hookimpl
+def actor_from_request(request: Any) -> None:
+    """Keep the request, to which Datasette adds the user afterwards."""
+    if (visit := permissions.current_visit()) is not None:
+        visit.request = request
 
 
 @hookimpl
@@ -152,19 +170,20 @@ def handle_exception(datasette: Any, exception: BaseException) -> Generator[None
     outcome = yield
     if own := requests.error_page(datasette, exception):
         outcome.force_result([own])
-        return
-    outcome.force_result(
-        [requests.while_handling(exception, each) for each in outcome.get_result()]
-    )
 
 
 @hookimpl
-def menu_links(datasette: Any) -> Iterable[dict[str, str]]:
+def menu_links(datasette: Any, actor: Any) -> Any:
     """The links to our pages in Datasette's menu."""
-    return [
-        {"href": addresses_in(datasette, item).home, "label": f"{name}: would a broker start?"}
-        for name, item in databases.ours(datasette)
-    ]
+
+    async def links() -> list[dict[str, str]]:
+        return [
+            {"href": addresses_in(datasette, item).home, "label": f"{name}: would a broker start?"}
+            for name, item in databases.ours(datasette)
+            if await permissions.may_view(datasette, actor, name)
+        ]
+
+    return links
 
 
 @hookimpl

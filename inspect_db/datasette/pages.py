@@ -7,11 +7,12 @@ from collections.abc import Callable
 from difflib import get_close_matches
 from typing import Any, Final
 
+from datasette import Forbidden
 from datasette.utils.asgi import Response
 
 from cursus.formats.display import safe_text
 from inspect_db import verdict
-from inspect_db.datasette import chart, databases, drawing, releases
+from inspect_db.datasette import chart, databases, drawing, permissions
 from inspect_db.datasette.addresses import addresses_in
 from inspect_db.datasette.answers import (
     Absent,
@@ -48,7 +49,7 @@ from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
 async def _summary(database: Any) -> Any:
     try:
         return await database.execute_fn(overview.summary)
-    except (sqlite3.Error, LookupError, TypeError, ValueError):
+    except (Forbidden, sqlite3.Error, LookupError, TypeError, ValueError):
         return None  # the other databases are still listed, and this one's page has the reason
 
 
@@ -60,7 +61,7 @@ async def _list(datasette: Any, request: Any) -> Any:
             "build": await _summary(database),
         }
         for name, database in databases.ours(datasette)
-        if await releases.may_see(datasette, request.actor, name)
+        if await permissions.may_view(datasette, request.actor, name)
     ]
     return html_answer(datasette, "list.html", at=None, databases=found)
 

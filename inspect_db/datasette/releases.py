@@ -1,4 +1,4 @@
-"""Handle differences between releases of Datasette: permissions, metadata and named queries.
+"""Handle differences between releases of Datasette: metadata and named queries.
 
 Datasette 0.65 calls plugins whenever it needs metadata or queries. Datasette 1.0 stores both in
 tables, which plugins fill at startup.
@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from datasette import Forbidden
-
-from inspect_db.datasette import metadata
+from inspect_db.datasette import metadata, permissions
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.datasette.connections import current_cost
 from inspect_db.schema.coverage import coverage_of
@@ -22,36 +20,14 @@ def stores_metadata(datasette: Any) -> bool:
     return hasattr(datasette, "set_database_metadata")
 
 
-async def may_see(datasette: Any, actor: Any, database: str) -> bool:
-    """May the user who sent the request see the pages of a database?"""
-    if not hasattr(datasette, "allowed"):
-        visible, _ = await datasette.check_visibility(
-            actor, permissions=[("view-database", database), "view-instance"]
-        )
-        return bool(visible)
-    from datasette.resources import DatabaseResource
-
-    return bool(
-        await datasette.allowed(action="view-instance", actor=actor)
-        and await datasette.allowed(
-            action="view-database", resource=DatabaseResource(database=database), actor=actor
-        )
-    )
-
-
-async def check(datasette: Any, actor: Any, database: str) -> None:
-    """Raise ``Forbidden`` if the user may not see the pages of a database."""
-    if not await may_see(datasette, actor, database):
-        raise Forbidden("view-database")
-
-
 async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
     """The named queries in the form that Datasette 0.65 expects."""
-    found = await datasette.get_database(database).execute(
-        "select records, payload_bytes, schema_version from build"
-    )
+    with permissions.visiting(None):  # Datasette asks on pages that show no query, too
+        found = await datasette.get_database(database).execute(
+            "select records, payload_bytes, schema_version from build"
+        )
+        coverage = await datasette.get_database(database).execute_fn(coverage_of)
     records, payload_bytes, version = found.first()
-    coverage = await datasette.get_database(database).execute_fn(coverage_of)
     more = _deprecated(datasette)
     return metadata.queries(records, payload_bytes, version=version, more=more, coverage=coverage)
 

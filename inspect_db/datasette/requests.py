@@ -13,14 +13,15 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any, Final
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, unquote, urlencode
 
-from datasette.utils import await_me_maybe, tilde_decode
+from datasette.utils import tilde_decode
 
-from inspect_db.datasette import answers, csv_files, databases, metadata
+from inspect_db.datasette import answers, csv_files, databases, metadata, permissions
 from inspect_db.datasette.addresses import QUERY, addresses_in, query_name
 from inspect_db.datasette.connections import Cost, Lane, counted, current_cost
 from inspect_db.schema import schema_objects
@@ -44,6 +45,7 @@ class Place:
     format: str
     given: tuple[tuple[str, str], ...]
     database: str | None = None
+    row: bool = False
 
     @property
     def sql(self) -> bool:
@@ -55,7 +57,7 @@ class Place:
         lane: Lane = "page" if self.page else "sql" if self.sql else "table"
         query = self.sql or self.table.startswith(QUERY)
         export = self.format in _FORMATS
-        return Cost(lane, query, self.format == "csv", self.table, export, self.database)
+        return Cost(lane, query, self.format == "csv", self.table, export, self.database, self.row)
 
 
 def guard(datasette: Any) -> Callable[[App], App]:
@@ -65,7 +67,17 @@ def guard(datasette: Any) -> Callable[[App], App]:
 
     def wrap(app: App) -> App:
         async def guarded(scope: Any, receive: Any, send: Any) -> None:
-            place = _place(datasette, scope) if scope["type"] == "http" else None
+            if scope["type"] != "http":
+                await app(scope, receive, send)
+                return
+            with suppress(AttributeError, TypeError):  # reported at startup
+                databases.adopt(datasette)  # those added since then need our connections too
+            place = _place(datasette, scope)
+            added = place is not None and permissions.is_added(place.table)
+            with permissions.visiting(permissions.Visit(added)):
+                await limited(place, scope, receive, send)
+
+        async def limited(place: Place | None, scope: Any, receive: Any, send: Any) -> None:
             if place is None:
                 await app(scope, receive, send)
                 return
@@ -76,6 +88,8 @@ def guard(datasette: Any) -> Callable[[App], App]:
                 await refusal.asgi_send(send)
                 return
             scope = {**scope, "query_string": _query(place, scope.get("query_string", b""))}
+            if not place.page:
+                scope = _without_base(scope, datasette.setting("base_url"))
             cost = place.cost()
             if cost.csv:
                 send = csv_files.neutralising(send)
@@ -109,12 +123,26 @@ def _place(datasette: Any, scope: Any) -> Place | None:
         database = datasette.get_database(route=tilde_decode(first))
     except KeyError:
         return None
-    table = rest.partition("/")[0]
+    table, _, key = rest.partition("/")
+    table = table.partition(".")[0]  # another plugin can add a format
     if not databases.is_ours(datasette, database.name) or (
         table == "-" and scope["method"] == "POST"
     ):
         return None  # Datasette 1.0 saves queries here, in its internal database
-    return Place(False, tilde_decode(table), ending if dot else "", tuple(given), database.name)
+    form = ending if dot else ""
+    return Place(False, tilde_decode(table), form, tuple(given), database.name, bool(key))
+
+
+def _without_base(scope: Any, base: str) -> Any:
+    """Remove ``base_url`` from the path, because Datasette adds it again in links."""
+    path = (scope.get("raw_path") or scope["path"].encode()).partition(b"?")[0]
+    prefix = base.encode()
+    if base == "/" or not path.startswith(prefix) or path.endswith(b"/"):
+        return scope  # for a last slash, Datasette redirects to the path as it is
+    path = path[len(prefix) - 1 :]
+    if path.startswith(prefix):  # a database has this name, and Datasette would remove it too
+        path = b"/~%02X%s" % (path[1], path[2:])
+    return {**scope, "raw_path": path, "path": unquote(path.decode("latin-1"))}
 
 
 def _query(place: Place, asked: bytes) -> bytes:
@@ -184,19 +212,6 @@ def error_page(datasette: Any, exception: BaseException) -> Any:
     near = [] if cost.table in names else get_close_matches(cost.table[:80], names, 5)
     message = str(getattr(exception, "message", None) or exception)
     return answers.refusal(datasette, "", message, status, at, [(it, at.table(it)) for it in near])
-
-
-async def while_handling(exception: BaseException, answer: Any) -> Any:
-    """Create the error response inside an ``except`` block.
-
-    If rich is installed, Datasette uses it to print the current exception. If the URL does not
-    exist, there is no current exception, so rich would fail and the client would get no proper
-    response.
-    """
-    try:
-        raise exception
-    except BaseException:
-        return await await_me_maybe(answer)
 
 
 async def _in_turn(turn: asyncio.Semaphore, app: App, scope: Any, send: Any) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
@@ -15,9 +14,6 @@ from datasette.app import Datasette
 
 from inspect_db.datasette.databases import PLUGIN
 from support import database_help
-
-# As `inspect-db serve` does: no page of local variables for each refusal.
-sys.modules["datasette.handle_exception"].rich = None  # type: ignore[attr-defined]
 
 
 class Site:

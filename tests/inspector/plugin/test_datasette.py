@@ -179,12 +179,31 @@ def test_without_evidence_the_functions_say_what_is_missing(mixed: Site) -> None
     assert "--evidence" in told
 
 
-def test_an_unknown_address_stays_one_where_rich_is_installed(
-    mixed: Site, monkeypatch: pytest.MonkeyPatch
+def test_an_unknown_address_is_not_logged_although_rich_is_installed(
+    mixed: Site, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("datasette.handle_exception.rich", rich)
-    response = mixed.get("/no/such/page/at/all")
-    assert response.status_code == 404
+    own = Site({"foreign": Path(mixed.datasette.databases["foreign"].path)})
+    for path in ("/no/such/page/at/all", "/foreign/nothing"):
+        assert own.get(path).status_code == 404
+    assert capfd.readouterr() == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("table", "key"),
+    [
+        ("consumer_records", "file_id, position"),
+        ("snapshots", "file_id, position"),
+        ("snapshot_offsets", "file_id, position, partition"),
+    ],
+)
+def test_the_rows_of_former_tables_keep_their_addresses(small: Site, table: str, key: str) -> None:
+    sql = f"select {key} from {table} order by position desc limit 1"
+    (row,) = database_help.rows(database_help.built(SMALL), sql)
+    address = f"/{SMALL}/{table}/{','.join(map(str, row))}"
+    (found,) = small.json(f"{address}.json?_shape=array")
+    assert tuple(found[name] for name in key.split(", ")) == row
+    assert f"{table}: {row[0]}, {row[1]}" in small.page(address)
 
 
 # -- the file is replaced -------------------------------------------------------------------

@@ -1,0 +1,179 @@
+"""Hold everything that the plugin adds to Datasette's permissions.
+
+A page does not declare what it reads. SQLite reports each table and view while it compiles the
+statements, and :func:`require` checks them before the result leaves the connection
+(``EvidenceDatabase.execute_fn``). So a new page or query is covered without any code of its own.
+
+Datasette decides alone about its own pages: tables, views, SQL from clients and the queries of the
+metadata. Only what :func:`is_added` names, and the functions that read the evidence, need more.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, Final
+
+from datasette import Forbidden
+from datasette.utils import tilde_decode
+
+from inspect_db.datasette.addresses import QUERY
+from inspect_db.schema import hidden_tables, schema_objects, schema_scripts
+from inspect_db.sql.functions import FUNCTIONS
+
+#: Stands for the files of the log directory, from which every table was made.
+EVIDENCE: Final = "the evidence"
+#: Internal tables with sums for each row of a listed table.
+_TOTALS: Final = {"_group_totals": {"consumer_groups"}, "_topic_totals": {"topics"}}
+
+
+@dataclass
+class Visit:
+    """A request. ``added`` is true if the plugin has added its target to Datasette."""
+
+    added: bool = False
+    request: Any = None
+    #: For each database, the tables that the user is known to be allowed to view.
+    allowed: dict[str, set[str]] = field(default_factory=dict)
+
+
+_visit: Final[ContextVar[Visit | None]] = ContextVar("cursus_visit", default=None)
+
+
+def current_visit() -> Visit | None:
+    """The request on whose behalf the database is read, if there is one."""
+    return _visit.get()
+
+
+@contextmanager
+def visiting(visit: Visit | None) -> Iterator[None]:
+    """Read on behalf of ``visit``. With ``None``, the plugin reads for itself and unchecked."""
+    token = _visit.set(visit)
+    try:
+        yield
+    finally:
+        _visit.reset(token)
+
+
+def note_read(
+    reads: set[str], action: int, first: str | None, second: str | None, view: str | None
+) -> None:
+    """Add what a call of SQLite's authorizer says about a statement to ``reads``."""
+    if action == sqlite3.SQLITE_FUNCTION and (second or "").lower() in FUNCTIONS:
+        reads.add(EVIDENCE)
+    names = (first if action == sqlite3.SQLITE_READ else None, view)
+    reads.update(name.lower() for name in names if name and name.lower() in _needs())
+
+
+@cache
+def _sources() -> dict[str, set[str]]:
+    """For each view, the names in its ``from`` and ``join`` clauses."""
+    text = re.sub("--.*", "", "\n".join(script for _, script in schema_scripts()))
+    views = re.findall(r"^create view (\w+)(.+?);", text, re.MULTILINE | re.DOTALL)
+    return {name: set(re.findall(r"\b(?:from|join)\s+(\w+)", sql)) for name, sql in views}
+
+
+@cache
+def _needs() -> dict[str, set[str]]:
+    """For everything that can be read, the tables that the user must be allowed to view.
+
+    Nobody can be expected to deny an internal table, so it is as private as the views of it.
+    Without such a view, it is as private as the evidence.
+    """
+    listed = schema_objects()
+    needs = {name: {name} for name in (*listed, *hidden_tables())}
+    for view in listed.keys() & _sources().keys():
+        for source in _sources()[view] & set(hidden_tables()):
+            needs[source].add(view)
+    for name in set(hidden_tables()) - _sources().keys():
+        if needs[name] == {name}:
+            needs[name] |= _TOTALS.get(name, listed.keys())
+    return needs | {EVIDENCE: set(listed)}
+
+
+def is_added(table: str) -> bool:
+    """Is this a named query, or a way around a denied table: unlisted, or a view of ``records``?"""
+    name = table.lower()
+    return (
+        name.startswith(QUERY) or name in hidden_tables() or "records" in _sources().get(name, ())
+    )
+
+
+async def require(datasette: Any, database: str, reads: Iterable[str]) -> None:
+    """Raise ``Forbidden`` unless the current user may view everything in ``reads``."""
+    visit = _visit.get()
+    tables = {table for name in reads for table in _needs()[name]}
+    if visit is None or not tables:
+        return
+    actor = visit.request.actor if visit.request is not None else None
+    with visiting(None):  # Datasette reads the database to answer
+        if database not in visit.allowed:
+            visit.allowed[database] = await _surely_allowed(datasette, actor, database)
+        for table in sorted(tables - visit.allowed[database]):
+            if not await may_view(datasette, actor, database, table):
+                raise Forbidden(f"This needs permission to view the table {table}")
+            visit.allowed[database].add(table)
+
+
+async def _surely_allowed(datasette: Any, actor: Any, database: str) -> set[str]:
+    """Most of the tables that the user may view. Asking for each takes longer than a page."""
+    if hasattr(datasette, "allowed"):
+        found = await datasette.allowed_resources("view-table", actor, parent=database, limit=1000)
+        return {item.child for item in found.resources}
+    from datasette.plugins import pm
+
+    deciding = {hook.plugin_name for hook in pm.hook.permission_allowed.get_hookimpls()}
+    if deciding != {"datasette.default_permissions"}:
+        return set()
+    if not await may_view(datasette, actor, database):
+        return set()
+    # In 0.65, a table without a rule of its own follows its database.
+    described = datasette.metadata("tables", database=database) or {}
+    return _needs().keys() - {
+        name.lower() for name, it in described.items() if "allow" in (it or ())
+    }
+
+
+async def may_view(
+    datasette: Any, actor: Any, database: str | None = None, table: str | None = None
+) -> bool:
+    """May the user view this table, or else this database, or else the instance?"""
+    if not hasattr(datasette, "allowed"):  # 0.65, where the first rule that exists decides
+        rules = [("view-table", (database, table)), ("view-database", database), "view-instance"]
+        try:
+            await datasette.ensure_permissions(actor, rules[0 if table else 1 if database else 2 :])
+        except Forbidden:
+            return False
+        return True
+    from datasette.resources import DatabaseResource, TableResource
+
+    if table is not None:
+        action, resource = "view-table", TableResource(database=database, table=table)
+    elif database is not None:
+        action, resource = "view-database", DatabaseResource(database=database)
+    else:
+        action, resource = "view-instance", None
+    return bool(await datasette.allowed(action=action, resource=resource, actor=actor))
+
+
+def protected(view: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    """Wrap the handler of a route, so that everything that it reads is checked.
+
+    The user must be allowed to view the database in the URL, or else the instance.
+    """
+
+    async def handle(datasette: Any, request: Any) -> Any:
+        route = tilde_decode(request.url_vars.get("database") or "")
+        names = (name for name, item in datasette.databases.items() if item.route == route)
+        database = next(names, None)
+        if not await may_view(datasette, request.actor, database):
+            raise Forbidden("view-database" if database else "view-instance")
+        with visiting(Visit(added=True, request=request)):
+            return await view(datasette, request)
+
+    return handle

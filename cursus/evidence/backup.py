@@ -76,7 +76,7 @@ def backup_document(report: BackupReport) -> dict[str, Writable]:
 
 
 def _problem(item: Finding | None) -> tuple[str, str] | None:
-    return item and (item.code, f"{place(item, length=False)}: {item.message}")
+    return None if item is None else (item.code, f"{place(item, length=False)}: {item.message}")
 
 
 def _startup(evidence: Evidence) -> tuple[str, str] | None:

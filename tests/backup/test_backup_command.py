@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -315,3 +317,20 @@ def test_another_account_gets_no_cut_even_if_it_can_read_the_lock(broker) -> Non
     words = [sys.executable, "-c", program]
     done = subprocess.run(words, cwd=broker.log_dir, capture_output=True, text=True, check=False)
     assert "only its own account or root may make a backup" in done.stderr
+
+
+def test_the_command_of_the_timer_makes_a_backup(copy, tmp_path) -> None:
+    unit = (Path(__file__).parents[2] / "deploy" / "cursus-backup.service").read_text("utf-8")
+    [line] = re.findall(r"^ExecStart=(.*)", unit.replace("\\\n", ""), re.MULTILINE)
+    (tmp_path / "nights").mkdir()
+    for old, new in {
+        "$$": "$",
+        "%%": "%",
+        "/opt/cursus/bin": Path(sys.executable).parent,
+        "/var/lib/cursus": copy,
+        "/var/backups/cursus": tmp_path / "nights",
+    }.items():
+        line = line.replace(old, str(new))
+    subprocess.run(shlex.split(line), check=True, capture_output=True)
+    [made] = (tmp_path / "nights").iterdir()
+    assert (made / LOG).read_bytes() == (copy / LOG).read_bytes()

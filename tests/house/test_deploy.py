@@ -40,10 +40,12 @@ def test_commented_settings_are_accepted_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd-analyze here")
-def test_the_unit_is_accepted(tmp_path: Path) -> None:
-    unit = (ROOT / "deploy" / "cursus.service").read_text("utf-8")
-    (tmp_path / "cursus.service").write_text(unit.replace("/opt/cursus/bin/cursus", "/bin/true"))
-    command = ["systemd-analyze", "verify", str(tmp_path / "cursus.service")]
+def test_the_units_are_accepted(tmp_path: Path) -> None:
+    names = ("cursus.service", "cursus-backup.service", "cursus-backup.timer")
+    for name in names:
+        unit = (ROOT / "deploy" / name).read_text("utf-8")
+        (tmp_path / name).write_text(unit.replace("=/opt/cursus/bin/cursus", "=/bin/true"))
+    command = ["systemd-analyze", "verify", *(str(tmp_path / name) for name in names)]
     found = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (found.returncode, found.stderr) == (0, "")
 

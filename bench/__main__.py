@@ -36,6 +36,7 @@ GROUPS: Final = (
     "transactions",
     "verdict",
     "older",
+    "recovery",
     "history",
     "cases",
     "peer",

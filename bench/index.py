@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -45,12 +46,12 @@ _GIVEN: Final = {
 
 
 class Command:
-    """Runs ``inspect-db``, and measures its time and the peak memory of all its processes."""
+    """Runs a command, and measures the times and the peak memory of all its processes."""
 
-    def __init__(self, *words: str, code: int = 0) -> None:
-        start = time.perf_counter()
+    def __init__(self, *words: str, code: int = 0, program: str = "inspect_db") -> None:
+        start, before = time.perf_counter(), sum(os.times()[2:4])
         self.child = subprocess.Popen(
-            [sys.executable, "-m", "inspect_db", *words],
+            [sys.executable, "-m", program, *words],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             text=True,
@@ -61,6 +62,7 @@ class Command:
         _, self.said = self.child.communicate()
         self.seconds = time.perf_counter() - start
         watcher.join()
+        self.cpu_seconds = sum(os.times()[2:4]) - before
         if self.child.returncode != code:
             raise SystemExit(f"{' '.join(words)} failed: {self.said}")
 

@@ -10,7 +10,6 @@ are in one segment. Layouts A and B are in segments of 1 MiB, as their releases 
 from __future__ import annotations
 
 import random
-import resource
 import shutil
 import struct
 from collections.abc import Iterator
@@ -92,21 +91,14 @@ def write_log(log_dir: Path, form: str, count: int) -> None:
     (topic / layout.numbered_log(0, number)).write_bytes(segment)
 
 
-def _cpu_seconds() -> float:
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
-
-
 def _run(name: str, log_dir: Path, output: Path) -> tuple[float, int]:
     """Run a command. Return its CPU time and its peak memory in KiB."""
     output.mkdir()
     words = () if name == "verdict" else ("-o", str(output / name))
     code = 0 if log_dir.name == "CDM2" else {"verdict": 5, "build": 0, "salvage": 3}[name]
-    before = _cpu_seconds()
-    peak = Command(name, str(log_dir), *words, code=code).peak_kib
-    spent = _cpu_seconds() - before
+    done = Command(name, str(log_dir), *words, code=code)
     shutil.rmtree(output)
-    return spent, peak
+    return done.cpu_seconds, done.peak_kib
 
 
 def commands(scale: Scale, count: int) -> Figures:

@@ -37,11 +37,12 @@ MIN_SEGMENT: Final = 256 << 10
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
     """Return the same plan as :func:`cursus.replay.startup.plan`, using several cores."""
     found = survey(evidence)
-    with scanning(evidence, list(found.segments), _usable_processes()) as scans:
+    with scanning(evidence, list(found.segments), usable_processes()) as scans:
         return startup.judge(evidence, found, scans, config, as_of)
 
 
-def _usable_processes() -> int:
+def usable_processes() -> int:
+    """Return the number of processes that may share work. It is 1 if a fork is not safe."""
     try:
         threads = len(os.listdir("/proc/self/task"))  # includes the threads of C libraries
     except OSError:

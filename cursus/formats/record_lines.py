@@ -80,6 +80,11 @@ def encode(line: RecordLine) -> bytes:
     return _ENCODER.encode(line) + b"\n"
 
 
+def encode_all(lines: list[RecordLine]) -> bytes:
+    """Encode many lines at once."""
+    return _ENCODER.encode_lines(lines)
+
+
 def decode(line: bytes) -> RecordLine:
     """Decode a line. Raises ``ValueError``."""
     try:
@@ -94,7 +99,7 @@ def as_written(block: bytes) -> list[RecordLine] | None:
         lines = _DECODER.decode_lines(block)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None
-    return lines if _ENCODER.encode_lines(lines) == block else None
+    return lines if encode_all(lines) == block else None
 
 
 def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:

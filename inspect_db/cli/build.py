@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import click
@@ -19,28 +15,11 @@ from inspect_db.cli.options import (
     records_option,
 )
 from inspect_db.cli.output import say
+from inspect_db.cli.progress import byte_bar
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
     from inspect_db.load import RecordsMode
-
-
-@contextmanager
-def _progress() -> Iterator[Callable[[int, int], None] | None]:
-    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
-        yield None
-        return
-    from rich.console import Console
-    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn
-
-    columns = (TextColumn("reading"), BarColumn(), DownloadColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task("reading", total=None)
-
-        def report(done: int, total: int) -> None:
-            bar.update(task, completed=done, total=total)
-
-        yield report
 
 
 @click.command("build")
@@ -101,7 +80,7 @@ def command(
     from inspect_db.schema.coverage import coverage_of
 
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
-    with _progress() as progress:
+    with byte_bar("reading") as progress:
         result = build(log_dir, output, options, progress)
     if result.verdict in {"refuses", "undetermined"}:
         with reading(output) as rows:

@@ -10,6 +10,7 @@ import click
 from cursus.formats.terminal import counted, spanned
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import Row, say, write_json, write_rows
+from inspect_db.cli.progress import byte_bar
 
 if TYPE_CHECKING:
     from inspect_db.salvage import Report, Salvaged
@@ -70,7 +71,8 @@ def command(
     from inspect_db.salvage import salvage_with_report
     from inspect_db.sources import PLAIN_TAR
 
-    report = salvage_with_report(log_dir, output, topic, fill_from=fill_from)
+    with byte_bar("saving") as progress:
+        report = salvage_with_report(log_dir, output, topic, fill_from=fill_from, progress=progress)
     found = report.partitions
     if report.later_release:
         say(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +30,7 @@ from inspect_db.salvage.partition import PartitionSalvage, See
 from inspect_db.salvage.positions import Positions, positions_of
 from inspect_db.salvage.problems import Problems, has_no_manifest, unknowable
 from inspect_db.salvage.transactions import Journal
+from inspect_db.salvage.workers import Progress, save_all
 
 _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
 #: A note for each state of a topic whose records no broker would serve.
@@ -51,7 +52,12 @@ def salvage(
 
 
 def salvage_with_report(
-    log_dir: str, output: str, topic: str | None = None, *, fill_from: Sequence[str] = ()
+    log_dir: str,
+    output: str,
+    topic: str | None = None,
+    *,
+    fill_from: Sequence[str] = (),
+    progress: Progress | None = None,
 ) -> Report:
     """Like :func:`salvage`, but return the whole content of ``salvage.json``."""
     with (
@@ -70,7 +76,7 @@ def salvage_with_report(
             if Path(output).resolve().is_relative_to(Path(copy.source.name).resolve()):
                 raise Failure(f"{output} is inside a copy, and nothing may be written there")
         target = new_directory(output, source.within or source.name)
-        report = directory.report([directory.save(key, target) for key in directory.wanted])
+        report = directory.report(directory.save_all(target, progress or (lambda *_: None)))
     notes = [*report.notes, *[sources.PLAIN_TAR] * source.plain_tar]
     report = structs.replace(report, notes=tuple(notes))
     write(target, salvage_report.FILE_NAME, [("", salvage_report.encode(report))])
@@ -122,9 +128,17 @@ class Directory:
         journals = [copy.plan.journal for copy in self.copies]
         return positions_of(self.plan, self._journal, journals, self.log)
 
-    def save(self, key: PartitionKey, target: Path) -> Salvaged:
+    def save_all(self, target: Path, progress: Progress) -> list[Salvaged]:
+        """Write the files of all wanted partitions."""
+        sizes = dict.fromkeys(self.wanted, 0)
+        for key in sizes.keys() & self.plan.partitions.keys():
+            log = self.plan.partitions[key].log
+            sizes[key] = sum(scan.segment.size for scan in (*log.segments, *log.deleted))
+        return save_all(partial(self.save, target), sizes, progress)
+
+    def save(self, target: Path, key: PartitionKey, advance: Callable[[int], None]) -> Salvaged:
         """Write the files of a partition."""
-        return self._second_pass(key, lambda partition: partition.save(target))
+        return self._second_pass(key, lambda partition: partition.save(target, advance))
 
     def preview(self, key: PartitionKey, see: See) -> Salvaged:
         """Like :meth:`save`, but only pass each record to ``see``."""

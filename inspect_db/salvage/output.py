@@ -53,7 +53,7 @@ def file_name(topic: str, partition: int) -> str:
 def write(
     target: Path, name: str, lines: Iterable[tuple[str, bytes]]
 ) -> tuple[Counter[str], dict[str, str]]:
-    """Write each line to the file ``name`` in its folder of ``target``.
+    """Write lines, one or many at a time, to the file ``name`` in its folder of ``target``.
 
     Returns the number of lines and the SHA-256 digest of each file, by folder.
     """
@@ -66,7 +66,7 @@ def write(
                 files[folder] = stack.enter_context(_new_file(target / folder, name))
             files[folder].write(line)
             digests[folder].update(line)
-            counts[folder] += 1
+            counts[folder] += line.count(b"\n")
         for file in files.values():
             file.flush()
             os.fsync(file.fileno())

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
+import numpy as np
 from msgspec import structs
 
 from cursus import layout
@@ -24,14 +25,17 @@ from cursus.formats.terminal import counted
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
 from cursus.replay.limited import listed
-from inspect_db.salvage import output
+from inspect_db.salvage import blocks, output
 from inspect_db.salvage.log import Log
+from inspect_db.salvage.stretches import Stretch, Stretches
 from inspect_db.salvage.transactions import Decisions, Journal
 
 #: The folders of a salvage.
 _GOOD, _UNDECIDED, _CONFLICTING, _DOUBTFUL = "", "undecided", "conflicting", "doubtful"
 _SNAPSHOTS, _DOUBTFUL_SNAPSHOTS = "snapshots", "doubtful-snapshots"
 _FOLDERS: Final = {"committed": _GOOD, "undecided": _UNDECIDED, "doubtful": _DOUBTFUL}
+#: Number of short stretches between two reports of progress.
+_PART: Final = 1000
 #: The folder, the record and the offset of a line.
 _Line = tuple[str, Record, int | None]
 _Lines = Iterator[_Line]
@@ -60,16 +64,15 @@ class PartitionSalvage:
                 name = layout.segment_log(log.key[1], base)
                 self._problem(f"only an index or a compaction marker is left of {name}")
 
-    def save(self, target: Path) -> Salvaged:
-        """Write the files of this partition."""
-        items = chain(self._records(), self._snapshot_lines())
-        lines = ((folder, self._line(record, offset)) for folder, record, offset in items)
-        return self._result(*output.write(target, self._name, lines))
+    def save(self, target: Path, advance: Callable[[int], None]) -> Salvaged:
+        """Write the files of this partition. ``advance`` gets the size of each part of the log."""
+        rest = self._encoded(chain(self._other_records(), self._snapshot_lines()))
+        return self._result(*output.write(target, self._name, chain(self._log_text(advance), rest)))
 
     def preview(self, see: See) -> Salvaged:
         """Pass each record that :meth:`save` would write to ``see``. The result has no digests."""
         counts: Counter[str] = Counter()
-        for folder, record, offset in self._records():
+        for folder, record, offset in chain(self._log_lines(self._log.good), self._other_records()):
             counts[folder] += 1
             see(folder, record, offset)
         counts.update(folder for folder, _, _ in self._snapshot_lines())
@@ -112,8 +115,37 @@ class PartitionSalvage:
 
     # -- lines -----------------------------------------------------------------------------
 
-    def _records(self) -> _Lines:
-        yield from self._log_lines()
+    def _encoded(self, items: Iterable[_Line]) -> Iterator[tuple[str, bytes]]:
+        return ((folder, self._line(record, offset)) for folder, record, offset in items)
+
+    def _log_text(self, advance: Callable[[int], None]) -> Iterator[tuple[str, bytes]]:
+        """The same as :meth:`_log_lines`. A long stretch shares no offset with another one."""
+        good = self._log.good
+        long = np.flatnonzero(good["size"] >= blocks.FEWEST)
+        # Copies of one offset must stay in one part. The other cuts only serve the progress bar.
+        new = np.flatnonzero(good["offset"][1:] != good["offset"][:-1]) + 1
+        for rows in np.split(good, np.unique(np.r_[long, long + 1, new[_PART::_PART]])):
+            text = self._block(Stretch._make(rows[0].tolist())) if len(rows) == 1 else None
+            yield from [(_GOOD, text)] if text else self._encoded(self._log_lines(rows))
+            advance(int(rows["length"].sum()))
+
+    def _block(self, row: Stretch) -> bytes | None:
+        segment = self._log.segments[row.segment]
+        wanted = self._trusted and row.size >= blocks.FEWEST
+        if not wanted or (columns := blocks.columns_of(segment, row)) is None:
+            return None
+        for name, now in blocks.highest(columns.producer_id, columns.epoch, columns.sequence):
+            self._producers[name] = max((now[0], now[1]), self._producers.get(name, (0, 0)))
+        for key, (version,) in blocks.highest(columns.key, columns.aggregate_version):
+            self._versions[key] = max(version, self._versions.get(key, 0))
+        self._from_deleted += row.size * self._is_deleted(row)
+        return blocks.lines(columns, *self._log.key, offsets=not row.estimated)
+
+    def _is_deleted(self, row: Stretch) -> bool:
+        segment = self._log.segments[row.segment]
+        return segment.ref.deleted and segment.evidence is self._evidence
+
+    def _other_records(self) -> _Lines:
         for row, record in self._log.records(self._log.doubtful):
             if record.is_control:
                 self._problem("a transaction marker may be damaged")
@@ -121,11 +153,10 @@ class PartitionSalvage:
                 yield _DOUBTFUL, record, None if row.estimated else record.offset
         yield from self._journal_lines()
 
-    def _log_lines(self) -> _Lines:
+    def _log_lines(self, rows: Stretches) -> _Lines:
         """The records of the log. Of several identical copies, only one is included."""
         first, others = Record(offset=-1), set[Record]()
-        deleted = [it.ref.deleted and it.evidence is self._evidence for it in self._log.segments]
-        for row, record in self._log.records(self._log.good):
+        for row, record in self._log.records(rows):
             if record.offset != first.offset:
                 first = record
                 others.clear()
@@ -133,7 +164,7 @@ class PartitionSalvage:
                 continue
             else:
                 others.add(record)
-                if not deleted[row.segment]:
+                if not self._is_deleted(row):
                     self._problem("the log has different records with the same offset")
             folder = _GOOD
             self._note(record)
@@ -146,7 +177,7 @@ class PartitionSalvage:
                 folder = _DOUBTFUL
             elif record.transactional_id or record.transaction_state:
                 folder = _FOLDERS[self._decisions.outcome(record)]
-            if deleted[row.segment] and folder == _GOOD:
+            if self._is_deleted(row) and folder == _GOOD:
                 self._from_deleted += 1
             yield folder, record, None if row.estimated else record.offset
 

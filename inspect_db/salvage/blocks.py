@@ -1,0 +1,109 @@
+"""Turn a stretch of ordinary records into lines, without a Python call for each record.
+
+``frames.read`` and ``PartitionSalvage`` define the result, one record at a time. They also handle
+every stretch that this module declines: short ones, transactional records, and later formats.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from itertools import repeat
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.evidence.frame_walk import walk
+from cursus.formats import record_lines, record_older
+from cursus.formats.record import MAGIC, MIN_RECORD_BYTES
+from cursus.formats.record_columns import (
+    SLACK,
+    RecordColumns,
+    decode_frames,
+    decode_older,
+    record_prefix,
+)
+from cursus.formats.text_column import TextColumn
+from inspect_db.salvage.frames import Segment
+from inspect_db.salvage.stretches import Stretch
+
+#: Below this number of records, columns are slower than single records.
+FEWEST: Final = 64
+_OF_TRANSACTIONS: Final = (
+    "transactional_id",
+    "transaction_state",
+    "transaction_marker",
+    "control_type",
+)
+
+
+def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
+    """The records of a stretch, ordered by offset, or ``None`` if they must be read one by one."""
+    with segment.evidence.open(segment.ref.path) as source:
+        buffer = bytearray(source.pread(row.length, row.position))
+    filled, topic, partition = len(buffer), os.fsencode(segment.ref.topic), segment.ref.partition
+    layout, prefix, least = None, record_prefix(topic, partition), MIN_RECORD_BYTES
+    if buffer[4:8] != MAGIC:
+        layouts = record_older.UNVERSIONED if segment.ref.number is None else record_older.NUMBERED
+        first = bytes(buffer[4 : 4 + int.from_bytes(buffer[:4])])
+        if (found := record_older.decode(first, topic, partition, layouts)) is None:
+            return None
+        layout, prefix, least = found[0], prefix[4:], record_older.MIN_OLDER_BYTES
+    buffer += bytes(SLACK)
+    data, usual = np.frombuffer(buffer, np.uint8), row.length // row.size
+    walked = walk(buffer, data, filled, record_prefix=prefix, frame_bytes=usual, least=least)
+    starts = walked.starts
+    if len(starts) != row.size or walked.stop != row.length:
+        return None
+    place = (data, starts, np.diff(starts, append=walked.stop), starts + row.position)
+    if layout is None:
+        columns, alike = decode_frames(*place, prefix)
+    else:
+        columns, alike = decode_older(*place, prefix, layout, row.offset), True
+    if not alike or not all(getattr(columns, name).all_empty for name in _OF_TRANSACTIONS):
+        return None
+    wanted = np.arange(row.size, dtype=np.uint64) + np.uint64(row.offset)
+    if not np.array_equal(columns.offset, wanted):
+        columns = columns.rows(np.argsort(columns.offset))
+    return columns if np.array_equal(columns.offset, wanted) else None
+
+
+def lines(columns: RecordColumns, topic: str, partition: int, *, offsets: bool) -> bytes:
+    """The lines of all records. Without ``offsets``, they have no offset."""
+    fields = (
+        _data(columns.payload),
+        repeat(topic),
+        repeat(partition),
+        columns.offset.tolist() if offsets else repeat(None),
+        _data(columns.key),
+        _data(columns.event_type),
+        columns.schema_version.tolist(),
+        columns.aggregate_version.tolist(),
+        _data(columns.metadata),
+    )
+    return record_lines.encode_all(list(map(record_lines.RecordLine, *fields)))
+
+
+def _data(column: TextColumn) -> list[record_lines.Data]:
+    if column.all_empty:
+        return [""] * len(column)
+    values = column.values()
+    try:
+        return list(map(bytes.decode, values))
+    except UnicodeDecodeError:
+        return list(map(record_lines.data, values))
+
+
+def highest(
+    names: TextColumn, *numbers: NDArray[np.uint64] | NDArray[np.int64]
+) -> Iterator[tuple[bytes, tuple[int, ...]]]:
+    """For each name, the highest tuple of ``numbers`` whose last number is not 0."""
+    chosen = np.flatnonzero(numbers[-1])
+    if not len(chosen):
+        return iter(())
+    distinct, codes = names.rows(chosen).distinct()
+    order = np.lexsort([*(column[chosen] for column in reversed(numbers)), codes])
+    last = order[np.append(codes[order][1:] != codes[order][:-1], True)]
+    values = zip(*(column[chosen[last]].tolist() for column in numbers), strict=True)
+    return zip((distinct[code] for code in codes[last].tolist()), values, strict=True)

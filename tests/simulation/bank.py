@@ -26,7 +26,7 @@ from crash.memory import ROOT, MemoryFileSystem, Tree
 from crash.operations import INTERNAL_TAIL
 
 from cursus.broker.runtime import Runtime
-from cursus.broker.settings import UpkeepSettings
+from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.client import Client
 from cursus.client.address import Address
 from cursus.client.link import Link as ClientLink
@@ -67,8 +67,9 @@ _DEAD_TASK = "Task was destroyed but it is pending"
 class Machine:
     """The broker's machine. ``down`` is set when the broker has died."""
 
-    def __init__(self, universe: Universe, report: Report) -> None:
+    def __init__(self, universe: Universe, report: Report, settings: Settings) -> None:
         self.universe = universe
+        self.settings = settings
         self.report = report
         self.down = asyncio.Event()
         self.links: list[Link] = []
@@ -80,9 +81,10 @@ class Machine:
         self.failed = self.ever_failed = False
         self._dark = False
         self._life: object = None
-        self._install({})
+        self.install({})
 
-    def _install(self, tree: Tree) -> None:
+    def install(self, tree: Tree) -> None:
+        """Give the machine a disk with these files."""
         universe = self.universe
         universe.tree = tree
         universe.disk = MemoryFileSystem(tree, self._observe, clock=universe.now_ns())
@@ -127,9 +129,9 @@ class Machine:
             trees = self.universe.left_by_power_loss()
         for tree in trees:
             if tree is not None:
-                self._install(tree)
+                self.install(tree)
             door = self._new_life()
-            runtime = await Runtime.start(ROOT, STORAGE, self.universe.machine(), door=door)
+            runtime = await Runtime.start(ROOT, self.settings, self.universe.machine(), door=door)
             if runtime.storage is not None:
                 break
             # The specification refuses a torn tail of the internal topic.
@@ -138,7 +140,7 @@ class Machine:
             law("starts", excused, str(runtime.diagnostics))
         law("starts", runtime.storage is not None, "no disk that the crash has left is accepted")
         law("there", runtime.plan.verdict != "starts_with_damage", str(runtime.plan.first_cause))
-        universe = self.universe
+        universe, self.storage = self.universe, runtime.storage
         self._server = Server(Services(CONFIG, runtime.storage, universe.loop, door, universe.rng))
 
     def _new_life(self) -> Callable[[Job, Done], None]:
@@ -175,12 +177,14 @@ class Machine:
 class Bank:
     """See the module."""
 
+    settings = STORAGE
+
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.report = Report(seed)
         self.book = Book(counts=self.report.counts)
         self.universe = Universe(self.rng, {}, 0.0, Accidents())
-        self.machine = Machine(self.universe, self.report)
+        self.machine = Machine(self.universe, self.report, self.settings)
         self._calm = False
 
     def run(self) -> Report:
@@ -190,11 +194,7 @@ class Bank:
             found = universe.loop.run(self._main())
             errors = [text for text in universe.errors if not text.startswith(_DEAD_TASK)]
             law("answer", not errors, "; ".join(errors))
-            with tempfile.TemporaryDirectory(prefix="bank-") as folder:
-                log_dir = Path(folder, "logs")
-                log_dir.mkdir()
-                write_tree(universe.disk.tree(), log_dir)
-                check_with_sql(found, log_dir, Path(folder, "bank.db"))
+            self._check_database(found)
             report.requests = len(self.book.orders) + len(self.book.events)
             report.trace = repr((universe.time, found))
         except BrokenLawError as error:
@@ -205,6 +205,13 @@ class Bank:
         universe.loop.run(self._end_tasks())
         universe.end()
         return report
+
+    def _check_database(self, found: Served) -> None:
+        with tempfile.TemporaryDirectory(prefix="bank-") as folder:
+            log_dir = Path(folder, "logs")
+            log_dir.mkdir()
+            write_tree(self.universe.disk.tree(), log_dir)
+            check_with_sql(found, log_dir, Path(folder, "bank.db"))
 
     @staticmethod
     async def _end_tasks() -> None:
@@ -320,12 +327,17 @@ class Bank:
 
 def simulate_bank(seed: int) -> Report:
     """Run one seed."""
+    return run_seed(Bank(seed))
+
+
+def run_seed(bank: Bank) -> Report:
+    """Run a bank so that its seed decides everything."""
     # Every start reads the same frames again, which would take half of the time.
     remembering = lru_cache(None)(transaction_journal.decode)
     # The collector would end the tasks of dead brokers at moments that the seed does not decide.
     gc.disable()
     try:
         with patch.object(transaction_journal, "decode", remembering):
-            return Bank(seed).run()
+            return bank.run()
     finally:
         gc.enable()

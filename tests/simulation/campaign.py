@@ -5,6 +5,7 @@
     python -m simulation.campaign --seed 1234
     python -m simulation.campaign --engine       only the storage engine, without the network
     python -m simulation.campaign --bank         transactions and aggregates, with the real client
+    python -m simulation.campaign --backups      backups at random moments under the bank
 
 For each violation, the program prints the seed and the last requests. At the end, it prints how
 often each request, accident and refused start occurred. The exit code is 0 if no law was violated.
@@ -20,6 +21,7 @@ import sys
 import time
 from collections import Counter
 
+from simulation.backups import simulate_backups
 from simulation.bank import simulate_bank
 from simulation.broker import simulate_broker
 from simulation.run import Report, simulate
@@ -43,12 +45,14 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--minutes", type=float)
     parser.add_argument("--engine", action="store_true")
     parser.add_argument("--bank", action="store_true")
+    parser.add_argument("--backups", action="store_true")
     given = parser.parse_args(argv)
     logging.disable()  # the injected failures of the disk fill the terminal otherwise
     first, count = (given.first, given.seeds) if given.seed is None else (given.seed, 1)
     counts, requests, violations, begun = Counter[str](), 0, 0, time.monotonic()
     seeds = itertools.count(first) if given.minutes else range(first, first + count)
     one_seed = simulate_bank if given.bank else simulate if given.engine else simulate_broker
+    one_seed = simulate_backups if given.backups else one_seed
     with multiprocessing.Pool(given.jobs) as pool:
         for report in pool.imap(one_seed, seeds):
             counts += report.counts

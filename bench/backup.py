@@ -1,0 +1,107 @@
+"""Measure ``cursus backup`` of a running broker against ``cp -a`` and ``sha256sum``.
+
+The backup also syncs every file, which ``cp`` does not. A client publishes one record after the
+other, once beside a cut and once for the same time without one.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from bench.bad_day import _served
+from bench.harness import Benchmark, Figures, Goal, Scale, seconds
+from bench.index_data import Shape, make
+from cursus.backup.sources import source_of
+
+_PAYLOAD: Final = 4000
+_BY_HAND: Final = 'cp -a "$1" "$2" && find "$2" -type f -exec sha256sum {} + > /dev/null'
+#: Runs ``cursus``, and prints its peak memory in KiB. ``ru_maxrss`` would include the parent's.
+_MEASURED: Final = """
+from cursus.cli.main import run
+assert run() == 0
+print(open("/proc/self/status").read().partition("VmHWM:")[2].split()[0])
+"""
+
+
+def benchmarks() -> list[Benchmark]:
+    """The benchmarks of this module."""
+    goals = (
+        Goal("times_cp_and_sha256sum", at_most=1.5),
+        Goal("memory_times_tenth", at_most=1.2),
+        Goal("cut_delay_ms", at_most=100),
+    )
+    return [Benchmark("backup", backup, goals)]
+
+
+def backup(scale: Scale) -> Figures:
+    """Back up 2 GB in 1,000 partitions, and a tenth of the data for a comparison of the memory."""
+    size, partitions = (2_000_000, 4) if scale.quick else (2_000_000_000, 1000)
+    with scale.place() as place:
+        tenth, log_dir, copy = place / "tenth", place / "logs", place / "copy"
+        make(tenth, Shape(size // 10 // _PAYLOAD, partitions, payload=_PAYLOAD))
+        _, tenth_kib = _back_up(tenth, copy)
+        make(log_dir, Shape(size // _PAYLOAD, partitions, payload=_PAYLOAD))
+        with _served(log_dir, None) as broker, broker.client() as client:
+            publish = partial(client.ask, "PUBLISH", topic="events", producerId="p", message="x")
+            for partition in range(partitions):
+                publish(partition=partition)
+            longest = [_beside_a_cut(log_dir, partial(publish, partition=0)) for _ in range(9)]
+            runs = [(_by_hand(log_dir, copy), *_back_up(log_dir, copy)) for _ in range(scale.runs)]
+    by_hand, ours, kib = map(statistics.median, zip(*runs, strict=True))
+    return {
+        "cp_and_sha256sum_s": by_hand,
+        "backup_s": ours,
+        "times_cp_and_sha256sum": statistics.median(run[1] / run[0] for run in runs),
+        "memory_mib": kib / 1024,
+        "memory_times_tenth": kib / tenth_kib,
+        "longest_publish_beside_cut_ms": 1000 * statistics.median(cut for cut, _ in longest),
+        "cut_delay_ms": 1000 * statistics.median(cut - calm for cut, calm in longest),
+    }
+
+
+def _by_hand(log_dir: Path, copy: Path) -> float:
+    os.sync()
+    words = ["sh", "-c", _BY_HAND, "sh", str(log_dir), str(copy)]
+    spent = seconds(partial(subprocess.run, words, check=True))
+    shutil.rmtree(copy)
+    return spent
+
+
+def _back_up(log_dir: Path, copy: Path) -> tuple[float, int]:
+    """Return the seconds and the peak memory in KiB."""
+    os.sync()
+    words = [sys.executable, "-c", _MEASURED, "backup", "--log-dir", str(log_dir), "-o", str(copy)]
+    begin = time.perf_counter()
+    said = subprocess.run(words, check=True, stdout=subprocess.PIPE).stdout
+    spent = time.perf_counter() - begin
+    shutil.rmtree(copy)
+    return spent, int(said.split()[-1])
+
+
+def _beside_a_cut(log_dir: Path, publish: Callable[[], float]) -> tuple[float, float]:
+    """Return the longest publish while the broker takes and lists a cut, and without a cut."""
+
+    def cut() -> None:
+        with source_of(str(log_dir)) as source:
+            assert source.running
+
+    def longest(work: Callable[[], None]) -> float:
+        with ThreadPoolExecutor(1) as pool:
+            beside, found = pool.submit(work), publish()
+            while not beside.done():
+                found = max(found, publish())
+            beside.result()
+        return found
+
+    begin = time.perf_counter()
+    return longest(cut), longest(partial(time.sleep, time.perf_counter() - begin))

@@ -34,7 +34,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, text
+from inspect_db.incident import causes, history, text
 from inspect_db.incident.result import Assessment
 from inspect_db.judging import Judgement, examined, judge
 from inspect_db.sources import Source, opened
@@ -76,8 +76,9 @@ def assessment(
     settings: Mapping[str, Any] | None = None,
     fill_from: Sequence[str] = (),
 ) -> Assessment:
-    """The incident, the impact and the way out. If nothing has happened, nothing is read."""
-    if not any(causes.incidents(plan, causes.evidence_of(plan))):
+    """The incident, the impact and the way out. If nothing has happened, no log is read."""
+    checked = history.with_lost_commits(evidence, plan)
+    if not any(causes.incidents(checked, causes.evidence_of(checked))):
         for path in fill_from:  # a wrong path is an error, even if the copy is not needed
             with opened(path) as copy, examined(copy.files()):
                 pass

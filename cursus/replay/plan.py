@@ -6,7 +6,7 @@ Source: docs/spec/README.md, decisions 23 and 63.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from cursus.findings import Finding
 from cursus.replay.changes.commit import CommitWrites
@@ -72,6 +72,8 @@ class Plan:
     partitions: Mapping[PartitionKey, Partition]
     consumers: ConsumerResult
     journal: JournalReplay
+    #: A salvage asks for the release once for each partition, and the answer reads all findings.
+    _release: list[Release] = field(default_factory=list, init=False, repr=False, compare=False)
 
     @property
     def actions(self) -> tuple[Action, ...]:
@@ -81,7 +83,9 @@ class Plan:
     @property
     def release(self) -> Release:
         """Whether an older, this or a later release wrote the directory."""
-        return Release.of(self.findings)
+        if not self._release:
+            self._release.append(Release.of(self.findings))
+        return self._release[0]
 
     @property
     def transaction_epochs(self) -> dict[str, int]:

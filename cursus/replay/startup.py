@@ -378,6 +378,7 @@ class _Judge:
                         message=f"{item.message}. It writes them when it finishes the commit",
                         action="No action is needed: a broker writes these records to the log when "
                         "it finishes the commit at startup.",
+                        detail={**item.detail, "explained": True},
                     )
                     found = tuple(told if each is item else each for each in state.findings)
                     part.producers = replace(state, findings=found)

@@ -63,7 +63,7 @@ def assess(evidence: Evidence, plan: Plan, config: StartupConfig | None, at: Set
         undone(evidence, plan, config) as (view, after, renamed),
         opened_copies(at.fill_from) as copies,
     ):
-        incidents = incidents_of(after, renamed)
+        incidents = incidents_of(view, after, renamed)
         mixed = any(item.kind == "different_times" for item in incidents)
         try:
             case = _Case(evidence, Directory(view, after, copies), renamed, at, mixed=mixed)
@@ -88,8 +88,9 @@ class _Case:
         self.real, self.salvage, self.renamed, self.at = real, salvage, renamed, at
         self.evidence, self.plan, self.keys = salvage.evidence, salvage.plan, salvage.wanted
         self.mixed = mixed
-        self.found = causes.evidence_of(self.plan)
-        self.grave = [it for it in causes.weighty(self.plan) if not release.is_of_format(it)]
+        checked = history.with_lost_commits(self.evidence, self.plan)
+        self.found = causes.evidence_of(checked)
+        self.grave = [it for it in causes.weighty(checked) if not release.is_of_format(it)]
         crash = self.found.get("crash", ())
         self.unborn = [
             it.path for it in crash if it.code == "declared_topic_partition_out_of_range"
@@ -202,7 +203,7 @@ class _Case:
 
     def _metadata_is_behind(self) -> bool:
         """Is the consumer metadata older than the journal, or incomplete?"""
-        return bool(causes.unregistered(self.plan, self.found)) or any(
+        return any(
             item.code == "committed_offset_behind_journal"
             or (causes.part(item) == layout.INTERNAL_TOPIC and "log_end" not in item.detail)
             for item in self.grave

@@ -13,7 +13,6 @@ from cursus import layout
 from cursus.findings import Finding
 from cursus.formats.terminal import counted
 from cursus.replay import release
-from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
 from cursus.replay.verdict_text import signs_of_loss
 from inspect_db.incident.result import Incident, Kind
@@ -76,7 +75,8 @@ def weighty(plan: Plan) -> list[Finding]:
     return [
         item
         for item in plan.findings
-        if item.effect in _GRAVE or item.effect == "repairs" or id(item) in signs
+        if (item.effect in _GRAVE or item.effect == "repairs" or id(item) in signs)
+        and not item.detail.get("explained")
     ]
 
 
@@ -120,38 +120,11 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
         message = message if len(message) <= _QUOTED else f"{message[:_QUOTED]}…"
         more = f" ({counted(len(items) - 1, 'more sign')})" if len(items) > 1 else ""
         yield Incident(kind, f"{_OPENINGS[kind]}. {where}: {message}{more}.")
-    if "different_times" not in found and (lost := unregistered(plan, found)):
-        text = f"{layout.INTERNAL_TOPIC} has no trace of {listed(lost)}"
-        yield Incident(
-            "different_times",
-            f"{_OPENINGS['different_times']}. {text}, although the journal has their commits.",
-        )
-
-
-def unregistered(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> list[str]:
-    """Groups that only the journal knows, although the consumer metadata shows no loss."""
-    if plan.in_use or any(part(it) == layout.INTERNAL_TOPIC for it in _losses(found)):
-        return []
-    epochs = plan.consumers.highest_epochs
-    return sorted(
-        {
-            item.group
-            for state in plan.journal.transactions.values()
-            if state.state == "committed"
-            for item in state.offsets
-            if item.registration_epoch > epochs.get(item.group, 0)
-        }
-    )
 
 
 def was_running(plan: Plan) -> bool:
     """Do the files show a broker at work?"""
     return any(_kind(item, plan) == "crash" for item in plan.findings)
-
-
-def _losses(found: Mapping[Kind, Sequence[Finding]]) -> Iterator[Finding]:
-    for kind in ("damaged_bytes", "missing", "unknown"):
-        yield from found.get(kind, ())
 
 
 def part(item: Finding) -> str:
@@ -162,6 +135,13 @@ def part(item: Finding) -> str:
 def _kind(item: Finding, plan: Plan) -> Kind:
     if release.is_of_format(item):
         return "unknown"
+    if item.code == "producer_checkpoint_ahead_of_log" and item.detail.get("explained"):
+        return "crash"  # the broker writes the records when it finishes the commit
+    if item.code == "index_entry_beyond_log":
+        # A power cut can keep the entry of a record that it has torn, so the record decides.
+        name = layout.classify(tuple(item.path.split("/")), directory=False)
+        found = plan.partitions.get((part(item), name.partition or 0))
+        return "unknown" if found and found.log.cut else "missing"
     if item.code in _TORN:
         return "missing" if _was_longer(item, plan) else "crash"
     if item.code == "declared_topic_partition_out_of_range":

@@ -105,9 +105,10 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     found = directory.preview(key, see)
     loss.filled, loss.unfilled = sum(item.records for item in found.filled), found.unfilled
     loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in found.lost]
-    implied = log.implied_end()[1]
-    # In an intact log, the higher offset of a group can also be from an earlier life of the topic.
-    if implied > loss.end and not stale:
+    source, implied = log.implied_end()
+    # An offset index is written before the sync. And in an intact log, the higher offset of a
+    # group can also be from an earlier life of the topic.
+    if implied > loss.end and not stale and not source.endswith(".index"):
         loss.holes.append((loss.end, implied))
         loss.end = implied
     if _expires(log) and not log.files.files.logs:

@@ -40,6 +40,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.incident import causes
 from inspect_db.incident.causes import weighty
+from inspect_db.incident.history import with_lost_commits
 from inspect_db.incident.result import Incident
 
 #: The command that unpacks a file in place, by its ending.
@@ -88,8 +89,9 @@ def undone(
         yield evidence, plan, ()
 
 
-def incidents_of(plan: Plan, renames: Sequence[Rename]) -> tuple[Incident, ...]:
+def incidents_of(evidence: Evidence, plan: Plan, renames: Sequence[Rename]) -> tuple[Incident, ...]:
     """Everything that has happened. The arguments are results of :func:`undone`."""
+    plan = with_lost_commits(evidence, plan)
     others = tuple(causes.incidents(plan, causes.evidence_of(plan)))
     if not renames:
         return others

@@ -138,4 +138,7 @@ def rebuild(found: BootstrapPlan, again: int) -> Iterator[Step]:
         yield REPEAT
     without = f"Without this step, every group reads from the beginning: up to {again:,} records."
     for step in found.route:
+        if found.doubts and step.command == START.command:
+            more = f" ({counted(len(found.doubts) - 1, 'more warning')})" * (len(found.doubts) > 1)
+            yield Step(f"Correct the file of expectations: {found.doubts[0]}{more}.")
         yield Step(step.text, step.command, step.owner, without if step.owner else None)

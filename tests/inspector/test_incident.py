@@ -335,6 +335,17 @@ def test_older_offsets_concern_every_group(logs, history):
     assert "5 more records" in owner["without"]
 
 
+def test_older_offsets_are_found_after_the_next_transaction_has_begun(logs, history):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        epoch, now = runtime.storage.next_transaction_epoch("bill"), this_machine().moment()
+        state = {"id": "bill", "producer": "txn-bill", "epoch": epoch, "state": "open"}
+        state |= {"revision": 3 * epoch + 1, "created_at": now, "updated_at": now}
+        runtime.storage.journal_append(state)
+    assert kinds(assessed(logs)) == []
+    swap(logs, history, layout.INTERNAL_TOPIC)
+    assert figures(assessed(logs))["billing", "read_again"] == ("at_most", 30 - 15)
+
+
 def test_an_older_topic_lacks_what_the_journal_has(logs, history):
     swap(logs, history, "payments")
     document = assessed(logs)

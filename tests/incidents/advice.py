@@ -55,8 +55,8 @@ def _check(mishap, operator, counts, story):
     if due:
         right = due <= named and not untrue
         counts.update({"with a trace": 1, "named correctly": right})
-        if not right:
-            counts[f"not named: {', '.join(sorted(due - named))} in {story.partition(',')[0]}"] += 1
+        if due - named:
+            print(f"{story}\n    not named: {sorted(due - named)}, only {sorted(named)}", flush=True)
     counts.update(f"figures: {row['precision']}" for row in impact)
     if not excused:
         yield from laws.no_figure_is_needlessly_unknown(mishap, impact)

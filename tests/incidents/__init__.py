@@ -1,7 +1,13 @@
-"""Seeded incidents: what happens to log directories, and what a salvage must say afterwards.
+"""Seeded incidents: what happens to log directories, and what the inspector must say afterwards.
 
-``history`` runs a real engine and keeps a ledger, ``accidents`` damages its directory, and ``laws``
-compares the salvage with the ledger, the files and a broker. ``campaign`` runs many incidents::
+For the salvage, ``history`` runs a real engine and keeps a ledger, ``accidents`` damages its
+directory, and ``laws`` compares the salvage with the ledger, the files and a broker::
 
     cd tests && python -m incidents.campaign --first 0 --count 2000
+
+For the verdict's advice, ``days`` runs the ``application``, ``mishaps`` damages its directory, and
+``traces`` tells whether the files show it. ``recovery`` runs the printed commands with a real
+broker (``service``), and ``advice_laws`` compares the result with the ledger::
+
+    cd tests && python -m incidents.advice --first 0 --count 500
 """

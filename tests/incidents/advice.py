@@ -56,7 +56,9 @@ def _check(mishap, operator, counts, story):
         right = due <= named and not untrue
         counts.update({"with a trace": 1, "named correctly": right})
         if due - named:
-            print(f"{story}\n    not named: {sorted(due - named)}, only {sorted(named)}", flush=True)
+            print(
+                f"{story}\n    not named: {sorted(due - named)}, only {sorted(named)}", flush=True
+            )
     counts.update(f"figures: {row['precision']}" for row in impact)
     if not excused:
         yield from laws.no_figure_is_needlessly_unknown(mishap, impact)

@@ -45,9 +45,8 @@ def harmless_accidents_cost_nothing(mishap, outcome):
 def snapshots_survive(mishap, outcome):
     """An aggregate that has all its events also has its snapshot, if the directory had it."""
     lost = {entry.key for entry in mishap.ledger.records.keys() - set(outcome.served)}
-    stored = b"".join(data for name, data in mishap.traces.files.items() if "snapshots" in name)
     for key, snapshot in mishap.ledger.snapshots.items():
-        due = key not in lost and snapshot[1].encode() in stored
+        due = key not in lost and snapshot[1].encode() in mishap.traces.snapshots
         if due and outcome.snapshots.get(key) != snapshot:
             yield f"the snapshot of {key} is lost"
 
@@ -126,17 +125,20 @@ def the_impact_is_true(mishap, outcome, impact, measures):
                 yield f"{measure} of {scope} is {count}, but announced as {low} to {high}"
         for key, count in true.items() if measure != "recoverable" else ():
             silent = not any(_covers(scope, key) for scope in announced)
-            if silent and not (measure == "missing_versions" and _may_be_unnamed(mishap, key)):
+            unnamed = measure == "missing_versions" and _may_be_unnamed(mishap, outcome, key[0])
+            if silent and not unnamed:
                 yield f"{measure} of {key} is {count}, but not announced"
 
 
-def _may_be_unnamed(mishap, key):
-    """No file may show whose last events are lost. They still count as lost records."""
-    aggregate, topic, _ = key
-    log, ledger = mishap.traces.log(f"{topic}/"), mishap.ledger
-    events = [entry for entry in ledger.records if entry.key == aggregate]
-    there = [entry.value.encode() in log for entry in events]
-    return there == sorted(there, reverse=True) and not all(there)
+def _may_be_unnamed(mishap, outcome, key):
+    """Only a later event or a snapshot shows whose event is lost. It still counts as a record."""
+    known = _intact(mishap, mishap.unmoved) | set(outcome.served)
+    events = [entry for entry in mishap.ledger.records if entry.key == key]
+    shown = [entry.version for entry in events if entry in known]
+    version, state = mishap.ledger.snapshots.get(key, (0, ""))
+    if state.encode() in mishap.traces.snapshots:
+        shown.append(version)
+    return all(entry in known for entry in events[: max(shown, default=0)])
 
 
 def no_figure_is_needlessly_unknown(mishap, impact):

@@ -3,24 +3,25 @@
 import gzip
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from incidents import traces
 from incidents.days import JOURNAL, OFFSETS, Days
 from incidents.laws import MANIFEST
 
-#: The cases of each kind that come first, so that few seeds cover them.
+#: The accidents of the first seeds, so that few seeds cover the common ones.
 FIRST = [
-    ("old_offsets",),
-    ("rename_folder",),
-    ("zero_backed_up",),
-    ("zero_commits",),
-    ("kill_in_commit",),
-    ("zero_events",),
-    ("rename_log",),
-    ("copy_while_running",),
-    ("leave_orphan",),
-    ("zero_records",),
+    "old_offsets",
+    "rename_folder",
+    "zero_backed_up",
+    "zero_commits",
+    "kill_in_commit",
+    "zero_events",
+    "rename_log",
+    "copy_while_running",
+    "leave_orphan",
+    "zero_records",
 ]
 #: In the order in which they can follow each other, with their weights.
 WEIGHTS = {
@@ -61,16 +62,23 @@ class Accident(NamedTuple):
         return self.names[0] in {"crash", "renamed", "orphan", "damaged_bytes"}
 
 
+class NoFileError(Exception):
+    """The first accident has left no file for the second."""
+
+
 class Mishap:
     """``files`` is the directory afterwards, and ``ledger`` is what it should hold."""
 
     def __init__(self, seed: int, days: Days):
         self.rng = rng = random.Random(f"mishap {seed}")
-        self.days, self.touched, self.moves = days, set(), []
-        self.ledger, self.files = days.stops[-1].ledger, dict(days.stops[-1].files)
-        self.backups = [days.stops[day].files for day in rng.choice([[], [], [0], [1], [1, 0]])]
-        chosen = FIRST[seed] if seed < len(FIRST) else self.choose()
-        self.accidents = [getattr(self, name)() for name in chosen]
+        self.days, self.accidents = days, []
+        while not self.accidents:
+            self.touched, self.moves = set(), []
+            self.ledger, self.files = days.stops[-1].ledger, dict(days.stops[-1].files)
+            self.backups = [days.stops[n].files for n in rng.choice([[], [], [0], [1], [1, 0]])]
+            chosen = [FIRST[seed]] if seed < len(FIRST) else self.choose()
+            with suppress(NoFileError):
+                self.accidents = [getattr(self, name)() for name in chosen]
         self.traces = traces.Traces(self.files, self.ledger)
         self.unmoved, self.frames = dict(self.files), traces.frames_by_value(days.stops[-1].files)
         for old, new in self.moves:
@@ -89,7 +97,9 @@ class Mishap:
             for name in sorted(names)
             if not any(name.startswith(other) or other.startswith(name) for other in self.touched)
         ]
-        name = self.rng.choice(free or sorted(names))
+        if not free:
+            raise NoFileError
+        name = self.rng.choice(free)
         self.touched.add(name)
         return name
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from incidents import campaign
+from incidents import advice, campaign, mishaps
 
 
 def test_a_salvage_is_true_after_any_incident():
@@ -18,3 +18,11 @@ def test_a_compacted_neighbour_does_not_hide_an_emptied_segment():
         {"incomplete, STARTS, BUT DATA MAY BE MISSING": 1},
         [],
     )
+
+
+@pytest.mark.slow
+def test_the_way_out_costs_what_the_verdict_announces():
+    counts, broken = advice.run(range(len(mishaps.FIRST)))
+    assert broken == []
+    assert counts["named correctly"] == counts["with a trace"] == len(mishaps.FIRST)
+    assert counts["figures: exact"]

@@ -38,6 +38,7 @@ class Traces:
     def __init__(self, files, ledger):
         self.files, self.ledger = {name: data for name, (data, _) in files.items()}, ledger
         self.journal = self.files.get(JOURNAL, b"")
+        self.snapshots = b"".join(data for name, data in self.files.items() if "snapshots" in name)
         #: The JSON of each state in the journal that has no zeros.
         states = (text[:-8] for text in (self.journal + bytes(4)).split(b'{"version"')[1:])
         self.states = [text for text in states if b"\0" not in text and text.endswith(b"}}")]
@@ -84,11 +85,10 @@ class Traces:
         if entry.topic == "rides":
             ends += [end for number, end in self._billed() if number == entry.partition]
         version, state = self.ledger.snapshots.get(entry.key, (0, ""))
-        snapshots = self.files.get(f"{stem}/partition_{entry.partition}_snapshots.dat", b"")
         return (
             offset < max(ends)
             or any(entry.value.encode() in text for text in self.committed)
-            or (0 < entry.version <= version and state.encode() in snapshots)
+            or (0 < entry.version <= version and state.encode() in self.snapshots)
         )
 
     def _billed(self):

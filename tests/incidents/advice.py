@@ -72,6 +72,9 @@ def _check(mishap, operator, counts, story):
             # The owner's step says itself what the groups read again without it.
             measures = (*RECORDS, *GROUPS) if with_owner else RECORDS
             found += laws.the_impact_is_true(mishap, outcome, impact, measures)
+        if not with_owner and not excused:
+            step = next(step for step in verdict["way_out"] if step["owner"])
+            found += laws.the_cost_without_the_owner_is_true(mishap, outcome, impact, step)
         if with_owner:
             found += laws.harmless_accidents_cost_nothing(mishap, outcome)
         yield from found

@@ -1,5 +1,6 @@
 """What a verdict promises about its way out. Each law yields a text for each violation."""
 
+import re
 from collections import Counter, defaultdict
 from math import inf
 
@@ -128,6 +129,21 @@ def the_impact_is_true(mishap, outcome, impact, measures):
             unnamed = measure == "missing_versions" and _may_be_unnamed(mishap, outcome, key[0])
             if silent and not unnamed:
                 yield f"{measure} of {key} is {count}, but not announced"
+
+
+def the_cost_without_the_owner_is_true(mishap, outcome, impact, step):
+    """The step gives a bound of the repeated records. Skipping it must not hide a record."""
+    found, rows = facts(mishap, outcome), [row for row in impact if row["measure"] == "read_again"]
+    bound = re.search(r"up to ([\d,]+) (more )?record", step["without"])
+    if bound:
+        most = int(bound[1].replace(",", "")) + sum(_bounds(row)[1] for row in rows if bound[2])
+        if (again := sum(found["read_again"].values())) > most:
+            yield f"without the owner's step, {again} records are read again, not up to {most}"
+    elif "from the beginning" not in step["without"]:
+        yield f"the owner's step does not say what it prevents: {step['without']}"
+    never = [row for row in impact if row["measure"] == "never_read"]
+    if (skipped := sum(found["never_read"].values())) > sum(_bounds(row)[1] for row in never):
+        yield f"without the owner's step, groups never get {skipped} records"
 
 
 def _may_be_unnamed(mishap, outcome, key):

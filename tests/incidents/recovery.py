@@ -53,16 +53,15 @@ class Operator:
         shutil.rmtree(path)
         return Path(f"{path}.tar.gz")
 
-    def shell(self, command):
-        if "bootstrap-check" in command:
-            ports = (f":{self.ports[name]}/" for name in ("health_check", "exporter"))
-            assert all(port in command for port in ports), f"uses default ports: {command}"
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        where = {"cwd": self.work, "env": self.environment, "stdin": subprocess.DEVNULL}
-        return subprocess.Popen(["sh", "-c", command], **pipes, **where)
-
     def run(self, command, allowed=(0,)):
-        return _finished(self.shell(command), allowed)
+        assert "bootstrap-check" not in command, "it would wait for a second terminal"
+        where = {"cwd": self.work, "env": self.environment, "stdin": subprocess.DEVNULL}
+        done = subprocess.run(
+            ["sh", "-c", command], capture_output=True, text=True, timeout=300, check=False, **where
+        )
+        said = (done.stdout + done.stderr)[-500:]
+        assert done.returncode in allowed, f"{command[:40]} exits with {done.returncode}: {said}"
+        return done.stdout
 
     def verdict(self, options="--json"):
         before = copy_of(self.logs)
@@ -72,44 +71,20 @@ class Operator:
         return text
 
     def follow(self, steps) -> dict[bool, Path]:
-        """Run the commands. Return the directory with the owner's step (True), and without it.
-
-        ``bootstrap-check`` waits for a restart, which is the next command.
-        """
-        steps, waiting, results = [step for step in steps if step["command"]], None, {}
+        """Run the commands. Return the directory with the owner's step (True) and without it."""
+        steps, results = [step for step in steps if step["command"]], {True: self.logs}
         try:
             for step in steps:
                 if step["owner"]:
                     assert step is steps[-1], "a command follows the owner's step"
                     assert step["without"], "the owner's step does not say what happens without it"
                     # The broker is idle, so this copy is from one moment.
-                    results[False] = shutil.copytree(self.logs, self.work / "without")
-                if "bootstrap-check" in step["command"] and step is not steps[-1]:
-                    waiting = self.shell(step["command"])
-                    if not any("restart the broker" in line for line in waiting.stdout):
-                        _finished(waiting)
-                        waiting = None
-                    continue
+                    results[False] = self.work / "without"
+                    subprocess.run(["cp", "-a", self.logs, results[False]], check=True)
                 self.run(step["command"])
-                if waiting:
-                    _finished(waiting)
-                    waiting = None
         finally:
-            if waiting:
-                waiting.kill()
-                waiting.communicate()
             self.run("systemctl stop cursus")
-        return {True: self.logs} | results
-
-
-def _finished(process, allowed=(0,)):
-    try:
-        text, _ = process.communicate(timeout=300)
-    finally:
-        process.kill()
-    failed = f"exit code {process.returncode}: {process.args[-1][:200]}: {text[-600:]}"
-    assert process.returncode in allowed, failed
-    return text
+        return results
 
 
 @dataclass

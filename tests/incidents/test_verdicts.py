@@ -45,7 +45,7 @@ def logs(copies):
 @pytest.fixture
 def verdict(capsys):
     def said(path):
-        status = run(["verdict", str(path)])
+        status = run(["verdict", "--all", str(path)])
         text = " ".join(capsys.readouterr().out.split())
         return status, text.partition(":")[0], text
 
@@ -94,7 +94,7 @@ def test_only_the_index_shows_that_a_log_was_longer(logs, verdict):
     remove(logs / "t", "*.hwm", "*.producers")
     status, word, text = verdict(logs)
     assert (status, word) == (0, DOUBT)
-    assert "index_entry_beyond_log" in text.partition("Startup steps")[0]
+    assert "index_entry_beyond_log" in text
 
 
 @pytest.mark.slow

@@ -99,6 +99,7 @@ def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Pa
     document = json.loads(done.stdout)
     assert list(document) == [
         "log_dir", "as_of", "verdict", "in_use", "release", "steps", "actions", "findings",
+        "incidents", "impact", "way_out",
     ]  # fmt: skip
     assert document["log_dir"] == str(log_dir)
     assert document["as_of"] == "2026-09-15T12:00:00Z"
@@ -147,6 +148,8 @@ def test_exit_codes_are_those_of_the_design() -> None:
 )
 def test_a_page_fits_80_columns_and_one_look(name: str, tmp_path: Path) -> None:
     lines = shown("verdict", *AS_OF, built(name, tmp_path / "a")).splitlines()
+    # A command stays one line, so that it can be copied.
+    lines = [line for line in lines if not re.match(r" {7}\S", line)]
     assert [line for line in lines if display_width(line) > 80 and " " in line.strip()] == []
     assert all(line.isprintable() for line in lines)
     assert len(lines) < 100
@@ -154,7 +157,7 @@ def test_a_page_fits_80_columns_and_one_look(name: str, tmp_path: Path) -> None:
 
 
 def test_a_page_says_the_verdict_the_cause_and_what_to_do(tmp_path: Path) -> None:
-    done = inspect("verdict", *AS_OF, built("zeroed-batch-mid-segment", tmp_path / "a"))
+    done = inspect("verdict", "--all", *AS_OF, built("zeroed-batch-mid-segment", tmp_path / "a"))
     lines = done.stdout.splitlines()
     assert lines[0] == "REFUSES: a broker does not start on this directory."
     cause = lines.index("First cause, step 2 (topic storage): record_length_invalid")
@@ -164,6 +167,14 @@ def test_a_page_says_the_verdict_the_cause_and_what_to_do(tmp_path: Path) -> Non
     assert "7 records, offsets 5 to 11" in told
     assert "What to do: Do not truncate, rename or delete the file" in told
     assert lines[steps + 2] == "  2  topic storage        REFUSES      1 error"
+
+
+def test_a_crash_fits_one_screen_without_notes_and_actions(tmp_path: Path) -> None:
+    lines = shown("verdict", *AS_OF, built("shop-killed", tmp_path / "a")).splitlines()
+    assert len(lines) <= 24
+    assert [line for line in lines[2:] if line[:1].isalpha()] == [
+        "What happened", "Impact, after the way out", "Way out", "Findings (--all explains them)",
+    ]  # fmt: skip
 
 
 def test_all_shows_what_the_page_sums_up(tmp_path: Path) -> None:

@@ -179,6 +179,8 @@ class _Case:
         if self.mixed and causes.was_running(plan):
             yield from impact.row("possibly_missing", UNKNOWN)
             yield from impact.row("never_read", UNKNOWN)
+            if any(topic.event_sourcing for topic in plan.manifest.by_name.values()):
+                yield from impact.row("missing_versions", UNKNOWN)
 
     def _recoverable(self) -> Iterator[Impact]:
         """The records in renamed logs."""

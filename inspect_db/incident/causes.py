@@ -42,7 +42,8 @@ _CODES: Final[Mapping[Kind, str]] = {
         journal_missing_with_markers lifecycle_reset_pending log_head_missing
         manifest_missing_with_persisted_topics partition_log_missing segment_ends_early
         segment_offsets_gap""",
-    "different_times": """aggregate_snapshot_ahead_of_log committed_offset_behind_journal
+    "different_times": """aggregate_snapshot_ahead_of_log archived_while_written
+        committed_offset_behind_journal
         committed_offset_out_of_range committed_transaction_missing_in_log lifecycle_marker_ahead
         producer_checkpoint_ahead_of_log segment_offsets_overlap transactional_id_epoch_behind_log
         truncation_blocked_by_transaction txn_marker_decision_conflict""",
@@ -66,6 +67,7 @@ _OPENINGS: Final[Mapping[Kind, str]] = {
     "unknown": "The cause is unknown",
 }
 _GRAVE: Final = frozenset({"refuses", "unknown", "data_missing"})
+_ARCHIVED: Final = "archived_while_written"
 _QUOTED: Final = 200
 
 
@@ -88,7 +90,7 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
     for item in plan.findings:
         kind = _kind(item, plan)
         harmless = kind == "damaged_bytes" or (kind == "crash" and not plan.in_use)
-        if id(item) in known or harmless:
+        if id(item) in known or harmless or item.code == _ARCHIVED:
             found[kind].append(item)
     broken = {part(item) for item in (*found["damaged_bytes"], *found["missing"])}
     found["different_times"] = [
@@ -96,6 +98,8 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
     ]
     if found["different_times"]:
         found["crash"] = []  # the copy of a running broker has the same signs
+    elif layout.JOURNAL in broken:  # the lost frames may have finished the commit
+        found["crash"] = [it for it in found["crash"] if it.code != "txn_recovery_pending"]
     named = any(found[kind] for kind in ("damaged_bytes", "missing", "different_times"))
     # After a named incident, most other findings are its consequences.
     found["unknown"] = [
@@ -124,7 +128,7 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
 
 def was_running(plan: Plan) -> bool:
     """Do the files show a broker at work?"""
-    return any(_kind(item, plan) == "crash" for item in plan.findings)
+    return any(item.code == _ARCHIVED or _kind(item, plan) == "crash" for item in plan.findings)
 
 
 def part(item: Finding) -> str:
@@ -169,6 +173,8 @@ def _was_longer(item: Finding, plan: Plan) -> bool:
 
 
 def _is_explained(item: Finding, broken: set[str]) -> bool:
+    if item.code == _ARCHIVED:
+        return False
     if item.code == "committed_transaction_missing_in_log":
         return bool(broken - {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST})
     return OLDER_PART.get(item.code, item.detail.get("topic", part(item))) in broken

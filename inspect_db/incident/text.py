@@ -24,6 +24,7 @@ NOT_STORED: Final = (
 )
 #: The number of rows that are shown without ``--all``.
 ROWS: Final = 8
+_EVERY: Final = {"read_again": "group", "never_read": "group", "missing_versions": "aggregate"}
 _NAME: Final = 60
 
 
@@ -40,7 +41,7 @@ def subject(item: Impact) -> str:
         return f"aggregate {item.aggregate} in {where}"
     if item.group is not None:
         return f"group {item.group} on {where}"
-    return where or ("any group" if item.measure.startswith(("read", "never")) else "any partition")
+    return where or f"any {_EVERY.get(item.measure, 'partition')}"
 
 
 def figure(item: Impact) -> str:

@@ -41,6 +41,7 @@ GROUPS: Final = (
     "cases",
     "peer",
     "bad_day",
+    "backup",
     "fleet",
 )
 

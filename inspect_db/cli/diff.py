@@ -19,7 +19,7 @@ def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
 
     This command compares topics, records, groups, committed offsets, transactions, findings and
     files. A and B can each be a log directory, an archive, a topic folder, JSON reports, or a
-    database. File times, owners, modes and lock files are ignored.
+    database. File times, owners, modes, lock files and the checksum list of a backup are ignored.
 
     The exit code is 0 if the copies are equal, and 3 if they differ. It is 6 if no difference was
     found, but not everything could be compared.

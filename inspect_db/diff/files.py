@@ -1,4 +1,4 @@
-"""Compare the files by their digests. Times, owners, modes and lock files do not count."""
+"""Compare files by their digests. Times, owners, modes, locks and checksum lists are ignored."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _files(pair: Pair, side: Side) -> dict[str, _File]:
     found = {}
     for path, changed, *values in side.rows(
         "select path, changed, type, iif(type = 'file', size, 0), content, file_id from files "
-        "where not (class = 'lock' and type = 'file')"
+        "where not ((class = 'lock' or kind = 'checksum_list') and type = 'file')"
     ):
         found[from_name(path)] = _File(*values)
         if changed and pair.sees(from_name(path)):

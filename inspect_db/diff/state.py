@@ -26,10 +26,10 @@ _TOPIC: Final = (
 #: Settings that only the manifest has, and not the table ``topics``.
 _ONLY_IN_MANIFEST: Final = ("read_acl", "write_acl", "min_in_sync_replicas")
 _TRANSACTION: Final = "state producer producer_epoch revision staged_records staged_offsets"
-#: These findings describe the reading or the clock, and not the copy.
+#: These findings describe the reading, the clock or an ignored file, and not the copy.
 _OF_THE_MOMENT: Final = {
     *("file_unreadable", "file_changed_while_reading", "storage_in_use", "write_in_progress"),
-    "txn_expiry_due",
+    *("txn_expiry_due", "backup_checksum_mismatch"),
 }
 _EFFECTS: Final = ("refuses", "data_missing", "repairs", "unknown", "recovers", "ignores")
 

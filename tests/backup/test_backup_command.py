@@ -182,6 +182,14 @@ def test_a_stopped_directory_is_locked_and_copied_with_odd_names(copy, tmp_path,
     assert validate(again, capsys) == ""
 
 
+def test_a_backup_equals_its_source(copy, tmp_path) -> None:
+    (copy / layout.CHECKSUM_LIST).write_text("outdated")
+    again = back_up(str(copy), str(tmp_path / "again")).path
+    words = [sys.executable, "-m", "inspect_db", "diff", str(copy), again]
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout
+
+
 def test_a_holder_without_a_cut_is_refused(copy, tmp_path) -> None:
     with lock_log_directory(str(copy)), pytest.raises(BackupError, match="gives no cut"):
         back_up(str(copy), str(tmp_path / "again"))

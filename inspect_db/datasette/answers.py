@@ -11,7 +11,6 @@ escapes every text automatically.
 
 from __future__ import annotations
 
-import json
 import logging
 import sqlite3
 from collections.abc import Callable, Iterable
@@ -26,7 +25,7 @@ from datasette.utils.asgi import Response
 from jinja2 import Environment, PackageLoader, StrictUndefined, UndefinedError
 
 from cursus import __version__
-from cursus.formats.display import safe_text
+from cursus.formats.display import safe_text, strict_json
 from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.addresses import Addresses, addresses_in, decode, typed_name
 from inspect_db.datasette.connections import EvidenceDatabase
@@ -202,11 +201,11 @@ def json_answer(document: Any, status: int = 200) -> Any:
 
 def _indented(document: Any) -> str:
     """``json.dumps(document, indent=2)``, but several times faster if all names are UTF-8."""
-    text = json.dumps(document)
+    text = strict_json(document)
     try:
         return msgspec.json.format(text, indent=2)
     except msgspec.DecodeError:  # the text has a lone surrogate
-        return json.dumps(document, indent=2)
+        return strict_json(document, indent=2)
 
 
 def json_text(text: str, status: int = 200) -> Any:
@@ -262,11 +261,13 @@ def on_database(view: View, *, evidence: bool = False) -> Callable[..., Any]:
             late = str(error) == "interrupted"
             message = "this took too long and was ended" if late else f"SQLite says: {error}"
             return refusal(datasette, request.path, message, 503, at)
-        except _IMPOSSIBLE as error:
-            # A build never writes such values, so another program has changed the database.
-            _LOG.error("%s: %r", safe_text(request.path, 200), error)
+        except _IMPOSSIBLE:
+            # Either another program has changed the database, or this is a bug of ours.
+            _LOG.exception("%s cannot be shown", safe_text(request.path, 200))
             message = (
-                "the database contains a value that a build never writes; build the database again"
+                "the database probably contains a value that a build never writes; build the "
+                "database again. If the error remains, it is a bug, and the server's log has the "
+                "details"
             )
             return refusal(datasette, request.path, message, 500, at)
 

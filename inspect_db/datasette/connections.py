@@ -24,19 +24,22 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
 
+from datasette import Forbidden
 from datasette.database import Database, QueryInterrupted, Results
 from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
-from inspect_db.database import DatabaseFileError, read_only_uri, readable_path, reading
-from inspect_db.datasette import csv_files, permissions
+from inspect_db.database import DatabaseFileError, read_only_uri, readable_path
+from inspect_db.datasette import asking, csv_files, permissions
 from inspect_db.datasette.metadata import LABELS
 from inspect_db.schema import hidden_tables
-from inspect_db.schema.coverage import coverage_of, lacking, statement_refusal
+from inspect_db.schema.coverage import lacking
+from inspect_db.sql.catalogue import QueryError
+from inspect_db.sql.parameters import Adapted
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
 ANSWER: Final = 8 << 20
@@ -91,6 +94,7 @@ class Cost:
     row: bool = False
     held: int = 0
     ended: bool = False
+    remarks: asking.Remarks = field(default_factory=asking.Remarks)
 
 
 class _Memory:
@@ -174,6 +178,16 @@ def _as_text(row: Any) -> Any:
         return row
     texts = (csv_files.carried(value) if isinstance(value, bytes) else value for value in row)
     return CustomRow(row.keys(), dict(zip(row.keys(), texts, strict=True)))
+
+
+def _as_written(statement: Adapted, results: Results) -> Results:
+    """Give the columns the names that they had before the statement was adapted."""
+    columns = [item[0] for item in results.description or ()]
+    names = list(statement.named(columns))
+    if names == columns:
+        return results
+    rows = [CustomRow(names, dict(zip(names, row, strict=True))) for row in results.rows]
+    return Results(rows, results.truncated, [(name,) for name in names])
 
 
 # -- connections ---------------------------------------------------------------------------
@@ -380,41 +394,53 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             most += 1  # Datasette reads one more row to find out whether there is another page
         cost = _current.get()
 
-        def ask(connection: sqlite3.Connection) -> Results:
+        def run(connection: sqlite3.Connection, statement: Adapted, values: Any) -> Results:
             # Close the cursor here. Otherwise, the garbage collector could close the cursor in
             # another thread, and that thread would have to wait for the next query of this
             # connection.
-            with closing(connection.execute(sql, params if params is not None else {})) as cursor:
+            with closing(connection.execute(statement.sql, values)) as cursor:
                 rows, cut = _fetch(cursor, most if truncate and most else None, cost)
                 if cost is not None and cost.csv and not cost.query:
                     rows = list(map(_as_text, rows))
-                description = cursor.description
-            if cost is not None and cost.lane == "sql" and not cost.table:
-                self._require_known(connection, sql)
-            return Results(rows, cut, description)
+                return _as_written(statement, Results(rows, cut, cursor.description))
+
+        # Only the statement whose rows the client gets is truncated. Others count or sample.
+        shown = truncate and cost is not None and cost.lane != "page"
+        remarks = asking.Remarks()
+
+        def ask(connection: sqlite3.Connection) -> Results:
+            if cost is None or cost.lane == "page":
+                return run(connection, Adapted(sql, {}), {} if params is None else params)
+            if shown and isinstance(params, dict):
+                found = asking.named(
+                    connection, cost.table, sql, params, remarks, export=cost.export
+                )
+                if found is not None:
+                    return run(connection, *found)
+            from_client = cost.lane == "sql" and cost.table in {"", "-"}
+            results = run(connection, *asking.statement(sql, params, typed=from_client))
+            if shown and from_client:
+                asking.require_known(connection, str(self.path), sql)
+            return results
 
         visit = permissions.current_visit()
         try:
-            return await self.execute_fn(ask, milliseconds / 1000, ours=bool(visit and visit.added))
-        except sqlite3.Error as error:
+            ours = bool(visit and visit.added)
+            results = await self.execute_fn(ask, milliseconds / 1000, ours=ours)
+            if shown and cost is not None:
+                # Notes come from tables, so a reader gets them only with permission.
+                cost.remarks.lack = remarks.lack
+                if not remarks.named:
+                    with suppress(Forbidden):
+                        remarks.notes += await self.execute_fn(partial(asking.notes_on, sql=sql))
+                cost.remarks.notes = remarks.notes
+            return results
+        except (sqlite3.Error, QueryError) as error:
             if error.args == ("interrupted",):
                 raise QueryInterrupted(error, sql, params) from None
             if cost is not None and cost.csv:
                 raise BadRequest(str(error)) from None  # Datasette would send an empty CSV file
             raise Mistake(str(error)) from None
-
-    def _require_known(self, connection: sqlite3.Connection, sql: str) -> None:
-        """Refuse the SQL of a client if it names a column for which there was no evidence.
-
-        The statement has already passed the authorizer, so it is safe to compile it again.
-        """
-        coverage = None
-        with suppress(sqlite3.Error):  # another file may have replaced the database
-            coverage = coverage_of(connection)
-        if coverage is not None:
-            with reading(str(self.path)) as rows:
-                if refusal := statement_refusal(rows, sql):
-                    raise sqlite3.OperationalError(refusal)
 
     def close(self) -> None:
         """Stop all queries. Each connection is closed when its thread exits."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from datasette import hookimpl
 
+from cursus.formats.display import safe_text
 from inspect_db.datasette import cells, databases, metadata, pages, permissions, releases, requests
 from inspect_db.datasette.addresses import QUERY, Addresses, addresses_in
 from inspect_db.datasette.connections import current_cost
@@ -117,14 +118,16 @@ def extra_js_urls(database: str | None, datasette: Any) -> list[str]:
 
 @hookimpl
 def extra_template_vars(database: str | None, datasette: Any) -> dict[str, Any]:
-    """What ``templates/base.html`` needs to add our navigation bar to a page of Datasette."""
+    """What our templates add to a page of Datasette: the navigation bar, notes and headings."""
     name = _ours(datasette, database)
     if name is None:
         return {}
     request = current_cost()
     section = "Queries" if request and request.table.startswith(QUERY) else "SQL"
     at = addresses_in(datasette, datasette.databases[name])
-    return {"cursus": {"at": at, "section": section, "list": datasette.urls.path("/-/cursus")}}
+    bar = {"at": at, "section": section, "list": datasette.urls.path("/-/cursus")}
+    notes = [safe_text(note) for note in request.remarks.notes] if request else []
+    return {"cursus": bar | {"notes": notes, "occasions": metadata.occasions()}}
 
 
 def _ours(datasette: Any, database: str | None) -> str | None:

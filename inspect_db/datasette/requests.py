@@ -21,7 +21,7 @@ from urllib.parse import parse_qsl, unquote, urlencode
 
 from datasette.utils import tilde_decode
 
-from inspect_db.datasette import answers, csv_files, databases, metadata, permissions
+from inspect_db.datasette import answers, asking, csv_files, databases, metadata, permissions
 from inspect_db.datasette.addresses import QUERY, addresses_in, query_name
 from inspect_db.datasette.connections import Cost, Lane, counted, current_cost
 from inspect_db.schema import schema_objects
@@ -93,6 +93,10 @@ def guard(datasette: Any) -> Callable[[App], App]:
             cost = place.cost()
             if cost.csv:
                 send = csv_files.neutralising(send)
+            if cost.export:
+                shape = dict(place.given).get("_shape", "objects")
+                in_body = place.format == "json" and shape in {"objects", "arrays"}
+                send = asking.remarking(send, cost.remarks, in_body=in_body)
             if cost.lane == "page":
                 work = app(scope, _nothing, send)
             else:

@@ -155,7 +155,7 @@ def test_the_commands_of_the_shell() -> None:
     assert "\n.wide " in ask(".help").stdout
     assert ask(".tables").stdout.startswith("build ")
     assert "\nfirst_offset " in ask(".schema damage").stdout
-    assert "\nunread " in ask(".queries").stdout
+    assert "\n  unread " in ask(".queries").stdout
     assert ask(".schema nowhere").return_value == 1
     assert "no command .nonsense" in ask(".nonsense").stderr
 

@@ -59,7 +59,7 @@ def test_every_table_is_shown_with_its_descriptions(small: Site, table: str) -> 
     assert {column for column in columns if column not in described} <= {"rowid"}
 
 
-@pytest.mark.parametrize("view", ["records"])
+@pytest.mark.parametrize("view", ["records", "committed_records"])
 def test_views_over_all_records_are_neither_counted_nor_sampled(small: Site, view: str) -> None:
     page = small.json(f"/{SMALL}/{view}.json?_size=2")
     assert page["filtered_table_rows_count"] is None
@@ -107,7 +107,7 @@ def test_a_query_says_what_the_build_left_out(small: Site) -> None:
 def test_a_parameter_that_is_no_number_is_refused_in_words(small: Site) -> None:
     response = small.get(f"/{SMALL}/query-largest_records.json?limit=many")
     assert response.status_code == 400
-    assert response.json()["error"] == "a parameter needs a number, not 'many'"
+    assert response.json()["error"] == "parameter limit needs a number, not 'many'"
     assert len(small.json(f"/{SMALL}/query-largest_records.json?limit=3")["rows"]) == 3
     assert len(small.json(f"/{SMALL}/query-largest_records.json")["rows"]) == 20
 

@@ -1,0 +1,149 @@
+"""Give Datasette's statements the checks, parameters and notes of :mod:`inspect_db.sql`.
+
+Pages show the notes above the result. JSON has them in the key ``notes`` if its shape has room for
+it, and every download has them in the header ``Cursus-Note``.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from typing import Any
+
+from cursus.formats.display import safe_text, strict_json
+from inspect_db.database import reading
+from inspect_db.datasette import metadata
+from inspect_db.datasette.addresses import QUERY, typed_name
+from inspect_db.datasette.csv_files import Send
+from inspect_db.schema import Rows
+from inspect_db.schema.coverage import coverage_of, statement_refusal
+from inspect_db.sql import checks, notes
+from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
+from inspect_db.sql.parameters import Adapted, adapted
+from inspect_db.values import from_name
+
+
+@dataclass
+class Remarks:
+    """What a response says besides its rows.
+
+    ``named`` is true for a named query, and ``lack`` is why the database cannot answer it.
+    """
+
+    notes: list[str] = field(default_factory=list)
+    named: bool = False
+    lack: str | None = None
+
+
+def named(
+    rows: Rows, table: str, sql: str, form: Mapping[str, str], remarks: Remarks, *, export: bool
+) -> tuple[Adapted, Mapping[str, Any]] | None:
+    """The statement and values for a named query, or ``None`` if ``sql`` is something else.
+
+    Raises :class:`QueryError`.
+    """
+    name = table.removeprefix(QUERY)
+    forms = [it for it in (named_queries().get(name), deprecated_queries().get(name)) if it]
+    if not table.startswith(QUERY) or not forms:
+        return None
+    if (lack := checks.lack(rows, forms[0])) and sql == metadata.message_sql(lack):
+        remarks.named, remarks.lack = True, lack
+        return Adapted(sql, {}), {}
+    # The configuration of Datasette can give the same name to another query.
+    query = next((it for it in forms if sql == metadata.form_sql(it)), None)
+    if query is None:
+        return None
+    remarks.named = True
+    given = _given(forms, form, remarks)
+    blank = [item.name for item in query.parameters if item.required and item.name not in given]
+    if blank and not export:  # the reader has only opened the form
+        remarks.notes.append(f"enter {' and '.join(blank)} to get an answer.")
+        return Adapted(f"select * from ({query.sql}\n) limit 0", {}), _nulls(query)
+    query, values = checks.checked(rows, query, given)
+    remarks.notes += notes.on_query(rows, query, values)
+    return Adapted(query.sql, {}), values
+
+
+def _nulls(query: NamedQuery) -> dict[str, int | None]:
+    return {item.name: 0 if item.kind == "integer" else None for item in query.parameters}
+
+
+def _given(forms: list[NamedQuery], form: Mapping[str, str], remarks: Remarks) -> dict[str, str]:
+    """The fields that the reader has filled in.
+
+    A URL can have parameters for other purposes, so only those that look misspelt cause an error.
+    """
+    known = {item.name for query in forms for item in query.parameters}
+    given = {}
+    for key, text in form.items():
+        if key.startswith("_") or not text:
+            continue
+        if key in known or get_close_matches(key[:80].lower(), known):
+            given[key] = from_name(typed_name(text))
+        else:
+            remarks.notes.append(f"query {forms[0].name} has no parameter {key[:80]!r}")
+    return given
+
+
+def statement(sql: str, values: Any, *, typed: bool) -> tuple[Adapted, Any]:
+    """Any other statement and its values. Raises :class:`QueryError`."""
+    if isinstance(values, Mapping) and values:
+        return adapted(sql, dict(values.items()), typed=typed), values
+    return Adapted(sql, {}), {} if values is None else values
+
+
+def require_known(rows: Rows, path: str, sql: str) -> None:
+    """Raise :class:`QueryError` if a statement names a column for which there was no evidence.
+
+    The statement must have passed the authorizer, because it is compiled again without one.
+    """
+    if _is_ours(rows) and coverage_of(rows) is not None:
+        with reading(path) as connection:
+            if refusal := statement_refusal(connection, sql):
+                raise QueryError(refusal)
+
+
+def notes_on(rows: Rows, sql: str) -> tuple[str, ...]:
+    """The notes on a statement that is not a named query."""
+    return notes.on_statement(rows, sql) if _is_ours(rows) else ()
+
+
+def _is_ours(rows: Rows) -> bool:
+    try:
+        coverage_of(rows)
+    except sqlite3.Error:  # another file has replaced the database
+        return False
+    return True
+
+
+def remarking(send: Send, remarks: Remarks, *, in_body: bool) -> Send:
+    """Wrap the ASGI function ``send``, so that it adds the remarks to a download."""
+
+    async def sent(message: Any) -> None:
+        nonlocal in_body
+        if message["type"] == "http.response.start":
+            in_body = in_body and message["status"] == 200 and bool(remarks.notes or remarks.lack)
+            kept = [it for it in message["headers"] if not in_body or it[0] != b"content-length"]
+            texts = (safe_text(text, 1000) for text in remarks.notes[:8])
+            added = [(b"cursus-note", it.encode("ascii", "backslashreplace")) for it in texts]
+            message = {**message, "headers": [*kept, *added]}
+        elif in_body and not message.get("more_body"):
+            message = {**message, "body": _with_remarks(message["body"], remarks)}
+        await send(message)
+
+    return sent
+
+
+def _with_remarks(body: bytes, remarks: Remarks) -> bytes:
+    try:
+        document = json.loads(body)
+    except ValueError:  # another plugin has rendered the response
+        return body
+    if not isinstance(document, dict):
+        return body
+    # Released programs get the message of a lack as the only row, with the status 200.
+    lack = {"ok": False, "error": remarks.lack} if remarks.lack else {"notes": remarks.notes}
+    return strict_json(document | lack).encode()

@@ -35,6 +35,7 @@ from datasette.utils.asgi import BadRequest
 
 from inspect_db.database import DatabaseFileError, read_only_uri, readable_path
 from inspect_db.datasette import asking, csv_files, permissions
+from inspect_db.datasette.addresses import QUERY
 from inspect_db.datasette.metadata import LABELS
 from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import lacking
@@ -425,7 +426,9 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
         visit = permissions.current_visit()
         try:
-            ours = bool(visit and visit.added)
+            # For the page of a query, Datasette 1.0 also counts the rows of all tables.
+            aside = cost is not None and cost.table.startswith(QUERY) and not truncate
+            ours = bool(visit and visit.added) and not aside
             results = await self.execute_fn(ask, milliseconds / 1000, ours=ours)
             if shown and cost is not None:
                 # Notes come from tables, so a reader gets them only with permission.

@@ -6,6 +6,20 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
+class Archived:
+    """What an archive says about its copy of a log directory.
+
+    ``omitted`` has the paths that an incremental archive lists but does not contain. ``written``
+    quotes the times that suggest that a broker was writing during the copy, or is empty. With
+    ``proven``, a stopped broker cannot explain those times.
+    """
+
+    omitted: tuple[str, ...] = ()
+    written: str = ""
+    proven: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Location:
     """Files are read below ``path``. Messages and databases use ``name``. Both are absolute.
 
@@ -16,6 +30,7 @@ class Location:
     path: str
     name: str
     topic: str | None = None
+    archived: Archived | None = None
 
     @property
     def is_copy(self) -> bool:

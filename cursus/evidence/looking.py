@@ -26,7 +26,7 @@ from typing import Final, TypeVar
 from cursus import layout
 from cursus.evidence.forked_scan import plan
 from cursus.evidence.inventory import InventoryError
-from cursus.evidence.location import Location
+from cursus.evidence.location import Archived, Location
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, finding
 from cursus.layout import FileClass, FileKind
@@ -140,6 +140,8 @@ def settled(found: Plan, evidence: LogDirectory, looks: Looks) -> Plan:
     """
     if evidence.location.topic is not None:
         found = partial.of_one_topic(found, evidence.location.topic)
+    if evidence.location.archived is not None:
+        return _of_archive(found, evidence.location.archived)  # nobody changes an unpacked copy
     concerns = {_concern(item) for step in found.steps for item in step.findings if _grave(item)}
     doubtful = looks.doubtful(evidence, concerns)
     if not doubtful:
@@ -153,6 +155,14 @@ def settled(found: Plan, evidence: LogDirectory, looks: Looks) -> Plan:
 
     # Some of these findings may be wrong, so it is unknown what the broker would do.
     return replace(reconsidered(found, doubt), openings=(), commits=())
+
+
+def _of_archive(found: Plan, archived: Archived) -> Plan:
+    """The lock of an unpacked copy is always free, which says nothing about the original."""
+    if archived.omitted:
+        found = partial.of_incremental(found, archived.omitted)
+    signs = [finding("archived_while_written", "", message=archived.written)] * archived.proven
+    return replace(found, in_use=None, findings=(*found.findings, *signs))
 
 
 def _grave(item: Finding) -> bool:

@@ -10,12 +10,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from cursus import layout
 from cursus.findings import STEP_NAMES, Finding, Step, finding
+from cursus.formats.terminal import counted
 from cursus.replay.plan import Plan
 from cursus.replay.verdicts import StepOutcome
 
 ONE_TOPIC: Final = "only_one_topic"
 REPORTS: Final = "only_reports"
+INCREMENTAL: Final = "incremental_archive"
 #: These findings are about a topic folder, but only say that the manifest lacks something.
 _NEED_MANIFEST: Final = {"topic_storage_without_definition", "group_topic_missing"}
 
@@ -44,7 +47,36 @@ def of_one_topic(found: Plan, topic: str) -> Plan:
             and item.code not in _NEED_MANIFEST
         )
     ]
-    steps = not_reached([finding(ONE_TOPIC, topic, message=text, topic=topic), *kept])
+    return _undetermined(found, [finding(ONE_TOPIC, topic, message=text, topic=topic), *kept])
+
+
+def of_incremental(found: Plan, omitted: Sequence[str]) -> Plan:
+    """Keep what single segments prove, because any other finding can come from an omitted file.
+
+    The usual advice ends with an empty log directory, so each finding gets that of the archive.
+    """
+    example = next(filter(layout.is_log_name, omitted), omitted[0])
+    text = (
+        f"this incremental archive lists {counted(len(omitted), 'file')} that it does not contain, "
+        f"such as {example}"
+    )
+    folders = sorted({path.partition("/")[0] for path in omitted})
+    first = finding(INCREMENTAL, "", message=text, omitted=len(omitted), within=folders)
+    logs = [partition.log for partition in found.partitions.values()]
+    in_frames = {
+        (item.path, item.code) for log in logs for scan in log.segments for item in scan.findings
+    }
+    kept = [
+        replace(item, action=first.action)
+        for item in found.findings
+        if (item.path, item.code) in in_frames
+    ]
+    one_topic = [item for item in found.findings if item.code == ONE_TOPIC]
+    return _undetermined(found, [*one_topic, first, *kept])
+
+
+def _undetermined(found: Plan, kept: Sequence[Finding]) -> Plan:
+    steps = not_reached(kept)
     findings = [item for step in steps for item in step.findings]
     findings += (item for item in kept if item.step is None)
     return replace(

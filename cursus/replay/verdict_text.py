@@ -54,7 +54,7 @@ DOUBTFUL: Final = (
     "a broker starts without repairs, but some files point to data that it will not serve.",
 )
 PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
-_OF_PARTS: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS})
+_OF_PARTS: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
 #: Findings that leave the verdict ``starts_clean``, because a crash or a deliberate change can
 #: cause them. A loss can cause them too, so the page does not say "clean".
 _SIGNS: Final = frozenset(

@@ -6,12 +6,12 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import apsw
 
 from cursus.evidence.walk import LogDirectory
-from cursus.replay.partial import ONE_TOPIC, REPORTS
+from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from inspect_db import sources
 from inspect_db.database import reading
 from inspect_db.judging import judge, stored_judgement
@@ -46,6 +46,10 @@ class Side:
             for item in self.judged.findings
             if item.code in {"file_unreadable", "file_changed_while_reading"}
         }
+        for item in self.judged.findings:
+            if item.code == INCREMENTAL:
+                within = cast("list[str]", item.detail["within"])
+                self.hidden |= dict.fromkeys(within, "the incremental archive leaves files out")
         for (path,) in self.rows("select path from files where type = 'symlink'"):
             self.hidden[from_name(path)] = "is a symbolic link, which is not followed"
 

@@ -14,6 +14,7 @@ from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.commit import staged_offsets
 from cursus.replay.checks.later_groups import LaterResult, served
 from cursus.replay.interfaces import Evidence
+from cursus.replay.partial import INCREMENTAL
 from cursus.replay.plan import Plan
 from inspect_db.salvage import later
 from inspect_db.salvage.problems import is_grave
@@ -59,6 +60,8 @@ def doubt_about_offsets(plan: Plan) -> str | None:
         source = item.path.partition("/")[0]
         if (item.code, item.path) in judged or later.is_decoded(item, plan):
             continue
+        if item.code == INCREMENTAL:
+            return item.message
         if source in {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST}:
             return f"{item.path}: {item.message}"
     if isinstance(result, LaterResult):

@@ -20,7 +20,7 @@ from typing import Any, Final
 import apsw
 
 from cursus.layout import INTERNAL_TOPIC
-from cursus.replay.partial import ONE_TOPIC, REPORTS
+from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from inspect_db.schema import Rows
 
 _BUILT: Final = "This database was built from"
@@ -125,10 +125,14 @@ class Coverage:
 
     @classmethod
     def of(cls, code: str, detail: Mapping[str, Any]) -> Coverage:
-        """The coverage for the finding ``only_reports`` or ``only_one_topic``."""
+        """The coverage for a finding of :mod:`cursus.replay.partial`."""
         if code == ONE_TOPIC:
             evidence, parts = "the folder of one topic", [_TOPIC_FILES]
             if detail["topic"] == INTERNAL_TOPIC:
+                parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS]
+        elif code == INCREMENTAL:
+            evidence, parts = "an incremental archive", [_TOPIC_FILES]
+            if INTERNAL_TOPIC not in detail["within"]:
                 parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS]
         else:
             evidence, parts = "JSON reports", [_REPORTED]
@@ -169,8 +173,8 @@ class Coverage:
 def coverage_of(rows: Rows, schema: str = "main") -> Coverage | None:
     """The coverage of a database, or ``None`` if it was built from a whole log directory."""
     found = rows.execute(
-        f'select code, detail from "{schema}".findings where finding_id = 1 and code in (?, ?)',
-        (ONE_TOPIC, REPORTS),
+        f'select code, detail from "{schema}".findings where finding_id = 1 and code in (?, ?, ?)',
+        (ONE_TOPIC, REPORTS, INCREMENTAL),
     ).fetchone()
     return None if found is None else Coverage.of(found[0], json.loads(found[1]))
 

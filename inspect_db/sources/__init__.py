@@ -11,16 +11,18 @@ A path can continue inside an archive, as in ``logs.tar.gz/node2/data``. Message
 such paths, and never the private folder into which the archive is unpacked.
 
 ``archives`` reads archives, ``unpacking`` writes their members, ``folders`` finds the evidence in a
-folder, and ``reports`` decodes reports. docs/evidence.md describes the rules for users.
+folder, ``copying`` says how it was copied, and ``reports`` decodes reports. docs/evidence.md
+describes the rules for users.
 """
 
 from __future__ import annotations
 
 import atexit
 import os
+import stat
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Final
 
@@ -28,7 +30,7 @@ from cursus import layout
 from cursus.evidence.location import Location
 from cursus.formats.display import safe_text
 from inspect_db.failure import Failure
-from inspect_db.sources import folders
+from inspect_db.sources import folders, split_parts
 from inspect_db.sources.file_types import ARCHIVES, file_type
 from inspect_db.sources.source import PLAIN_TAR, Place, Source
 
@@ -38,6 +40,8 @@ __all__ = ["PLAIN_TAR", "Named", "Source", "archive_on", "kept", "opened", "open
 Named = str | Sequence[str]
 #: A zip from a ticket system often contains the tarball that somebody has attached.
 MAX_NESTING: Final = 2
+_FIRST_NAMES: Final = 20
+_SAVE_IT: Final = "Save the data to a file (COMMAND > FILE), and name that file"
 
 
 @contextmanager
@@ -51,6 +55,8 @@ def opened(named: Named | Source) -> Iterator[Source]:
         return
     paths = [named] if isinstance(named, str) else list(named)
     with ExitStack() as stack:
+        for path in paths:
+            _refuse_pipe(path)
         if len(paths) == 1:
             yield _source(_resolved(paths[0], stack), stack)
             return
@@ -58,6 +64,7 @@ def opened(named: Named | Source) -> Iterator[Source]:
             raise Failure("the log directory is not given")
         places = [_resolved(path, stack) for path in paths]
         for place in places:
+            _refuse_part(place.location)
             if os.path.isdir(place.location.path) or _type_of(place.location) not in {"json", None}:
                 raise Failure(
                     f"{place.location.name} is not a JSON report. Only reports of "
@@ -69,6 +76,7 @@ def opened(named: Named | Source) -> Iterator[Source]:
 @contextmanager
 def opened_file(named: str) -> Iterator[Location]:
     """Find one file, which may be inside an archive. Raises :class:`Failure`."""
+    _refuse_pipe(named)
     with ExitStack() as stack:
         place = _resolved(named, stack)
         if _is_archive(place.location.path):
@@ -103,10 +111,12 @@ def kept(named: str) -> Source:
 def _source(place: Place, stack: ExitStack) -> Source:
     location = place.location
     if not os.path.isfile(location.path):
-        found = folders.source_in(place)
-        if isinstance(found, Source):
-            return replace(found, plain_tar=place.plain_tar)
-        return _source(found, stack)
+        try:
+            found = folders.source_in(place)
+        except Failure:
+            _explain_folder(place)
+            raise
+        return _as_archived(found, place) if isinstance(found, Source) else _source(found, stack)
     kind = _type_of(location)
     if kind in ARCHIVES:
         return _source(_unpacked(place, stack), stack)
@@ -118,6 +128,7 @@ def _source(place: Place, stack: ExitStack) -> Source:
         return folders.of_reports([location], place.archive)
     if kind == "database":
         raise Failure(f"{location.name} is a database. Unpack it first")
+    _refuse_part(location)
     if kind is not None:
         raise Failure(f"{location.name} is a {kind} archive. Unpack it first, or use tar or zip")
     if not os.path.getsize(location.path):
@@ -126,6 +137,56 @@ def _source(place: Place, stack: ExitStack) -> Source:
         f"{location.name} is not a database made by `inspect-db build`, a log directory, a tar or "
         "zip archive, or a JSON report. `inspect-db dump` decodes one file of a log directory"
     )
+
+
+def _as_archived(source: Source, place: Place) -> Source:
+    """Add what the archive around the evidence says about it."""
+    if place.unpacked is None or source.kind == "reports":
+        return source
+    from inspect_db.sources import copying
+
+    for reason in _left_out(place):
+        raise Failure(f"{place.archive} {reason}")
+    location = replace(source.location, archived=copying.archived(source.location, place.unpacked))
+    return replace(source, location=location, plain_tar=place.plain_tar)
+
+
+def _left_out(place: Place) -> list[str]:
+    """The refusals for the links and devices that are missing at, above or below a place."""
+    here = place.location.path
+    found = place.unpacked.left_out.items() if place.unpacked else ()
+    return [reason for path, reason in found if os.path.commonpath([path, here]) in {path, here}]
+
+
+def _explain_folder(place: Place) -> None:
+    """Raise a better reason why a folder has no evidence, if there is one."""
+    if place.unpacked is not None and not folders.has_log_directory(place):
+        here = f"{place.location.path}/"
+        if any(path.startswith(here) for path in place.unpacked.omitted):
+            raise Failure(
+                f"{place.archive} is an incremental archive that has no file of a log directory. "
+                "Ask for the full archive and all later incremental archives"
+            )
+        for reason in _left_out(place):
+            raise Failure(f"{place.archive} has no log directory, but {reason}")
+    with suppress(OSError):
+        for name in sorted(os.listdir(place.location.path))[:_FIRST_NAMES]:
+            if _is_archive((file := place.below(name).location).path):
+                _refuse_part(file)
+
+
+def _refuse_part(file: Location) -> None:
+    if advice := split_parts.advice(file):
+        raise Failure(f"{file.name} {advice}") from None
+
+
+def _refuse_pipe(named: str) -> None:
+    # Evidence is read more than once, and a database must be able to name it.
+    with suppress(OSError, ValueError):
+        if stat.S_IFMT(os.stat(named).st_mode) in {stat.S_IFIFO, stat.S_IFSOCK}:
+            raise Failure(f"{named} is a pipe. {_SAVE_IT}")
+    if named == "-" and not os.path.lexists(named):
+        raise Failure(f"standard input is not read. {_SAVE_IT}")
 
 
 def _resolved(named: str, stack: ExitStack) -> Place:
@@ -142,6 +203,8 @@ def _followed(place: Place, stack: ExitStack) -> Place:
         archive = _unpacked(replace(place, location=Location(path, name)), stack)
         return _followed(archive.below(rest.lstrip("/")), stack)
     if rest and place.archive is not None:
+        for reason in _left_out(place):
+            raise Failure(f"{place.archive} {reason}")
         names = ", ".join(sorted(os.listdir(path))[:10]) if os.path.isdir(path) else ""
         missing = rest.split("/")[1]
         raise Failure(f"{name} contains no {missing}" + (f"; it has {names}" if names else ""))
@@ -168,14 +231,18 @@ def _unpacked(place: Place, stack: ExitStack) -> Place:
     except OSError as error:
         raise Failure(f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR") from None
     form = str(_type_of(location))
-    members = archives.unpack(location.path, location.name, form, root)
+    try:
+        unpacked = archives.unpack(location.path, location.name, form, root)
+    except Failure:
+        _refuse_part(location)
+        raise
     if form == "tar":
         # Unless a program has set up logging, this goes to stderr. So no command can forget it.
         logging.getLogger(__name__).warning("note: %s: %s", safe_text(location.name), PLAIN_TAR)
     return Place(
         Location(root, location.name),
         place.archive or location.name,
-        frozenset(os.path.normpath(os.path.join(root, path)) for path in members),
+        unpacked,
         place.depth + 1,
         plain_tar=form == "tar",
     )

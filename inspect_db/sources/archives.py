@@ -6,80 +6,81 @@ directory that has lost its last files.
 
 from __future__ import annotations
 
-import bz2
 import errno
-import gzip
 import io
-import lzma
 import math
 import os
+import re
 import stat
 import struct
-import sys
 import tarfile
 import time
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from decimal import Decimal
 from typing import IO, Any, Final, cast
 
 from cursus.evidence.files import open_untouched
 from inspect_db.failure import Failure
-from inspect_db.sources import unpacking
-from inspect_db.sources.unpacking import CHUNK_BYTES, Budget, Member, MemberType, Refused
+from inspect_db.sources import decompressing, unpacking
+from inspect_db.sources.decompressing import OPENERS
+from inspect_db.sources.file_types import is_tar_header
+from inspect_db.sources.unpacking import CHUNK_BYTES, Budget, Member, MemberType, Refused, Unpacked
 
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
+__all__ = ["DAMAGE", "OPENERS", "unpack"]
 
-OPENERS: Final[dict[str, Callable[[IO[bytes]], Any]]] = {
-    "tar": lambda file: file,
-    "gz": gzip.open,
-    "bz2": bz2.open,
-    "xz": lzma.open,
-    "zst": zstd.open,
-}
 #: The libraries report damage in many ways. gzip and bz2 also raise ``OSError``.
 DAMAGE: Final = (
-    *(tarfile.TarError, zipfile.BadZipFile, zlib.error, lzma.LZMAError, zstd.ZstdError),
+    *(tarfile.TarError, zipfile.BadZipFile, zlib.error, *decompressing.ERRORS),
     *(struct.error, ValueError, IndexError, ArithmeticError, RecursionError, NotImplementedError),
 )
 _AGAIN: Final = "Ask for the archive again"
 _CUT_OFF: Final = f"ends too early, so files may be missing. {_AGAIN}"
+_IF_SPLIT: Final = "If it is the first of several parts, join them with cat"
+_TOO_LARGE: Final = "cannot be read here, because a header is too large. Unpack it first"
 #: ``tarfile`` and ``zipfile`` read names and lists of any announced size into memory.
 _HEADER_PART_BYTES: Final = 64 << 10
 _HEADER_BYTES: Final = 4 << 20
+#: An incremental archive lists all names of a folder in one header.
+_LISTING_BYTES: Final = 32 << 20
 _ZIP_LIST_BYTES: Final = 64 << 20
 #: tar pads an archive to a multiple of its record size, which is 10 KiB unless ``-b`` is given.
 #: Larger records are accepted if they divide one of these: powers of two, the default times a power
 #: of two, and the 126 blocks of tapes. If every size counted, it could explain almost any cut.
 _RECORD_SIZES: Final = (tarfile.RECORDSIZE << 13, 126 * tarfile.BLOCKSIZE)
 _END_BYTES: Final = 2 * tarfile.BLOCKSIZE
+#: The member types of GNU tar that ``tarfile`` does not know.
+_DUMPDIR, _LABEL, _CONTINUED = b"D", b"V", b"M"
+_PAX_RECORD: Final = re.compile(rb"([1-9][0-9]{0,9}) (GNU\.dumpdir=)?")
 _UNIX: Final = 3
 _NTFS_1970: Final = 116_444_736_000_000_000
 
 
-def unpack(path: str, name: str, form: str, root: str) -> set[str]:
+def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
     """Unpack the archive at ``path``; see :func:`unpacking.unpack`. Raises :class:`Failure`.
 
     ``name`` is its name in messages.
     """
     try:
+        ended = os.stat(path).st_mtime_ns
         if form == "zip":
             with _ZipSource(path) as listed, zipfile.ZipFile(listed) as archive:
-                return unpacking.unpack(_zip_members(archive), root)
+                return unpacking.unpack(_zip_members(archive), root, ended)
         with (
             open(path, "rb", opener=open_untouched) as file,
             closing(OPENERS[form](file)) as stream,
         ):
-            return unpacking.unpack(_tar_members(_TarStream(stream)), root)
+            return unpacking.unpack(_tar_members(_TarStream(stream)), root, ended)
     except Refused as error:
         reason = str(error)
     except EOFError:
-        reason = _CUT_OFF
+        reason = f"{_CUT_OFF}. {_IF_SPLIT}"
+    except MemoryError:
+        reason = "needs more memory than there is to decompress it. Unpack it on another machine"
+    except NotImplementedError as error:
+        reason = f"uses a feature that cannot be read here ({error}). Unpack it first"
     except DAMAGE as error:
         reason = f"is damaged or incomplete ({error}). {_AGAIN}"
     except OSError as error:  # its file name would show the private folder
@@ -103,6 +104,8 @@ class _TarStream:
         self._stream = stream
         self._position = 0
         self._header_bytes = 0
+        self._records: bytes | None = None
+        self.listing = b""
 
     def tell(self) -> int:
         return self._position
@@ -113,12 +116,37 @@ class _TarStream:
         self.take(position - self._position)
 
     def read(self, size: int) -> bytes:
-        self._header_bytes += size
-        if not 0 <= size <= _HEADER_PART_BYTES or self._header_bytes > _HEADER_BYTES:
-            raise tarfile.ReadError("a header is too large")
+        if self._records is not None:
+            records, self._records = self._records, None
+            return records
+        self._spend(size)
         self.last = self._stream.read(size)
         self._position += len(self.last)
         return self.last
+
+    def _spend(self, size: int) -> None:
+        self._header_bytes += size
+        if size < 0:
+            raise tarfile.ReadError("a header has a negative size")
+        if size > _HEADER_PART_BYTES or self._header_bytes > _HEADER_BYTES:
+            raise Refused(_TOO_LARGE)
+
+    def take_listing(self, size: int) -> bytes:
+        if not 0 <= size <= _LISTING_BYTES:
+            raise Refused(_TOO_LARGE)
+        return self.take(size)
+
+    def split_extended(self, size: int) -> None:
+        """Read a pax header. Keep its listing, and leave the rest for the next :meth:`read`."""
+        data, at = self.take_listing(size + -size % tarfile.BLOCKSIZE), 0
+        while at < _HEADER_PART_BYTES and (record := _PAX_RECORD.match(data, at)):
+            end = at + int(record[1])
+            if record[2]:
+                self.listing, data = data[record.end() : end - 1], data[:at] + data[end:]
+                break
+            at = end
+        self._spend(len(data))
+        self._records = data
 
     def take(self, size: int) -> bytes:
         data = self._stream.read(size)
@@ -128,7 +156,7 @@ class _TarStream:
         return data
 
     def begin_header(self) -> None:
-        self._header_bytes = 0
+        self._header_bytes, self.listing = 0, b""
 
     def finish(self) -> None:
         """Check the end. ``tarfile`` also stops silently at a damaged or missing header."""
@@ -138,6 +166,12 @@ class _TarStream:
         # The decompressor compares its checksum after the last byte.
         while rest and zeros <= _END_BYTES + max(_RECORD_SIZES):
             if rest.count(0) < len(rest):
+                if zeros + len(rest) - len(rest.lstrip(b"\0")) >= _END_BYTES:
+                    raise Refused(
+                        f"has more data after the end mark at byte {start:,}. Either several "
+                        "archives were joined, or zeros have replaced a part. Unpack it first "
+                        "with tar --ignore-zeros, and compare its sha256sum with the sender's"
+                    )
                 raise tarfile.ReadError(f"no valid header at byte {start:,}")
             zeros += len(rest)
             rest = self._stream.read(CHUNK_BYTES)
@@ -150,16 +184,33 @@ class _TarStream:
             )
 
 
+class _Header(tarfile.TarInfo):
+    """Adds the headers of incremental archives, with the method that ``tarfile`` has for this."""
+
+    def _proc_member(self, archive: tarfile.TarFile) -> Any:
+        stream = cast("_TarStream", archive.fileobj)
+        if stream.last[257:265] == tarfile.GNU_MAGIC:
+            # GNU tar stores two times where POSIX has the beginning of a long name.
+            self.name = os.fsdecode(stream.last[:100].partition(b"\0")[0])
+        if self.type == tarfile.XHDTYPE:
+            stream.split_extended(self.size)
+        return super()._proc_member(archive)  # type: ignore[misc]
+
+
 def _tar_members(stream: _TarStream) -> Iterator[Member]:
     try:
-        archive = tarfile.TarFile(fileobj=cast("IO[bytes]", stream))
+        archive = tarfile.TarFile(fileobj=cast("IO[bytes]", stream), tarinfo=_Header)
     except tarfile.ReadError:
-        if stream.tell() <= tarfile.BLOCKSIZE and stream.last[257:262] != b"ustar":
+        if stream.tell() <= tarfile.BLOCKSIZE and not _begins_tar(stream.last):
             raise Refused("is compressed, but is not a tar archive. Decompress it first") from None
         raise
     with archive:
         while (info := archive.next()) is not None:
+            vars(archive)["members"].clear()  # tarfile would keep every header
+            listing = stream.take_listing(info.size) if info.type == _DUMPDIR else stream.listing
             stream.begin_header()
+            if info.type == _LABEL:
+                continue
             kind = _tar_type(info)
             # pax headers have nanoseconds, which a float cannot hold.
             seconds = Decimal(info.pax_headers.get("mtime", info.mtime))
@@ -171,15 +222,19 @@ def _tar_members(stream: _TarStream) -> Iterator[Member]:
                 info.size if kind == "file" else 0,
                 info.linkname,
                 _tar_chunks(stream, info),
+                listing,
             )
-            vars(archive)["members"].clear()  # tarfile would keep every header
         stream.finish()
+
+
+def _begins_tar(block: bytes) -> bool:
+    return block[257:262] == b"ustar" or is_tar_header(block)
 
 
 def _tar_type(info: tarfile.TarInfo) -> MemberType:
     if info.isreg():
         return "file"
-    if info.isdir():
+    if info.isdir() or info.type == _DUMPDIR:
         return "directory"
     if info.issym():
         return "symlink"
@@ -187,7 +242,11 @@ def _tar_type(info: tarfile.TarInfo) -> MemberType:
         return "hardlink"
     if info.isfifo():
         return "fifo"
-    raise Refused(f"contains a device or another special entry: {info.name[:200]}")
+    if info.isdev():
+        return "device"
+    if info.type == _CONTINUED:
+        raise Refused("is one volume of several. Unpack all of them first with tar --multi-volume")
+    raise Refused(f"contains an entry of an unknown type: {info.name[:200]}. Unpack it first")
 
 
 def _tar_chunks(stream: _TarStream, info: tarfile.TarInfo) -> Iterator[tuple[int, bytes]]:

@@ -19,12 +19,25 @@ _SIGNATURES: Final = {
     "zip": rb"PK\x03\x04|PK\x05\x06",
     "7z": rb"7z\xbc\xaf",
     "rar": rb"Rar!\x1a",
+    "lz4": rb"\x04\x22\x4d\x18",
+    "lzip": rb"LZIP",
+    "lzop": rb"\x89LZO",
+    "compress (.Z)": rb"\x1f\x9d",
+    "split zip": rb"PK\x07\x08",
     "json": rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?[\s\0]*\{",
 }
+
+
+def is_tar_header(block: bytes) -> bool:
+    """Test the checksum, because a label and the headers of ``--format=v7`` have no signature."""
+    stored = re.fullmatch(rb" *([0-7]+)[ \0]*", block[148:156])
+    return stored is not None and int(stored[1], 8) == sum(block[:148] + b" " * 8 + block[156:])
 
 
 def file_type(path: str) -> str | None:
     """``database``, ``json``, the format of an archive, or ``None``. Raises ``OSError``."""
     with open_file(os.path.realpath(path)) as file:
         head = file.pread(512, 0)
+    if is_tar_header(head):
+        return "tar"
     return next((name for name, sign in _SIGNATURES.items() if re.match(sign, head, re.S)), None)

@@ -32,7 +32,7 @@ def source_in(place: Place) -> Source | Place:
     if place.archive is None:
         found = folder.recognise(place.location.path)
     else:
-        found = folder.recognise_tree(place.location.name, lambda name: _list(_at(place, name)))
+        found = _recognised(place)
         if inner := _further_in(place, found):
             return inner
     if found.kind == "topic":
@@ -44,6 +44,15 @@ def source_in(place: Place) -> Source | Place:
     if found.mistake is not None:
         raise Failure(found.mistake)
     return Source("directory", place.location, place.archive)
+
+
+def has_log_directory(place: Place) -> bool:
+    """Is there a log directory in this folder of an archive, or around it?"""
+    return bool(_recognised(place).log_dirs)
+
+
+def _recognised(place: Place) -> folder.Folder:
+    return folder.recognise_tree(place.location.name, lambda name: _list(_at(place, name)))
 
 
 def of_reports(
@@ -70,7 +79,8 @@ def _further_in(place: Place, found: folder.Folder) -> Place | None:
                 f"directory {found.log_dirs[0]}, name it"
             )
         return _at(place, found.log_dirs[0])
-    if found.kind == "log_directory" and place.location.path not in place.members:
+    members = place.unpacked.folders if place.unpacked else ()
+    if found.kind == "log_directory" and place.location.path not in members:
         # `tar -c orders` packs a topic folder, and not a log directory without a manifest.
         entries = _list(place)
         folders = [name for name in entries if entries[name]]

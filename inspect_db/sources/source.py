@@ -11,6 +11,7 @@ from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
     from inspect_db.sources.reports import Reports
+    from inspect_db.sources.unpacking import Unpacked
 
 #: Zeros are the end mark of tar, so zeros in place of its last few files look like padding.
 PLAIN_TAR: Final = (
@@ -64,12 +65,12 @@ class Source:
 class Place:
     """A file or folder that is not recognised yet. ``depth`` counts the archives around it.
 
-    ``members`` has the paths of the folders that are members of the innermost archive.
+    ``unpacked`` describes the innermost archive.
     """
 
     location: Location
     archive: str | None = None
-    members: frozenset[str] = frozenset()
+    unpacked: Unpacked | None = None
     depth: int = 0
     plain_tar: bool = False
 

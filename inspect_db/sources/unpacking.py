@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import shutil
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 #: Limits of one archive. Sizes include holes: each active partition has an index of 10 MiB.
@@ -31,7 +32,7 @@ _ZEROS: Final = bytes(CHUNK_BYTES)
 _APPLE_DOUBLE: Final = b"\x00\x05\x16\x07"
 _YOURSELF: Final = "If you trust the archive, unpack it yourself and name the log directory"
 
-MemberType = Literal["file", "directory", "symlink", "hardlink", "fifo"]
+MemberType = Literal["file", "directory", "symlink", "hardlink", "fifo", "device"]
 
 
 class Refused(Exception):
@@ -43,7 +44,8 @@ class Member:
     """An entry of an archive.
 
     ``chunks`` yields a position and at most :data:`CHUNK_BYTES` bytes. It must be read before the
-    next member. ``target`` belongs to links.
+    next member. ``target`` belongs to links. ``listing`` belongs to the directories of an
+    incremental archive, and is a "dumpdir" of GNU tar.
     """
 
     name: str
@@ -53,6 +55,23 @@ class Member:
     size: int = 0
     target: str = ""
     chunks: Iterable[tuple[int, bytes]] = ()
+    listing: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class Unpacked:
+    """What the files of an unpacked archive do not show. All paths are absolute.
+
+    ``folders`` are members themselves, and not only a part of other names. ``left_out`` has the
+    links and devices that were not created, each with a refusal for a log directory that contains
+    it. ``omitted`` has the entries that an incremental archive only lists, and whether each is a
+    directory. ``ended`` is the modification time of the archive, in nanoseconds.
+    """
+
+    folders: frozenset[str] = frozenset()
+    left_out: dict[str, str] = field(default_factory=dict)
+    omitted: dict[str, bool] = field(default_factory=dict)
+    ended: int = 0
 
 
 class Budget:
@@ -114,23 +133,31 @@ def _remove_abandoned() -> None:
                     os.close(lock)
 
 
-def unpack(members: Iterable[Member], root: str) -> set[str]:
-    """Create the folder ``root`` with all members. Raises :class:`Refused` and ``OSError``.
-
-    Returns the directories that are members themselves, and not only a part of other names.
-    """
+def unpack(members: Iterable[Member], root: str, ended: int) -> Unpacked:
+    """Create the folder ``root`` with all members. Raises :class:`Refused` and ``OSError``."""
     os.mkdir(root, 0o700)
     tree = _Tree(root)
     for member in members:
         tree.add(member)
     tree.finish()
-    return set(tree.directories)
+
+    def place(path: str) -> str:
+        return os.path.normpath(os.path.join(root, path))
+
+    return Unpacked(
+        frozenset(map(place, tree.directories)),
+        {place(path): reason for path, reason in tree.left_out.items()},
+        {place(path): directory for path, directory in tree.omitted()},
+        ended,
+    )
 
 
 class _Tree:
     def __init__(self, root: str) -> None:
         self.root = root
         self.directories: dict[str, Member] = {}
+        self.left_out: dict[str, str] = {}
+        self._listed: dict[str, bool] = {}
         self._types: dict[str, MemberType] = {"": "directory"}
         self._links: dict[str, Member] = {}
         self._budget = Budget()
@@ -143,6 +170,8 @@ class _Tree:
             return
         self._make_parents(path)
         place = os.path.join(self.root, path)
+        if member.type == "hardlink" and (link := self._links.get(_below(member.target))):
+            member = replace(link, name=member.name)
         kind: MemberType = "file" if member.type == "hardlink" else member.type
         known = self._types.get(path)
         if known not in {None, kind}:
@@ -158,14 +187,14 @@ class _Tree:
         self._types[path] = kind
         match member.type:
             case "directory":
-                self.directories[path] = member
+                self.directories[path] = replace(member, listing=b"")
+                self._list(path, member.listing)
                 if known is None:
                     os.mkdir(place, 0o700)
             case "symlink":
-                target = os.path.normpath(os.path.join(os.path.dirname(path), member.target))
-                if target.partition("/")[0] in {"", ".."}:
-                    raise _leads_out(member)
                 self._links[path] = member
+            case "device":
+                self.left_out[path] = f"contains a device: {_short(member.name)}. {_YOURSELF}"
             case "hardlink":
                 os.link(os.path.join(self.root, original), place)
             case "fifo":
@@ -176,6 +205,17 @@ class _Tree:
                 if os.path.basename(path).startswith("._") and _is_apple_double(place):
                     os.unlink(place)  # attributes that the tar of macOS adds to each file
                     del self._types[path]
+
+    def _list(self, path: str, listing: bytes) -> None:
+        # "N" marks a file that is left out, and "D" a directory. A file with "Y" is only missing
+        # if it was removed during the copy, or is a socket.
+        for found in re.finditer(rb"(?<![^\0])([ND])([^\0/]+)\0", listing):
+            if len(self._listed) > MAX_ENTRIES:
+                raise Refused(f"lists more than {MAX_ENTRIES:,} entries, which is the limit")
+            self._listed[os.path.join(path, os.fsdecode(found[2]))] = found[1] == b"D"
+
+    def omitted(self) -> Iterator[tuple[str, bool]]:
+        return (item for item in self._listed.items() if item[0] not in self._types)
 
     def _make_parents(self, path: str) -> None:
         above = os.path.dirname(path)
@@ -206,16 +246,27 @@ class _Tree:
                 raise Refused(NO_SPACE)
 
     def finish(self) -> None:
+        for path, member in list(self._links.items()):
+            target = os.path.normpath(os.path.join(os.path.dirname(path), member.target))
+            if target.partition("/")[0] in {"", ".."}:
+                self.left_out[path] = _leads_out(self._links.pop(path))
+            else:
+                os.symlink(member.target, os.path.join(self.root, path))
+        # Each link of a chain can stay inside, while the chain leads out. Without one link, the
+        # others can lead to new places, so they are tested again.
+        for path in self._leading_out():
+            os.unlink(os.path.join(self.root, path))
+            self.left_out[path] = _leads_out(self._links.pop(path))
+        for path in self._leading_out():
+            raise Refused(_leads_out(self._links[path]))
         for path, member in self._links.items():
-            os.symlink(member.target, os.path.join(self.root, path))
-        for path, member in self._links.items():
-            place = os.path.join(self.root, path)
-            # Each link of a chain can stay inside, while the chain leads out.
-            if os.path.commonpath([self.root, os.path.realpath(place)]) != self.root:
-                raise _leads_out(member)
-            _set_attributes(place, member)
+            _set_attributes(os.path.join(self.root, path), member)
         for path, member in self.directories.items():
             _set_attributes(os.path.join(self.root, path), member)
+
+    def _leading_out(self) -> list[str]:
+        ends = {path: os.path.realpath(os.path.join(self.root, path)) for path in self._links}
+        return [path for path in ends if os.path.commonpath([self.root, ends[path]]) != self.root]
 
 
 NO_SPACE: Final = "does not fit into the temporary folder. Set TMPDIR to a place with more space"
@@ -231,10 +282,11 @@ def _below(name: str) -> str:
     return "/".join(parts)
 
 
-def _leads_out(link: Member) -> Refused:
-    return Refused(
+def _leads_out(link: Member) -> str:
+    return (
         f"contains a link that leads out of it: {_short(link.name)} -> {_short(link.target)}. "
-        "Ask for an archive with the files themselves (tar --dereference)"
+        "Ask for an archive with the files themselves (tar --dereference). "
+        f"{_YOURSELF}"
     )
 
 

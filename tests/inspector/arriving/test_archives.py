@@ -16,7 +16,7 @@ import inspect_db
 from cursus.formats import timestamps
 from inspect_db import judging, sources
 from inspect_db.failure import Failure
-from inspect_db.sources import archives, unpacking
+from inspect_db.sources import decompressing, unpacking
 
 __all__ = ["private"]
 SMALL = "damaged-cut-at-4096"
@@ -63,7 +63,10 @@ def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, c
     for archive in (tarball, zipped(tmp_path / "logs.zip", {INNER: folder})):
         found = said(capsys, "verdict", archive, *options)
         assert found[0] == code
-        assert json.loads(found[1]) == json.loads(out) | {"log_dir": f"{archive}/{INNER}"}
+        assert json.loads(found[1]) == json.loads(out) | {
+            "log_dir": f"{archive}/{INNER}",
+            "in_use": None,
+        }
 
 
 @pytest.mark.parametrize("form", ["tar", "gz", "bz2", "xz", "zst"])
@@ -74,7 +77,7 @@ def test_the_content_decides_the_format_and_a_cut_is_noticed(logs, tmp_path, for
     data = tarred(tmp_path / "plain", {".": folder}).read_bytes()
     if form != "tar":
         module = {"gz": "gzip", "bz2": "bz2", "xz": "lzma", "zst": "zstd"}[form]
-        data = getattr(archives, module).compress(data)
+        data = getattr(decompressing, module).compress(data)
     sent = tmp_path / "attachment"
     sent.write_bytes(data)
     assert judging.judge(str(sent)).findings == judging.judge(str(folder)).findings
@@ -212,7 +215,7 @@ def link(name, target, kind=tarfile.SYMTYPE):
         ([link("a/b", "../..")], "a link that leads out"),
         ([link("a", "."), link("b", "a/a/../outside")], "a link that leads out"),
         ([link("a", "../outside", tarfile.LNKTYPE)], "a path that leads out"),
-        ([link("a", "b"), link("c", "a", tarfile.LNKTYPE)], "lacks the file"),
+        ([link("c", "a", tarfile.LNKTYPE)], "lacks the file"),
         ([link("a", "b"), member("a/c")], "but a is a symlink"),
         ([link("a", "b"), member("a")], "as a symlink and as a file"),
         ([member("a", tarfile.CHRTYPE)], "a device"),

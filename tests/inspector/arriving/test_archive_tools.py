@@ -1,0 +1,185 @@
+"""Archives as GNU tar, bsdtar, zstd and xz write them. `make test-deps` installs these tools."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import time
+
+import pytest
+from support import database_help as help_
+from support.sent_evidence import private, said
+
+from inspect_db import judging, sources
+from inspect_db.failure import Failure
+
+__all__ = ["private"]
+LONG_AGO = 1_700_000_000
+
+
+def shell(command):
+    for tool in {"tar", "bsdtar", "zstd", "xz"}.intersection(re.findall(r"\w+", command)):
+        if shutil.which(tool) is None:
+            pytest.skip(f"needs {tool}; run make test-deps")
+    subprocess.run(["bash", "-ec", f"set -o pipefail; {command}"], check=True)
+
+
+@pytest.fixture(autouse=True)
+def data(request, tmp_path, monkeypatch):
+    """A healthy log directory that has not changed for a long time."""
+    found = help_.log_dir("small-healthy")  # before the temporary folder changes
+    request.getfixturevalue("private")
+    monkeypatch.chdir(tmp_path)
+    shell(f"cp -a {found} data; chmod -R u+w data; find data -exec touch -d @{LONG_AGO} {{}} +")
+    return tmp_path / "data"
+
+
+def contents(folder):
+    files = (item for item in folder.rglob("*") if item.is_file() and item.suffix != ".index")
+    return {str(item.relative_to(folder)): item.read_bytes() for item in files}
+
+
+def refusal(*names):
+    with pytest.raises(Failure) as caught, sources.opened(names):
+        pass
+    return str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "tar -g state -Sczf sent data",
+        "tar -g state --format=pax -Sczf sent data",
+        "tar --label nightly -Scf sent data",
+        "tar --label nightly --format=pax -Sczf sent data",
+        "find data -name '*.index' -delete; tar --format=v7 -cf sent data",
+        "tar -Sc data | zstd --long=31 > sent",
+        "tar -Sc data | split -b 100000 --filter='xz -0; head -c 8 /dev/zero' > sent",
+        "tar -Sc data | split -b 100000 --filter=zstd > sent",
+        "bsdtar --zstd -cf - data | cat > sent",
+        "bsdtar --xz --options compression-level=0 -cf - data | cat > sent",
+        "bsdtar -cjf - data | cat > sent",
+        "bsdtar -czf - data | cat > sent",
+        "find data -name '*.index' -delete; bsdtar --format zip -cf - data | cat > sent",
+        "mkdir etc; ln -s /usr/share/zoneinfo/UTC etc/localtime; ln etc/localtime etc/same; "
+        "tar -Sczf sent etc data -C / dev/null",
+    ],
+)
+def test_a_whole_archive_is_read(command, data):
+    shell(command)
+    with sources.opened("sent") as source:
+        assert contents(data.parent / source.location.path) == contents(data)
+        judged = judging.judge(source)
+    assert (judged.verdict, judged.in_use) == ("starts_clean", None)
+    assert judged.findings == judging.judge("data").findings
+
+
+def test_a_link_that_leads_out_is_never_created(data):
+    shell("mkdir var; ln -s $PWD/data var/cursus; tar -czf link var; tar -Sczf both var data")
+    with sources.opened("both") as source:
+        assert os.listdir(f"{source.location.path}/../var") == []
+    for name in ("link", "both/var/cursus", "both/var/cursus/orders"):
+        assert "a link that leads out of it: var/cursus" in refusal(name)
+    shell("ln -s /elsewhere data/moved; tar -Sczf inside data")
+    assert "a link that leads out of it: data/moved" in refusal("inside")
+
+
+def two_levels(form):
+    """Sunday's full archive, and Monday's with only the last segment of one partition."""
+    last = max(name for name in os.listdir("data/orders") if re.match(r"partition_0.*log", name))
+    time.sleep(0.02)  # tar compares with the change time, whose clock ticks coarsely
+    shell(
+        f"tar --format={form} -g state -Sczf sunday data; sleep 0.02; "
+        f"touch data/orders/{last} data/__topic_metadata.json; "
+        f"tar --format={form} -g state -Sczf monday data"
+    )
+
+
+@pytest.mark.parametrize("form", ["gnu", "pax"])
+def test_an_incremental_archive_is_a_part_and_its_advice_gives_the_whole(form, data, capsys):
+    two_levels(form)
+    code, out, _ = said(capsys, "verdict", "monday", "--json")
+    judged = json.loads(out)
+    assert (code, judged["way_out"], judged["actions"]) == (6, None, [])
+    (only,) = judged["findings"]
+    assert only["code"] == "incremental_archive"
+    command = re.search("`(tar .*)`", only["action"])[1].replace("FOLDER", "new")
+    shell(f"mkdir new; for day in sunday monday; do {command.replace('ARCHIVE', '$day')}; done")
+    assert contents(data.parent / "new/data") == contents(data)
+
+
+def test_no_command_takes_an_incremental_archive_for_the_whole(data, capsys):
+    two_levels("pax")
+    for words in (("salvage", "-o", "all"), ("salvage", "--topic", "orders", "-o", "one")):
+        code, _, err = said(capsys, words[0], "monday", *words[1:])
+        report = json.loads((data.parent / words[-1] / "salvage.json").read_text())
+        assert (code, report["complete"], report["offsets_replayed"]) == (3, False, False)
+        assert "incremental archive" in err
+        assert sum(item["records"] for item in report["partitions"]) > 0
+    assert said(capsys, "salvage", "monday/data/orders", "-o", "folder")[0] == 3
+    assert said(capsys, "build", "monday", "-o", "monday.db")[0] == 0
+    for words in (("verdict", "monday", "--all"), ("verdict", "monday.db"), ("findings", "monday")):
+        out = said(capsys, *words)[1]
+        assert "incremental archive" in out
+        assert not re.search("delete|empty the|bootstrap|restore", out)
+    assert "incremental archive" in said(capsys, "query", "monday.db", "open_transactions")[2]
+    assert "orders in B: the incremental archive" in said(capsys, "diff", "data", "monday")[1]
+
+
+@pytest.mark.parametrize("form", ["gnu", "pax"])
+def test_the_listing_of_a_folder_can_be_large(form, data):
+    for number in range(400):
+        (data / "orders" / f"{number:0200}").touch()
+    two_levels(form)
+    assert judging.judge("sunday").verdict == "starts_clean"
+    assert judging.judge("monday").verdict == "undetermined"
+
+
+def test_the_times_show_a_broker_that_wrote_during_the_copy(data):
+    def archived():
+        with sources.opened("sent") as source:
+            codes = [item.code for item in judging.judge(source).findings]
+            return source.location.archived.written, "archived_while_written" in codes
+
+    shell("tar -Sczf sent data")
+    assert archived() == ("", False)
+    shell(f"touch -d @{LONG_AGO + 1} sent")
+    assert archived()[0].endswith("was written within 2 seconds of the end of the archiving")
+    assert not archived()[1]
+    shell(f"touch -d @{LONG_AGO + 1} data/orders/partition_0.hwm; tar -Sczf sent data")
+    assert archived() == ("", False)  # an editor does this too
+    shell(f"touch -d @{LONG_AGO + 1} data/orders/*.log; tar -Sczf sent data")
+    assert archived() == (
+        "orders/partition_0.hwm was replaced after the archive had recorded its folder",
+        True,
+    )
+
+
+@pytest.mark.parametrize("split", ["-n 3 whole 'my parts/x.tgz.'", "-d -b 9000 whole 'my parts/x'"])
+def test_the_advice_for_split_parts_gives_the_archive(split, data):
+    shell(f"tar -Sczf whole data; mkdir 'my parts'; split {split}")
+    parts = sorted(map(str, (data.parent / "my parts").iterdir()))
+    named = ([parts[0]], [parts[1]], parts, ["my parts"])
+    (command,) = {refusal(*names).partition("name the new file: ")[2] for names in named}
+    shell(command)
+    assert (data.parent / "joined").read_bytes() == (data.parent / "whole").read_bytes()
+
+
+def test_numbered_archives_are_not_parts():
+    shell("tar -Sc data | zstd > whole; head -c 5000 whole | tee day1 > day2")
+    assert "ends too early" in refusal("day1")
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        ("mkfifo sent", "is a pipe. Save the data to a file"),
+        ("tar -Sc data/orders > sent; tar -Sc data/visits >> sent", "tar --ignore-zeros"),
+        ("seq 9000 > big; tar -cM -L 40 -f first -f sent big", "tar --multi-volume"),
+        ("bsdtar --lz4 -cf sent data/visits", "is a lz4 archive. Unpack it first"),
+    ],
+)
+def test_a_refusal_has_the_true_cause(command, reason):
+    shell(command)
+    assert reason in refusal("sent")

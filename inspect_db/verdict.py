@@ -30,7 +30,7 @@ from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from cursus.replay import verdict_text
 from cursus.replay.openings import Action, FileOutcome
-from cursus.replay.partial import INCREMENTAL
+from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
@@ -66,7 +66,7 @@ def assessed(
             raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
         return judge(source, config, as_of)
     with examined(source.log_directory(), config, as_of) as (evidence, plan):
-        if any(item.code == INCREMENTAL for item in plan.findings):
+        if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
         found = assessment(evidence, plan, config, settings, fill_from)
         return replace(Judgement.of(plan), assessment=found)

@@ -50,6 +50,11 @@ def of_one_topic(found: Plan, topic: str) -> Plan:
     return _undetermined(found, [finding(ONE_TOPIC, topic, message=text, topic=topic), *kept])
 
 
+def is_incremental(found: Plan) -> bool:
+    """Are files missing because an archive leaves them out? Then their absence is no loss."""
+    return any(item.code == INCREMENTAL for item in found.findings[:2])
+
+
 def of_incremental(found: Plan, omitted: Sequence[str]) -> Plan:
     """Keep what single segments prove, because any other finding can come from an omitted file.
 

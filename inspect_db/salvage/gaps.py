@@ -22,7 +22,8 @@ from inspect_db.salvage.stretches import Stretches, last_offsets
 class Gaps:
     """Finds the reason for a gap from the segment that should hold its offsets.
 
-    ``undefined`` is true if the release that wrote the log stored no definitions of topics.
+    ``undefined`` is true if the release that wrote the log stored no definitions of topics. With
+    ``partial``, an archive has left files out, so a missing segment has not expired.
     """
 
     def __init__(
@@ -32,6 +33,7 @@ class Gaps:
         definition: TopicDefinition | None,
         *,
         undefined: bool,
+        partial: bool,
     ) -> None:
         self._live = {item.ref.base: item for item in segments if not item.ref.deleted}
         self._damaged = {base: sorted(item.holes()) for base, item in self._live.items()}
@@ -45,6 +47,7 @@ class Gaps:
             # Numbered segments never expired, and a release that leaves .deleted files leaves all.
             refs = [item.ref for item in segments]
             self._expires = bool(refs) and not any(r.deleted or r.number is not None for r in refs)
+        self._expires &= not partial
         # Retention can leave a compaction marker behind, but only before the first segment.
         first = min(self._live, default=0)
         marked = {entry.base for entry in files.markers if entry.base and entry.base > first}

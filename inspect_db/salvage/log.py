@@ -15,6 +15,7 @@ from cursus.formats.salvage_report import Filled, Gap
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
 from inspect_db.salvage import stretches
@@ -55,7 +56,13 @@ class Log:
         self.unfilled: list[str] = []
         self.repaired: set[Hole] = set()
         self.longer: dict[str, int] = {}
-        self.reasons = Gaps(self.own, listing, definition, undefined=has_no_manifest(plan))
+        self.reasons = Gaps(
+            self.own,
+            listing,
+            definition,
+            undefined=has_no_manifest(plan),
+            partial=is_incremental(plan),
+        )
         self._compacted: list[Gap] = []
         self.unread_bytes = sum(item.unread_bytes for item in self.own)
         self._account()

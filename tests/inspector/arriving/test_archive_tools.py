@@ -116,7 +116,9 @@ def test_no_command_takes_an_incremental_archive_for_the_whole(data, capsys):
         report = json.loads((data.parent / words[-1] / "salvage.json").read_text())
         assert (code, report["complete"], report["offsets_replayed"]) == (3, False, False)
         assert "incremental archive" in err
-        assert sum(item["records"] for item in report["partitions"]) > 0
+        first = next(item for item in report["partitions"] if item["topic"] == "orders")
+        assert first["records"] > 0
+        assert first["gaps"] == [{"first": 0, "last": 500, "reason": "missing"}]
     assert said(capsys, "salvage", "monday/data/orders", "-o", "folder")[0] == 3
     assert said(capsys, "build", "monday", "-o", "monday.db")[0] == 0
     for words in (("verdict", "monday", "--all"), ("verdict", "monday.db"), ("findings", "monday")):

@@ -63,10 +63,10 @@ def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, c
     for archive in (tarball, zipped(tmp_path / "logs.zip", {INNER: folder})):
         found = said(capsys, "verdict", archive, *options)
         assert found[0] == code
-        assert json.loads(found[1]) == json.loads(out) | {
-            "log_dir": f"{archive}/{INNER}",
-            "in_use": None,
-        }
+        judged = json.loads(found[1])
+        assert not any(step["command"] for step in judged["way_out"])
+        own = {"log_dir": f"{archive}/{INNER}", "in_use": None, "way_out": judged["way_out"]}
+        assert judged == json.loads(out) | own
 
 
 @pytest.mark.parametrize("form", ["tar", "gz", "bz2", "xz", "zst"])

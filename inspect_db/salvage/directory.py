@@ -21,6 +21,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
 from inspect_db import sources
 from inspect_db.failure import Failure
+from inspect_db.incident.renames import undone
 from inspect_db.judging import examined
 from inspect_db.salvage import definitions, later
 from inspect_db.salvage.filling import Copy, fill, opened_copies
@@ -62,7 +63,8 @@ def salvage_with_report(
     """Like :func:`salvage`, but return the whole content of ``salvage.json``."""
     with (
         sources.opened(log_dir) as source,
-        examined(source.files()) as (evidence, plan),
+        examined(source.files()) as found,
+        undone(*found) as (evidence, plan, renames),
         opened_copies(fill_from) as copies,
     ):
         directory = Directory(evidence, plan, copies, topic)
@@ -77,7 +79,8 @@ def salvage_with_report(
                 raise Failure(f"{output} is inside a copy, and nothing may be written there")
         target = new_directory(output, source.within or source.name)
         report = directory.report(directory.save_all(target, progress or (lambda *_: None)))
-    notes = [*report.notes, *[sources.PLAIN_TAR] * source.plain_tar]
+    notes = [f"{item.found} was read as {item.original}" for item in renames]
+    notes += [*report.notes, *[sources.PLAIN_TAR] * source.plain_tar]
     report = structs.replace(report, notes=tuple(notes))
     write(target, salvage_report.FILE_NAME, [("", salvage_report.encode(report))])
     return report
@@ -154,14 +157,13 @@ class Directory:
         # Somebody has deleted these records on purpose. They come back only on request.
         trusted = state != "resumable" or self._only is not None
         saved = run(PartitionSalvage(log, self._journal, trusted=trusted))
-        problems = [*self._problems.of(*key), *saved.problems]
+        # Without a log, only a checkpoint shows that the copy reaches the end.
+        filled = bool(log.filled and not saved.lost and (log.own or log.hwm))
+        problems = [*self._problems.of(*key, filled=filled), *saved.problems]
         if state not in _NOT_SERVED:
             if self.evidence.in_use:
                 problems.append("a broker is using the directory and can add records at any time")
-            if (
-                not (log.files.files.logs or (log.filled and log.hwm))
-                and topic not in self._unreadable
-            ):
+            if not (log.files.files.logs or filled) and topic not in self._unreadable:
                 problems.append(f"{topic} partition {partition}: no log was found")
         skipped = tuple(self._skipped.get(key, ()))
         return structs.replace(saved, skipped=skipped, problems=tuple(problems))

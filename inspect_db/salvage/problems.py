@@ -47,6 +47,10 @@ _ACCOUNTED: Final = frozenset(
         "undeclared_persisted_topic",
     }
 )
+#: Findings that only follow from a gap, so that they end when copies have filled it.
+_OF_GAPS: Final = frozenset(
+    {"declared_topic_partition_missing", "partition_log_missing", "stream_index_gap"}
+)
 #: Maximum number of findings that are quoted for the directory, a topic or a partition.
 _QUOTED: Final = 5
 
@@ -85,6 +89,7 @@ class Problems:
         self, evidence: Evidence, plan: Plan, topics: Collection[str], *, everything: bool
     ) -> None:
         self._found: dict[tuple[object, object], list[str]] = {}
+        self._of_gaps: set[str] = set()
         in_frames = {
             (item.path, item.code)
             for partition in plan.partitions.values()
@@ -100,6 +105,8 @@ class Problems:
             if name in {layout.INTERNAL_TOPIC, layout.MANIFEST, layout.LOG_DIR_LOCK}:
                 continue  # they hold no records; see ``definitions``
             text = f"{item.path or '.'}: {item.message}"
+            if item.code in _OF_GAPS:
+                self._of_gaps.add(text)
             if name in topics:
                 entry = evidence.get(item.path)
                 self.add(text, name, item.detail.get("partition", entry and entry.partition))
@@ -115,10 +122,12 @@ class Problems:
         """Add a problem of a partition, a topic or the whole directory."""
         self._found.setdefault((topic, partition), []).append(text)
 
-    def of(self, topic: str, partition: int) -> Iterator[str]:
-        """The problems that concern a partition."""
+    def of(self, topic: str, partition: int, *, filled: bool) -> Iterator[str]:
+        """The problems of a partition. ``filled`` means that copies have filled all its gaps."""
         for scope in ((None, None), (topic, None), (topic, partition)):
             found = self._found.get(scope, [])
+            if filled and scope == (topic, partition):
+                found = [text for text in found if text not in self._of_gaps]
             yield from found[:_QUOTED]
             if len(found) > _QUOTED:
                 yield "`inspect-db verdict` lists more problems"

@@ -61,11 +61,16 @@ def _topics(evidence: Evidence, doubts: list[str]) -> Iterator[ExpectedTopic]:
             del given["min_in_sync_replicas"]
         known = {name: given[name] for name in ExpectedTopic.__struct_fields__ if name in given}
         try:
-            yield msgspec.convert(known, ExpectedTopic)
+            found = msgspec.convert(known, ExpectedTopic)
         except msgspec.ValidationError:
             unknown.append(name)
             if by_name is not None:
                 yield by_name
+            continue
+        if by_name is not None and by_name.partitions > found.partitions:
+            doubts.append(f"{name} has files of more partitions than the manifest declares")
+            found = msgspec.structs.replace(found, partitions=by_name.partitions)
+        yield found
     yield from stored.values()
     unknown += stored
     if unknown:

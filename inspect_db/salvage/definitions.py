@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 import msgspec
@@ -35,7 +36,12 @@ def declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefinition
     if not plan.manifest.present:
         return None
     if plan.manifest.definitions is not None:
-        return plan.manifest.by_name
+        # A manifest from an older backup can have fewer partitions than the topic has now.
+        counts = {key[0]: key[1] + 1 for key, item in plan.partitions.items() if item.log.segments}
+        return {
+            name: replace(item, partitions=max(item.partitions, counts.get(name, 0)))
+            for name, item in plan.manifest.by_name.items()
+        }
     if plan.manifest.version in {None, *later_manifest.VERSIONS}:
         # A damaged member would read as its default, and the default gives everyone access.
         return None

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
+from msgspec import structs
 
 from cursus import layout
 from cursus.formats.record import Record
@@ -225,7 +226,11 @@ def _first_difference(one: Log, other: Log, offsets: Sequence[int]) -> int | Non
         wanted = np.array(offsets, np.uint64)
         first, last = log.good["offset"][:, None], stretches.last_offsets(log.good)[:, None]
         rows = log.good[((first <= wanted) & (wanted <= last)).any(axis=1)]
-        return {record.offset: record for _, record in log.records(rows[::-1])}
+        # Damage can begin unnoticed in the last fields of a marker, which decide nothing.
+        return {
+            record.offset: structs.replace(record, control_key=b"", control_value=b"")
+            for _, record in log.records(rows[::-1])
+        }
 
     ours, theirs = at(one), at(other)
     return next((offset for offset in offsets if ours[offset] != theirs[offset]), None)

@@ -27,7 +27,7 @@ from cursus.findings import FormatError
 from cursus.formats import consumer_keys, consumer_metadata
 from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, REGISTRATION, SNAPSHOT
 from cursus.formats.consumer_metadata import ConsumerRecord, TopicSnapshot
-from cursus.formats.record import Record
+from cursus.formats.record import MAGIC, Record
 from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.terminal import spanned
 from cursus.formats.topic_pattern import is_pattern, topic_matches
@@ -156,9 +156,9 @@ class _Partition:
             return False
         # A crash leaves the beginning of a commit that the broker has not acknowledged.
         with log.evidence.open(active.ref.path) as source:
-            claimed = int.from_bytes(source.pread(4, tail.position), "big")
-        cut = active.scan.end in {"torn", "in_progress"} or tail.position > active.scan.end_position
-        return not (cut and (tail.length < 4 or 4 + claimed > tail.length))
+            head = source.pread(8, tail.position)
+        is_cut = tail.length < 4 or 4 + int.from_bytes(head[:4], "big") > tail.length
+        return not (is_cut and MAGIC.startswith(head[4:]))
 
 
 class _Proof:

@@ -68,6 +68,7 @@ _OPENINGS: Final[Mapping[Kind, str]] = {
 }
 _GRAVE: Final = frozenset({"refuses", "unknown", "data_missing"})
 _ARCHIVED: Final = "archived_while_written"
+_PENDING: Final = "txn_recovery_pending"
 _QUOTED: Final = 200
 
 
@@ -97,9 +98,11 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
         item for item in found["different_times"] if not _is_explained(item, broken)
     ]
     if found["different_times"]:
-        found["crash"] = []  # the copy of a running broker has the same signs
-    elif layout.JOURNAL in broken:  # the lost frames may have finished the commit
-        found["crash"] = [it for it in found["crash"] if it.code != "txn_recovery_pending"]
+        # An older part has older checkpoints and temporary files.
+        found["crash"] = [it for it in found["crash"] if it.code in {*_TORN, _PENDING}]
+    if layout.JOURNAL in {*broken, *(OLDER_PART.get(it.code) for it in found["different_times"])}:
+        # The lost frames may have finished the commit.
+        found["crash"] = [item for item in found["crash"] if item.code != _PENDING]
     named = any(found[kind] for kind in ("damaged_bytes", "missing", "different_times"))
     # After a named incident, most other findings are its consequences.
     found["unknown"] = [

@@ -286,6 +286,11 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         """The column that other tables show when they refer to a row of this table."""
         return LABELS.get(table)
 
+    async def table_counts(self, limit: int = 10) -> Any:
+        """The rows of every table. Datasette 1.0 counts on a query's page, and hides the denied."""
+        with permissions.visiting(None):
+            return await super().table_counts(limit)
+
     async def primary_keys(self, table: str) -> list[str]:
         """The columns in the address of a row. The page of a view needs none."""
         cost = _current.get()

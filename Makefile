@@ -78,9 +78,10 @@ fuzz: setup
 	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspector/test_questions.py \
 		tests/inspector/many -n $(JOBS) --full-size --accidents 500
 
-# The salvage of 2,000 directories after accidents; minutes.
+# The salvage of 2,000 directories after accidents, and the verdict's advice for 500; half an hour.
 incidents: setup
 	@cd tests && ../$(BIN)/python -m incidents.campaign
+	@cd tests && ../$(BIN)/python -m incidents.advice
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup

@@ -76,9 +76,9 @@ class OpenFile:
         self.descriptor = descriptor
 
     @classmethod
-    def at(cls, path: str) -> Self:
+    def at(cls, path: str, directory: int | None = None) -> Self:
         """Open a regular file. This does not follow a link, and never blocks on a pipe."""
-        file = cls(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))
+        file = cls(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory))
         if not stat.S_ISREG(os.fstat(file.descriptor).st_mode):
             file.close()
             raise OSError(errno.EINVAL, "not a regular file", path)

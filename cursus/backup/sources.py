@@ -8,6 +8,7 @@ import os
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from threading import Lock
 from typing import Final, TypeVar
 
@@ -90,6 +91,21 @@ def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
     raise BackupError(_NO_CUT.format(log_dir))
 
 
+def _open_below(log_dir: str, path: str) -> OpenFile:
+    """Follow no link below ``log_dir``. Root must not copy other files for the broker's account."""
+    *folders, name = os.path.relpath(path, log_dir).split("/")
+    with ExitStack() as stack:
+        above = None
+        try:
+            for folder in (log_dir, *folders):
+                above = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=above)
+                stack.callback(os.close, above)
+            return OpenFile.at(name, above)
+        except OSError as error:
+            error.filename = path
+            raise
+
+
 class _Stopped:
     """The files of a directory on which no broker runs."""
 
@@ -97,7 +113,8 @@ class _Stopped:
 
     def __init__(self, log_dir: str, *, locked: bool) -> None:
         self._absent_lock = None if locked else os.path.join(log_dir, layout.LOG_DIR_LOCK)
-        self._cut = Cut(real_file_system(), log_dir, 0, running=False, opener=OpenFile.at)
+        opener = partial(_open_below, log_dir)
+        self._cut = Cut(real_file_system(), log_dir, 0, running=False, opener=opener)
         listing = self._cut.listing()
         self.size = sum(status.size for status in listing.values() if status.type == "file")
         self.others: Mapping[str, FileStatus] = {

@@ -195,7 +195,9 @@ def briefly(judged: Judged) -> Iterator[str]:
     release, cause = Release.of(judged.findings), judged.first_cause
     yield from _never_stored(release)
     signs = signs_of_loss(judged.findings)
-    items = [item for item in judged.findings if item.severity != "info"]
+    # Nothing else can show that a payload in a backup has changed.
+    noted = "backup_checksum_mismatch"
+    items = [item for item in judged.findings if item.severity != "info" or item.code == noted]
     items += [item for item in signs if item.severity == "info"]
     if release.age == "older":
         items = [

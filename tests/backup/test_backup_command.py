@@ -26,6 +26,7 @@ from cursus.backup.sources import source_of
 from cursus.cli import storage
 from cursus.client.sync import Client, Consumer, Producer
 from cursus.evidence.looking import judged
+from cursus.replay.verdict_text import briefly
 from cursus.storage.locks import StorageLockedError, lock_log_directory
 
 LOG = f"rides/{layout.segment_log(0, 0)}"
@@ -140,7 +141,7 @@ def test_a_changed_backup_fails_the_validation_but_starts(copy, spoil, said, cap
     assert said in validate(copy, capsys)
     with judged(str(copy)) as (_, plan):
         assert plan.verdict == "starts_clean"
-        assert "backup_checksum_mismatch" in {item.code for item in plan.findings}
+        assert "info    backup_checksum_mismatch" in "".join(briefly(plan))
 
 
 def test_a_copy_without_a_list_is_ready_only_if_it_starts_without_a_loss(broker, copy, capsys):
@@ -188,6 +189,15 @@ def test_a_backup_equals_its_source(copy, tmp_path) -> None:
     words = [sys.executable, "-m", "inspect_db", "diff", str(copy), again]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
+
+
+def test_a_folder_that_becomes_a_link_is_not_followed(copy, tmp_path) -> None:
+    with source_of(str(copy)) as source:
+        (copy / "rides").rename(tmp_path / "elsewhere")
+        (copy / "rides").symlink_to(tmp_path / "elsewhere")
+        with pytest.raises(OSError, match="rides/partition_0"):  # noqa: PT012
+            while (taken := source.take([])) is not None:
+                taken.file.close()
 
 
 def test_a_holder_without_a_cut_is_refused(copy, tmp_path) -> None:

@@ -17,6 +17,7 @@ EXEMPT = {
     "cursus/storage/locks.py": "locks of files, against other processes",
     "cursus/storage/door.py": "the pool of threads in which file jobs run",
     "cursus/storage/compaction_child.py": "ends the child process with its parent",
+    "cursus/storage/cut.py": "file jobs save old files for the thread that serves a backup",
 }
 MODULES = {"threading", "_thread", "queue", "multiprocessing", "concurrent"}
 OF_ASYNCIO = {

@@ -48,7 +48,7 @@ def test_the_right_name_is_given_and_helps(
     ("case", "told"),
     [
         ("commit-lost-by-producers", "No action is needed"),
-        ("producers-ahead", "look for the missing records in a backup"),
+        ("producers-ahead", "Do not start the broker yet"),
     ],
 )
 def test_nobody_looks_for_records_that_a_commit_writes(case: str, told: str) -> None:

@@ -55,9 +55,9 @@ def test_the_json_view_changes_only_white_space(payload, shown):
     assert shown in html.unescape(str(listed))
 
 
-def test_an_orphan_shows_its_files_first_and_only_the_advice_to_archive(damaged):
+def test_an_orphan_shows_its_files_first_and_only_the_advice_for_orphans(damaged):
     page = damaged[0].page(f"{HOME}/directory/old-orders")
-    assert page.index("<h2>Files") < page.index("orphan archive") < page.index("<details")
+    assert page.index("<h2>Files") < page.index("can be an orphan") < page.index("<details")
     assert "empty the log directory" not in page
     assert page.count("<code>record_identity_mismatch</code>") == 1
     assert "<details open" not in page

@@ -77,7 +77,8 @@ class Looks:
 
         Raises :class:`LookAgain` if another check can help.
         """
-        found = {item: _what_matters(evidence, item.path) for item in concerns}
+        paths = _shared_paths(evidence, concerns)
+        found = {path: _what_matters(evidence, path) for path in set(paths.values())}
         if not found:
             return ()
         if evidence.in_use is False and _unchanged_since(evidence, found):
@@ -85,7 +86,8 @@ class Looks:
         now = time.monotonic()
         before, self._first_seen = self._first_seen, {}
         doubtful = []
-        for item, stamps in found.items():
+        for item, path in paths.items():
+            stamps = found[path]
             since, earlier = before.get(item, (now, stamps))
             if not _only_grown(earlier, stamps):
                 since = now
@@ -212,6 +214,21 @@ def reported(
 # -- relevant changes ----------------------------------------------------------------
 
 
+def _shared_paths(evidence: LogDirectory, concerns: Iterable[Concern]) -> dict[Concern, str]:
+    """Return a path for each concern. All logs of a partition share one, because the same files
+    matter for them. An older partition can have thousands of logs, each with a finding.
+    """
+    first: dict[tuple[str | None, int], str] = {}
+    paths = {}
+    for item in concerns:
+        about, paths[item] = evidence.get(item.path), item.path
+        if about is None or about.partition is None:
+            continue
+        if layout.file_class(about.kind) is FileClass.AUTHORITATIVE:
+            paths[item] = first.setdefault((about.topic, about.partition), item.path)
+    return paths
+
+
 def _what_matters(evidence: LogDirectory, path: str) -> dict[str, Stamp]:
     """Return the names and identities of the files on which a concern about ``path`` depends.
 
@@ -254,12 +271,12 @@ def _only_grown(before: Mapping[str, Stamp], now: Mapping[str, Stamp]) -> bool:
     return all(layout.is_log_name(path) and path > last for path in now.keys() - before.keys())
 
 
-def _unchanged_since(evidence: LogDirectory, found: Mapping[Concern, Mapping[str, Stamp]]) -> bool:
+def _unchanged_since(evidence: LogDirectory, found: Mapping[str, Mapping[str, Stamp]]) -> bool:
     """Is the directory still unused, and are all relevant files unchanged?"""
     try:
         with LogDirectory.at(evidence.location) as again:
             return again.in_use is False and all(
-                _what_matters(again, item.path) == stamps for item, stamps in found.items()
+                _what_matters(again, path) == stamps for path, stamps in found.items()
             )
     except LogDirectoryError:
         return False

@@ -99,7 +99,7 @@ crash: setup
 # storage engine, and BANK=1 transactions and event streams.
 simulate: setup
 	@cd tests && ../$(BIN)/python -m simulation.campaign --jobs $(JOBS) $(if $(ENGINE),--engine) \
-		$(if $(BANK),--bank) $(if $(MINUTES),--minutes $(MINUTES)) \
+		$(if $(BANK),--bank) $(if $(BACKUPS),--backups) $(if $(MINUTES),--minutes $(MINUTES)) \
 		$(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000) --from $(or $(FROM),1000))
 
 # 20,000 generated programs that use the client, against the simulated broker; twenty minutes.

@@ -1,10 +1,10 @@
-"""Show what Cursus does, with seven captured log directories and one running broker.
+"""Show what Cursus does, with captured log directories and one running broker.
 
     python tools/demo.py                      run the demonstration, then remove all files
     python tools/demo.py --into DIR [NAME…]   unpack log directories into DIR and keep them
 
-NAME is a folder of ``fixtures/``. Without names, ``--into`` unpacks the seven log directories of
-the demonstration. The exit code is 0 if the verdict on each directory is the expected one.
+NAME is a folder of ``fixtures/`` or ``fixtures/older/``. Without names, ``--into`` unpacks the log
+directories of the demonstration. The exit code is 0 if each verdict is the expected one.
 """
 
 from __future__ import annotations
@@ -36,19 +36,31 @@ STORIES = {
     "damaged-older-offsets": "offsets come from an older backup",
     "legacy-august": "written by an older release",
 }
-QUERY = """inspect-db query older.db --sql \\
-    "select group_name, committed_offset, log_end
-     from committed_offsets where place = 'beyond_end'\""""
+#: A directory of fixtures/older, which the first release of the original wrote.
+FIRST_RELEASE = "v010-clean"
+QUERY = """inspect-db query small.db --sql \\
+    "select epoch, max(revision) as revision, max(committed_offset) as reached
+     from offset_history where group_name = 'billing' group by epoch\""""
 
 
 def build(names: Sequence[str], target: Path) -> dict[str, int]:
     """Unpack fixtures to ``target``/name. Return the assumed startup time of each."""
     moments = {}
     for name in names:
-        fixture = fixtures.load(ROOT / "fixtures" / name)
         with tempfile.TemporaryDirectory(dir=target) as workshop:
-            fixtures.materialise(fixture, Path(workshop)).rename(target / name)
-        moments[name] = fixture.as_of
+            if (older := ROOT / "fixtures" / "older" / name / "logs.tar.xz").exists():
+                subprocess.run(["tar", "-xf", older, "-C", workshop], check=True)
+                log_dir, moments[name] = (
+                    Path(workshop, "logs"),
+                    timestamps.from_unix_ns(time.time_ns()),
+                )
+            else:
+                fixture = fixtures.load(ROOT / "fixtures" / name)
+                log_dir, moments[name] = (
+                    fixtures.materialise(fixture, Path(workshop)),
+                    fixture.as_of,
+                )
+            log_dir.rename(target / name)
     return moments
 
 
@@ -137,13 +149,21 @@ def show() -> int:
     """Run the demonstration, and return the exit code."""
     with tempfile.TemporaryDirectory(prefix="cursus-") as folder:
         where = Path(folder)
-        wrong = judge(where, build(list(STORIES), where))
+        moments = build(list(STORIES), where)
+        build([FIRST_RELEASE], where)
         shell = Shell(where)
-        print("\nWhy does a broker refuse to start on one of them?\n")
-        shell.run("inspect-db verdict damaged-length-bit-flip", lines=18)
-        print("\nOne directory needs no repairs, but its offsets are wrong. SQL finds them.\n")
-        shell.run("inspect-db build damaged-older-offsets -o older.db")
+        print("Ask in SQL. This group was deleted and registered again:\n")
+        shell.run("inspect-db build small-healthy -o small.db")
         shell.run(QUERY)
+        print("\nBrowse the inventory. `make browse` opens the pages; this is their JSON:\n")
+        shell.run("datasette small.db --get /-/cursus/small/inventory.json", lines=6)
+        print("\nTurn corrupt storage into a regression test:\n")
+        shell.run("inspect-db fixture new damaged-length-bit-flip flip --into cases --reduce")
+        print("\nRecover. ", end="")
+        wrong = judge(where, moments)
+        print("\nStorage of release 0.1.0 needs a clean bootstrap, which begins with a salvage:\n")
+        shell.run(f"inspect-db verdict {FIRST_RELEASE}", lines=4)
+        shell.run(f"inspect-db salvage {FIRST_RELEASE} -o saved 2>&1 | tail -1")
         print("\nA broker keeps records, offsets and events, even when it is killed.\n")
         broker = shell.serve()
         try:
@@ -187,7 +207,9 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument("names", metavar="NAME", nargs="*", help="a folder of fixtures/")
     given = parser.parse_args(words)
     try:
-        status = keep(given.names or list(STORIES), given.into) if given.into else show()
+        status = (
+            keep(given.names or [*STORIES, FIRST_RELEASE], given.into) if given.into else show()
+        )
         sys.stdout.flush()
         return status
     except BrokenPipeError:

@@ -23,7 +23,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy's idle threads would add a tenth to each start
 
 #: A test that needs one of these programs names it in the reason for skipping.
-TOOLS = ("strace", "chromium", "datasette", "playwright", "promtool", "nginx")
+TOOLS = ("strace", "chromium", "datasette", "playwright", "promtool", "nginx", "test-deps")
 
 #: ``make quick`` runs these folders and files. All others start processes or run campaigns, and
 #: get the marker ``slow``.

@@ -31,6 +31,7 @@ from cursus.storage.durable import DIRECTORY_MODE, FILE_MODE
 from cursus.storage.errors import reason
 from cursus.storage.locks import FileLock, StorageLockedError
 from cursus.storage.orphan_archive import rename_exclusively
+from cursus.user_files import sync_folder
 
 _PREFIX: Final = ".cursus-backup-"
 #: A cut is lost if the broker removes very many files at once, for example with a large topic.
@@ -153,7 +154,7 @@ def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Back
     if layout.MANIFEST in digests:
         os.rename(manifest, os.path.join(copy, layout.MANIFEST))
     with _directory(copy) as descriptor:
-        _sync(descriptor)
+        sync_folder(descriptor)
     _rename(hidden, target)
     left_out = tuple(sorted(source.others.keys() - directories))
     return Backup(target, len(digests), source.size, source.running, left_out, owned)
@@ -180,7 +181,7 @@ def _finish_directories(copy: str, paths: list[str], source: Source, owner: Owne
     for path in reversed(paths):
         with _directory(os.path.join(copy, path)) as descriptor:
             finish(descriptor, source.others[path].mode, source.others[path].mtime_ns, owner)
-            _sync(descriptor)
+            sync_folder(descriptor)
 
 
 @contextmanager
@@ -190,14 +191,6 @@ def _directory(path: str) -> Iterator[int]:
         yield descriptor
     finally:
         os.close(descriptor)
-
-
-def _sync(directory: int) -> None:
-    try:
-        os.fsync(directory)
-    except OSError as error:
-        if error.errno not in _UNSUPPORTED:  # some shares cannot sync a directory
-            raise
 
 
 def _rename(hidden: str, target: str) -> None:
@@ -212,10 +205,10 @@ def _rename(hidden: str, target: str) -> None:
             except (NotImplementedError, OSError) as error:
                 if isinstance(error, OSError) and error.errno not in _UNSUPPORTED:
                     raise
-                # NFS has no exclusive rename. A plain one can replace only an empty directory.
+                # There is no exclusive rename. A plain one can replace only an empty directory.
                 if os.path.lexists(target):
                     raise FileExistsError from None
                 os.rename(os.path.join(hidden, "copy"), target)
         except FileExistsError:
             raise _exists(target) from None
-        _sync(outer)
+        sync_folder(outer)

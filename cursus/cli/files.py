@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import TypeVar
 
 import click
@@ -14,9 +13,10 @@ _Value = TypeVar("_Value")
 def read_file(name: str, decode: Callable[[bytes], _Value], advice: str = "") -> _Value:
     """Decode the file, or end the command with the name of the file and the cause."""
     from cursus.formats.display import safe_text
+    from cursus.user_files import read_limited
 
     try:
-        return decode(Path(name).read_bytes())
+        return decode(read_limited(name))
     except (OSError, ValueError) as error:
         cause = error.strerror if isinstance(error, OSError) else error
         raise click.UsageError(safe_text(f"{name}: {cause}{advice}")) from None

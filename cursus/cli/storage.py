@@ -188,12 +188,12 @@ def _backup_validate(given: Arguments) -> int:
     return _fail(f"not ready: {report.problem[1]}")
 
 
-def _inventory(log_dir: str) -> Inventory:
+def _inventory(log_dir: str, *, held: bool = False) -> Inventory:
     """Take the inventory.
 
     ``orphan archive`` takes the inventory twice. The second time, it holds the broker's lock.
     """
-    with LogDirectory.at(log_dir) as evidence:
+    with LogDirectory.at(log_dir, held=held) as evidence:
         return take_inventory(evidence)
 
 
@@ -210,6 +210,7 @@ def _orphan_archive(given: Arguments) -> int:
             given.values["topic"],
             dry_run="dry-run" in given.switches,
             take_inventory=_inventory,
+            take_held=lambda log_dir: _inventory(log_dir, held=True),
             result=result,
         )
     finally:

@@ -25,6 +25,7 @@ import click
 from cursus.cli import typed
 from cursus.cli.output import client_warnings, say, without_effect
 from cursus.formats.typed_text import decode_typed
+from cursus.user_files import SETTINGS_BYTES, read_limited
 
 if TYPE_CHECKING:
     from cursus.client import Client
@@ -217,7 +218,7 @@ def _secret(path: Path) -> str:
     try:
         if stat.S_IMODE(path.stat().st_mode) & 0o077:
             raise click.ClickException(f"{path} is readable by others; run: chmod 600 {path}")
-        return decode_typed(path.read_bytes()).strip()
+        return decode_typed(read_limited(path, SETTINGS_BYTES)).strip()
     except ValueError as error:
         raise click.ClickException(f"cannot read the token in {path}: {error}") from None
     except OSError as error:

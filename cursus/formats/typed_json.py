@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from cursus.formats.typed_text import decode_typed
+from cursus.formats.typed_text import TOO_LITTLE_MEMORY, decode_typed
 
 _Value = TypeVar("_Value")
 
@@ -23,6 +23,8 @@ def decode(data: bytes, kind: type[_Value], what: str) -> _Value:
         return msgspec.convert(document, kind, str_keys=True)
     except json.JSONDecodeError as error:
         cause = f"line {error.lineno}, column {error.colno}: {_cause(error)}"
+    except MemoryError:
+        raise ValueError(TOO_LITTLE_MEMORY) from None
     except RecursionError:
         cause = "its values are nested too deeply"
     except (ValueError, msgspec.MsgspecError) as error:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import BinaryIO
 
+TOO_LITTLE_MEMORY = "the file does not fit into memory; check that it is the right file"
 # UTF-32 comes first, because its little-endian mark begins with the mark of UTF-16.
 _MARKS = (
     (codecs.BOM_UTF32_LE, "UTF-32-LE"),

@@ -25,6 +25,7 @@ from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 from cursus.formats.record_lines import RecordLine, raw
 from cursus.formats.salvage_report import Report, Salvaged
 from cursus.formats.terminal import counted
+from cursus.user_files import read_limited
 
 #: Called with the name of a stage, and the number of records that it has just finished.
 Progress = Callable[[str, int], None]
@@ -353,7 +354,7 @@ class Salvage:
             try:
                 if not path.is_file():
                     raise ValueError("it is not a regular file")
-                return salvage_report.decode(path.read_bytes())
+                return salvage_report.decode(read_limited(path))
             except ValueError as error:
                 raise RestoreError(f"{path}: {error}") from None
         if names & {layout.MANIFEST, layout.INTERNAL_TOPIC}:

@@ -17,6 +17,7 @@ import yaml
 
 from cursus.formats.typed_text import decode_typed
 from cursus.settings.table import ConfigError
+from cursus.user_files import read_limited
 
 MAX_BYTES: Final = 4 << 20
 #: A few lines of aliases can stand for billions of values.
@@ -76,12 +77,8 @@ def read(path: str) -> Node:
 
     Raises ``OSError`` and :class:`ConfigError`.
     """
-    with open(path, "rb") as file:
-        data = file.read(MAX_BYTES + 1)
-    if len(data) > MAX_BYTES:
-        raise ConfigError(f"the file is larger than {MAX_BYTES >> 20} MiB")
     try:
-        text = decode_typed(data)
+        text = decode_typed(read_limited(path, MAX_BYTES))
     except ValueError as error:
         raise ConfigError(str(error)) from None
     try:

@@ -23,12 +23,13 @@ import signal
 import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
 from cursus import layout
 from cursus.formats.topic_manifest import check_topic_name
+from cursus.user_files import sync_folder
 
 _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _RENAME_NOREPLACE: Final = 1  # from linux/fs.h
@@ -101,8 +102,11 @@ def archive_orphan(
     dry_run: bool,
     take_inventory: Callable[[str], InventoryView],
     result: ArchiveResult,
+    take_held: Callable[[str], InventoryView] | None = None,
 ) -> None:
     """Move ``log_dir/topic`` to ``archive_dir/topic``, and update ``result`` after each step.
+
+    ``take_held`` takes the second inventory, and must not mistake our own lock for a broker.
 
     Raises :class:`ArchiveError`, ``FormatError`` for the topic name, and the errors of
     ``take_inventory``.
@@ -139,7 +143,7 @@ def archive_orphan(
         source_fd = _open_directory(stack, log_dir, "archive_rename_failed")
         target_fd = _open_directory(stack, archive_dir, "archive_dir_not_real_directory")
         _check_not_inside(target_fd, source_fd, archive_dir, log_dir)
-        if take_inventory(log_dir) != first:
+        if (take_held or take_inventory)(log_dir) != first:
             raise ArchiveError(
                 "storage_changed_during_validation",
                 f"{log_dir} changed while it was being examined; stop every writer first",
@@ -258,7 +262,9 @@ def _identity(found: os.stat_result) -> tuple[int, int]:
 def _broker_lock(log_dir: str) -> Iterator[None]:
     """Hold the directory's lock if the lock file exists. Never create the lock file."""
     path = os.path.join(log_dir, layout.LOG_DIR_LOCK)
-    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+    # NFS gives an exclusive lock only to a file that is open for writing. Nothing is written.
+    access = os.O_RDWR if os.access(path, os.W_OK, effective_ids=True) else os.O_RDONLY
+    flags = access | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     try:
         if not stat.S_ISREG(os.lstat(path).st_mode):
             raise OSError(errno.EINVAL, "not a regular file")
@@ -368,12 +374,30 @@ def rename_exclusively(source_fd: int, source: str, target_fd: int, target: str)
         raise NotImplementedError("the platform has no exclusive rename")
     if failed:
         number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+        if number not in {errno.EINVAL, errno.EOPNOTSUPP} or not stat.S_ISDIR(
+            os.lstat(source, dir_fd=source_fd).st_mode
+        ):
+            raise OSError(number, os.strerror(number))
+        _rename_onto_own_directory(source_fd, source, target_fd, target)
+
+
+def _rename_onto_own_directory(source_fd: int, source: str, target_fd: int, target: str) -> None:
+    """For NFS, which has no exclusive rename.
+
+    ``mkdir`` is exclusive, and a rename replaces a directory only while it is empty.
+    """
+    os.mkdir(target, 0o700, dir_fd=target_fd)
+    try:
+        os.rename(source, target, src_dir_fd=source_fd, dst_dir_fd=target_fd)
+    except OSError:
+        with suppress(OSError):
+            os.rmdir(target, dir_fd=target_fd)
+        raise
 
 
 def _sync(fd: int, path: str) -> None:
     try:
-        os.fsync(fd)
+        sync_folder(fd)
     except OSError as error:
         raise ArchiveError(
             "archive_sync_failed",

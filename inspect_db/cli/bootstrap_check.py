@@ -282,10 +282,11 @@ def command(
     from cursus.client import CursusError
     from cursus.client.address import parse_address
     from cursus.formats.expectations import decode
+    from cursus.user_files import read_limited
 
     try:
         host = parse_address(target.broker)[0]
-        expected = decode(Path(expect).read_bytes())
+        expected = decode(read_limited(expect))
     except (ValueError, OSError) as error:
         raise Failure(str(error)) from error
     shown = f"[{host}]" if ":" in host else host

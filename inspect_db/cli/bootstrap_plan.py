@@ -17,7 +17,8 @@ def _write_new(path: Path, data: bytes) -> None:
 
     An operator may have edited the existing file.
     """
-    if path.is_file() and path.stat().st_size and path.read_bytes() != data:
+    size = path.stat().st_size if path.is_file() else 0
+    if size and (size != len(data) or path.read_bytes() != data):
         raise Failure(f"{path} exists and has other content; move it away, or name another file")
     path.write_bytes(data)
 

@@ -24,6 +24,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
+from cursus import layout
+from cursus.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.database import reading
 from inspect_db.failure import Failure
@@ -114,7 +116,7 @@ def prepare(folder: str) -> None:
     """Create a folder of exports, or accept one. Raises :class:`Failure` and ``OSError``."""
     with suppress(FileExistsError):
         os.mkdir(folder, 0o700)  # exports contain the data of brokers
-    if os.listdir(folder) and not _is_marked(folder):
+    if _names(folder) and not _is_marked(folder):
         raise Failure(f"{folder} is not a folder of exports; name a new or empty folder")
     os.makedirs(os.path.join(folder, _MARK), exist_ok=True)
 
@@ -122,13 +124,16 @@ def prepare(folder: str) -> None:
 def _is_marked(folder: str) -> bool:
     """A topic can also be called ``exports``."""
     mark = os.path.join(folder, _MARK)
-    return os.path.isdir(mark) and all(name.endswith(".parquet") for name in os.listdir(mark))
+    if not os.path.isdir(mark):
+        return False
+    names = _names(mark)
+    return not names or any(name.endswith(".parquet") for name in names)
 
 
 @contextmanager
 def published(folder: str) -> Iterator[list[str]]:
     """The names of the tables. No export is published before the block ends."""
-    if not (_is_marked(folder) and (os.listdir(os.path.join(folder, _MARK)) or _ready(folder))):
+    if not (_is_marked(folder) and (_names(os.path.join(folder, _MARK)) or _ready(folder))):
         raise Failure(f"{folder} has no exports; `inspect-db export SOURCE -o DIR` writes one")
     while True:
         with _locked(folder, fcntl.LOCK_SH):
@@ -144,8 +149,10 @@ def _publish(folder: str, aside: str, key: str, objection: str) -> None:
     """With an ``objection``, publish only if no data is replaced."""
     from inspect_db.fleet.tables import has_rows
 
-    for name in (*os.listdir(aside), "."):
-        _sync(os.path.join(aside, name))
+    for name in _names(aside):
+        with open(os.path.join(aside, name), "rb") as file:
+            os.fsync(file.fileno())
+    sync_folder(aside)
     with _locked(folder, fcntl.LOCK_EX):
         _move_ready(folder)
         earlier = (os.path.join(folder, table, f"{key}.parquet") for table in _DATA)
@@ -154,7 +161,7 @@ def _publish(folder: str, aside: str, key: str, objection: str) -> None:
                 f"the earlier export remains, because {objection}; --force replaces it"
             )
         os.rename(aside, os.path.join(folder, _READY + key))
-        _sync(folder)
+        sync_folder(folder)
         _move_ready(folder)
         for name in os.listdir(folder):
             if name.startswith(f".writing-{key}-"):
@@ -168,22 +175,21 @@ def _ready(folder: str) -> list[str]:
 def _move_ready(folder: str) -> None:
     for name in _ready(folder):
         ready = os.path.join(folder, name)
-        tables = os.listdir(ready)
+        tables = _names(ready)
         for table in tables:
             os.makedirs(os.path.join(folder, table), exist_ok=True)
             target = os.path.join(folder, table, f"{name.removeprefix(_READY)}.parquet")
             os.rename(os.path.join(ready, table), target)
         for table in (*tables, "."):
-            _sync(os.path.join(folder, table))
-        os.rmdir(ready)
+            sync_folder(os.path.join(folder, table))
+        shutil.rmtree(ready)
 
 
-def _sync(path: str) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+def _names(folder: str) -> list[str]:
+    """The entries without those that desktops and file systems add, such as ``.DS_Store``."""
+    with os.scandir(folder) as entries:
+        names = [it.name for it in entries if not layout.is_litter(it.name, directory=it.is_dir())]
+    return [name for name in names if not name.startswith((".nfs", ".smbdelete", ".fuse_hidden"))]
 
 
 @contextmanager

@@ -147,7 +147,7 @@ def _lost_files(
 
 
 def _files(folder: str, table: str) -> str:
-    return os.path.join(glob.escape(folder), table, "*.parquet")
+    return os.path.join(glob.escape(folder), table, "[!.]*.parquet")  # macOS adds ._NAME on shares
 
 
 def _some(names: list[str]) -> str:

@@ -136,7 +136,9 @@ def rebuild(found: BootstrapPlan, again: int) -> Iterator[Step]:
     if found.dangers:
         yield Step(f"The directory cannot be emptied safely yet: {found.dangers[0]}. Correct this.")
         yield REPEAT
-    without = f"Without this step, every group reads from the beginning: up to {again:,} more records."
+    without = (
+        f"Without this step, every group reads from the beginning: up to {again:,} more records."
+    )
     for step in found.route:
         if found.doubts and step.command == START.command:
             more = f" ({counted(len(found.doubts) - 1, 'more warning')})" * (len(found.doubts) > 1)

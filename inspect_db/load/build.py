@@ -20,6 +20,7 @@ import apsw
 
 from cursus.evidence.looking import Looks, until_certain
 from cursus.evidence.walk import LogDirectoryError
+from cursus.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.database import NO_TEMPORARY_SPACE, built_from, is_database_file
 from inspect_db.failure import Failure
@@ -196,8 +197,4 @@ def _publish(unfinished: str, target: str) -> None:
         with suppress(FileNotFoundError):
             os.unlink(target + suffix)
     os.rename(unfinished, target)
-    folder = os.open(os.path.dirname(target), os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    sync_folder(os.path.dirname(target))

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from cursus import layout
+from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
 
 _DIRECTORY_MODE, _FILE_MODE = 0o700, 0o600
@@ -33,7 +34,7 @@ def new_directory(output: str, log_dir: str) -> Path:
         if any(target.iterdir()):
             raise Failure(f"{output} is not empty")
         for path in made:
-            _sync_directory(path.parent)
+            sync_folder(path.parent)
     except OSError as error:
         raise Failure(f"{output}: {error.strerror}") from error
     return target
@@ -72,7 +73,7 @@ def write(
             os.fsync(file.fileno())
     for folder in files:
         os.rename(target / folder / (name + _UNFINISHED), target / folder / name)
-        _sync_directory(target / folder)
+        sync_folder(target / folder)
     return counts, {folder: digest.hexdigest() for folder, digest in digests.items()}
 
 
@@ -84,11 +85,3 @@ def _new_file(folder: Path, name: str) -> IO[bytes]:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     descriptor = os.open(folder / (name + _UNFINISHED), flags, _FILE_MODE)
     return os.fdopen(descriptor, "wb", buffering=1 << 20)
-
-
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

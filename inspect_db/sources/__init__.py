@@ -27,6 +27,7 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
+from cursus.evidence.files import names_in
 from cursus.evidence.location import Location
 from cursus.formats.display import safe_text
 from inspect_db.failure import Failure
@@ -170,7 +171,7 @@ def _explain_folder(place: Place) -> None:
         for reason in _left_out(place):
             raise Failure(f"{place.archive} has no log directory, but {reason}")
     with suppress(OSError):
-        for name in sorted(os.listdir(place.location.path))[:_FIRST_NAMES]:
+        for name in sorted(names_in(place.location.path))[:_FIRST_NAMES]:
             if _is_archive((file := place.below(name).location).path):
                 _refuse_part(file)
 

@@ -18,6 +18,7 @@ from cursus.evidence.files import names_in, open_file
 from cursus.evidence.location import Location
 from cursus.findings import FormatError
 from cursus.formats import later_records, record, record_older
+from cursus.formats.display import safe_text
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import ARCHIVES, file_type
 from inspect_db.sources.source import Place, Source
@@ -40,6 +41,7 @@ def source_in(place: Place) -> Source | Place:
         within = found.log_dirs[0] if found.log_dirs else None
         return Source("topic", location, place.archive, None, str(found.mistake), within)
     if found.kind == "other" and (files := _reports_in(place, names_in(place.location.path))):
+        _name_unread(place, files)
         return of_reports(files, place.archive, place.location)
     if found.mistake is not None:
         raise Failure(found.mistake)
@@ -126,6 +128,20 @@ def _reports_in(place: Place, names: Sequence[str]) -> list[Location]:
 
     files = (place.below(name).location for name in sorted(names))
     return [item for item in files if is_report(item)]
+
+
+def _name_unread(place: Place, read: Sequence[Location]) -> None:
+    """Warn of files that may be reports, because the answer would silently lack their content."""
+    import logging
+
+    from inspect_db.sources.reports import doubt_about
+
+    for name in sorted(names_in(place.location.path)):
+        file = place.below(name).location
+        if file in read or layout.is_litter(name, directory=False):
+            continue
+        if doubt := doubt_about(file):
+            logging.getLogger(__name__).warning("note: not read: %s", safe_text(doubt))
 
 
 def _at(place: Place, name: str) -> Place:

@@ -25,6 +25,7 @@ from cursus.evidence.location import Location
 from cursus.formats import canonical_json, typed_json
 from cursus.formats.typed_text import decode_typed, encoding_of
 from inspect_db.failure import Failure
+from inspect_db.sources.file_types import file_type
 
 MAX_BYTES: Final = 512 << 20
 #: Larger reports are decoded with less memory, but their errors have no line numbers.
@@ -35,6 +36,8 @@ _WHAT: Final = "a report of `cursus-storage`"
 _BEGINNING: Final = re.compile(
     r'\ufeff*\s*\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems)"'
 )
+#: A report can follow the output of a shell or of kubectl.
+_ANYWHERE: Final = re.compile(_BEGINNING.pattern.removeprefix(r"\ufeff*\s*"))
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
@@ -184,21 +187,36 @@ def is_report(file: Location) -> bool:
     A redirection leaves an empty file if ``cursus-storage`` fails. Such a file is no report.
     """
     name = os.path.basename(file.name).lower()
-    if not name.endswith((".json", ".txt")):
-        return False
     try:
         with open_file(file.path) as source:
             head = source.pread(1024, 0)
         text = head.decode(encoding_of(head), "replace")
         if name in NAMES:
             return bool(text.strip("\ufeff \r\n"))
-        # A damaged report must cause an error, but other files can also begin with "topics".
         found = _BEGINNING.match(text)
         return found is not None and (found[1] == "manifest_present" or bool(_read(file)))
     except OSError:
         return name in NAMES
     except Failure:
-        return False
+        return False  # other files can also begin with "topics"; see :func:`doubt_about`
+
+
+def doubt_about(file: Location) -> str | None:
+    """Why a file next to reports is not read, although it may be a report. The text names it."""
+    try:
+        with open_file(file.path) as source:
+            head = source.pread(1024, 0)
+        text = head.decode(encoding_of(head), "replace").strip("\ufeff \r\n")
+        if text[:1] in {"", "{"} or _ANYWHERE.search(text):
+            _read(file)
+            return f"{file.name}: it does not begin like a report. Name the file itself"
+        if file_type(file.path) is not None:
+            return f"{file.name}: it is an archive or a database"
+    except OSError as error:
+        return f"{file.name}: {error.strerror}" if os.path.isfile(file.path) else None
+    except Failure as error:
+        return str(error)
+    return None
 
 
 def read_reports(files: Sequence[Location]) -> Reports:

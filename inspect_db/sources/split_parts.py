@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
+from cursus.evidence.files import names_in
 from cursus.evidence.location import Location
 from inspect_db.sources.file_types import ARCHIVES, file_type
 
@@ -22,7 +23,7 @@ def advice(file: Location) -> str | None:
     """What to do if ``file`` is one of several parts. The sentence continues after its name."""
     folder, name = os.path.split(file.path)
     try:
-        names = sorted(os.listdir(folder))
+        names = sorted(names_in(folder))
     except OSError:
         return None
     if (found := _SPLIT_ZIP.fullmatch(name)) and f"{found[1]}.z01" in names:

@@ -33,7 +33,6 @@ EXEMPT = {
 #: The inspector reads evidence through ``cursus.evidence`` too. These modules read other files.
 INSPECTOR = sorted((ROOT / "inspect_db").glob("**/*.py"))
 OTHER_FILES = {
-    "inspect_db/cli/bootstrap_check.py": "the file of expectations",
     "inspect_db/cli/bootstrap_plan.py": "an earlier file of expectations",
     "inspect_db/cli/program.py": "/dev/null, in place of a closed stdout",
     "inspect_db/fixtures/case.py": "the folders of cases",
@@ -53,6 +52,7 @@ OTHER_FILES = {
     "inspect_db/salvage/output.py": "the new directory for what is saved",
     "inspect_db/sources/__init__.py": "the unpacked copy of an archive",
     "inspect_db/sources/archives.py": "an archive, which it opens with open_untouched",
+    "inspect_db/sources/copying.py": "the unpacked copy of an archive",
     "inspect_db/sources/folders.py": "the unpacked copy of an archive",
     "inspect_db/sources/unpacking.py": "the unpacked copy of an archive",
 }

@@ -60,6 +60,11 @@ ALLOWED["cursus.settings"] = {"cursus.findings", "cursus.layout", "cursus.format
 for _part, _below in ALLOWED.items():
     if _part == "cursus.replay" or "cursus.replay" in _below:
         ALLOWED[_part] = _below | {"cursus.settings"}
+#: Files outside a log directory. What only computes (``formats``, ``replay``) has no use for them.
+ALLOWED["cursus.user_files"] = {"cursus.formats"}
+for _part in ("settings", "storage", "backup", "restore", "cli"):
+    ALLOWED[f"cursus.{_part}"] = ALLOWED[f"cursus.{_part}"] | {"cursus.user_files"}
+ALLOWED["inspect_db"] |= {"cursus.user_files"}
 for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
     ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue"}
 #: Old names. These two modules import by name, and only when a program uses an old name. So their

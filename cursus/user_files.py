@@ -1,0 +1,57 @@
+"""Files outside a log directory: the small ones that users name, and the results of tools."""
+
+from __future__ import annotations
+
+import errno
+import os
+from typing import Final
+
+from cursus.formats.typed_text import TOO_LITTLE_MEMORY, decode_typed, encoding_of
+
+#: Limits for :func:`read_limited`. Our tools write documents that grow with a log directory, such
+#: as ``salvage.json``. Settings and tokens do not grow.
+DOCUMENT_BYTES: Final = 1 << 30
+SETTINGS_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
+#: How SMB shares and FUSE file systems say that they cannot sync a directory.
+_UNSUPPORTED: Final = frozenset({errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EBADF})
+
+
+def read_limited(path: str | os.PathLike[str], limit: int = DOCUMENT_BYTES) -> bytes:
+    """Read a text file or pipe that the user names. ``limit`` is a whole number of MiB, in bytes.
+
+    Raises ``OSError``, and ``ValueError`` with a message as in ``decode_typed``. A wrong file,
+    such as a segment or a backup, is refused before most of it is read.
+    """
+    size = f"{limit >> 30} GiB" if limit >> 30 else f"{limit >> 20} MiB"
+    too_large = ValueError(f"the file is larger than {size}; check that it is the right file")
+    with open(path, "rb") as file:
+        if os.fstat(file.fileno()).st_size > limit:
+            raise too_large
+        chunks: list[bytes] = []
+        try:
+            while data := file.read(_CHUNK_BYTES):
+                if len(chunks) * _CHUNK_BYTES + len(data) > limit:
+                    raise too_large
+                if len(chunks) == 1 and "\0" in chunks[0].decode(encoding_of(chunks[0]), "ignore"):
+                    decode_typed(chunks[0])  # raises the error for binary data
+                chunks.append(data)
+            return b"".join(chunks)
+        except MemoryError:
+            raise ValueError(TOO_LITTLE_MEMORY) from None
+
+
+def sync_folder(folder: int | str | os.PathLike[str]) -> None:
+    """Make the names in a folder durable, if its file system can. Raises ``OSError``.
+
+    The broker never uses this: it must not acknowledge what a power failure could undo.
+    """
+    descriptor = folder if isinstance(folder, int) else os.open(folder, os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+    finally:
+        if not isinstance(folder, int):
+            os.close(descriptor)

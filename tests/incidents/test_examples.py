@@ -152,7 +152,7 @@ def test_records_of_an_unknown_later_format_are_not_damaged(logs, save):
 
 def test_offsets_from_damaged_metadata_are_not_saved(logs, save):
     for path in (logs / layout.INTERNAL_TOPIC).glob("*.log"):
-        path.write_bytes(path.read_bytes() + b"\0\0")
+        path.write_bytes(path.read_bytes() + bytes(16))
     assert "committed offsets are not saved" in save()[1]
     report = json.loads((logs.parent / "saved/salvage.json").read_bytes())
     assert not report["offsets_replayed"]

@@ -180,7 +180,8 @@ def verdict_json(judged: Judgement) -> dict[str, Any]:
         ],
         "actions": [action_json(action) for action in judged.actions],
         "findings": [finding_json(item) for item in judged.findings],
-        **assessment_json(judged.assessment),
+        # Programs also pass a startup plan, which has all other members.
+        **assessment_json(getattr(judged, "assessment", None)),
     }
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from typing import Final
 
 from cursus import layout
@@ -46,7 +47,6 @@ _OWN_ADVICE: Final = frozenset(
         "nested_log_directory",
         "not_regular_file",
         "topic_capacity_exceeded",
-        "topic_storage_without_definition",
     }
 )
 _HIDE_NOTHING: Final = frozenset({"checkpoint_not_regular", "topic_capacity_exceeded"})
@@ -57,8 +57,9 @@ _DEFAULT_GROUP: Final = "default-group"
 def assess(evidence: Evidence, plan: Plan, config: StartupConfig | None, at: Setting) -> Assessment:
     """Assess a directory in which something has happened."""
     if plan.release.age == "later":
-        item = next(filter(release.later_format, plan.findings))
-        return Assessment(tuple(causes.incidents(plan, {})), (), (Step(item.action),))
+        damage = filter(causes.is_proven, plan.findings)
+        item = next(chain(damage, filter(release.later_format, plan.findings)))
+        return Assessment(incidents_of(evidence, plan, ()), (), (Step(item.action),))
     with (
         undone(evidence, plan, config) as (view, after, renamed),
         opened_copies(at.fill_from) as copies,
@@ -98,6 +99,9 @@ class _Case:
 
     def outcome(self) -> tuple[tuple[Impact, ...], tuple[Step, ...]]:
         blocked = [it for it in self.grave if it.effect == "unknown" or it.code in _OWN_ADVICE]
+        cause = self.plan.first_cause
+        if cause and cause.code == "topic_storage_without_definition":
+            blocked.append(cause)  # after another cause, it only follows from a lost manifest
         if blocked:
             hidden = Count() if all(item.code in _HIDE_NOTHING for item in blocked) else UNKNOWN
             steps = (way_out.own_advice(blocked[0]), way_out.REPEAT)

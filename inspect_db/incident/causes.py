@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus import layout
+from cursus.catalogue import FINDINGS
 from cursus.findings import Finding
 from cursus.formats.terminal import counted
 from cursus.replay import release
@@ -69,6 +70,8 @@ _OPENINGS: Final[Mapping[Kind, str]] = {
 _GRAVE: Final = frozenset({"refuses", "unknown", "data_missing"})
 _ARCHIVED: Final = "archived_while_written"
 _PENDING: Final = "txn_recovery_pending"
+_OF_ANY_RELEASE: Final[tuple[Kind, ...]] = ("damaged_bytes", "missing")
+_LATER_DAMAGE: Final = FINDINGS["record_checksum_mismatch"].action
 _QUOTED: Final = 200
 
 
@@ -115,18 +118,31 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
 
 def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[Incident]:
     """Describe each kind of incident with its first finding."""
-    if plan.release.age != "current":
+    age = plan.release.age
+    if age != "current":
         yield Incident("other_release", plan.release.notice)
-        return
+        found = {
+            kind: sure
+            for kind in _OF_ANY_RELEASE
+            if (sure := [it for it in found.get(kind, ()) if age == "older" or is_proven(it)])
+            and plan.release.damaged
+        }
     for kind, items in found.items():
         first = min(items, key=lambda item: (item.effect not in _GRAVE, item.severity == "info"))
         where = first.path or "the log directory"
         if first.position:
             where += f" at byte {first.position}"
-        message = first.message.partition(". ")[0].rstrip(".")
+        message = (first.message if is_proven(first) else first.message.partition(". ")[0]).rstrip(
+            "."
+        )
         message = message if len(message) <= _QUOTED else f"{message[:_QUOTED]}…"
         more = f" ({counted(len(items) - 1, 'more sign')})" if len(items) > 1 else ""
         yield Incident(kind, f"{_OPENINGS[kind]}. {where}: {message}{more}.")
+
+
+def is_proven(item: Finding) -> bool:
+    """Does a checksum show damage in the storage of a later release?"""
+    return "later_release" in item.detail and item.action == _LATER_DAMAGE
 
 
 def was_running(plan: Plan) -> bool:

@@ -143,4 +143,7 @@ def rebuild(found: BootstrapPlan, again: int) -> Iterator[Step]:
         if found.doubts and step.command == START.command:
             more = f" ({counted(len(found.doubts) - 1, 'more warning')})" * (len(found.doubts) > 1)
             yield Step(f"Correct the file of expectations: {found.doubts[0]}{more}.")
-        yield Step(step.text, step.command, step.owner, without if step.owner else None)
+        # The unit of the service may still name the older program.
+        current = found.older_release and step.command == START.command
+        text = "Start the current broker, not the older one." if current else step.text
+        yield Step(text, step.command, step.owner, without if step.owner else None)

@@ -353,6 +353,14 @@ def test_an_older_topic_lacks_what_the_journal_has(logs, history):
     assert figures(document)["payments", "possibly_missing"] == ("at_least", 5)
 
 
+def test_a_lost_manifest_needs_a_restore_and_a_look_at_the_settings(logs):
+    (logs / layout.MANIFEST).unlink()
+    document = assessed(logs)
+    assert kinds(document) == ["missing"]
+    assert any("everyone access" in step["text"] for step in document["way_out"])
+    assert any("cursus restore" in (step["command"] or "") for step in document["way_out"])
+
+
 def test_an_orphan_is_saved_and_moved_away(logs, tmp_path):
     manifest = json.loads((logs / layout.MANIFEST).read_text())
     manifest["topics"] = [item for item in manifest["topics"] if item["name"] != "carts"]

@@ -24,7 +24,8 @@ from bench.index_data import Shape, make
 from cursus.backup.sources import source_of
 
 _PAYLOAD: Final = 4000
-_BY_HAND: Final = 'cp -a "$1" "$2" && find "$2" -type f -exec sha256sum {} + > /dev/null'
+#: ``cp`` fails if the broker renames a checkpoint meanwhile, but it copies everything else.
+_BY_HAND: Final = 'cp -a "$1" "$2"; find "$2" -type f -exec sha256sum {} + > /dev/null'
 #: Runs ``cursus``, and prints its peak memory in KiB. ``ru_maxrss`` would include the parent's.
 _MEASURED: Final = """
 from cursus.cli.main import run

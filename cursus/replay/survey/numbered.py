@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from cursus import layout
 from cursus.formats import record_older
@@ -22,6 +23,8 @@ from cursus.replay.interfaces import Entry, Evidence, SegmentRef, SegmentScan
 
 #: The size at which those releases began a new segment.
 _ROLL_BYTES: Final = 1 << 20
+_Refs = tuple[SegmentRef, ...]
+_COUNTED: Final[WeakKeyDictionary[Evidence, dict[_Refs, _Refs]]] = WeakKeyDictionary()
 
 
 def segment_number(entry: Entry) -> int | None:
@@ -93,6 +96,14 @@ def ends_early(refs: Sequence[SegmentRef]) -> set[str]:
         for ref, after in pairwise(numbered)
         if after.size and ref.size + after.size <= full
     }
+
+
+def counted_once(evidence: Evidence, refs: _Refs) -> _Refs:
+    """Like :func:`with_bases`. A command can survey the same listing several times."""
+    known = _COUNTED.setdefault(evidence, {})
+    if refs not in known:
+        known[refs] = tuple(with_bases(refs, evidence.scan))
+    return known[refs]
 
 
 def with_bases(

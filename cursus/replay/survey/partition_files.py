@@ -19,7 +19,7 @@ from cursus.formats.terminal import counted
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, SegmentRef, UnreadableError
 from cursus.replay.limited import not_a_file
-from cursus.replay.survey.numbered import segment_number, with_bases
+from cursus.replay.survey.numbered import counted_once, segment_number
 
 _TEMP: Final = FileKind.COMPACTION_TEMP
 
@@ -92,7 +92,7 @@ def survey_partition(
         )
         refs.append(ref)
     if refs and refs[0].number is not None:
-        refs = list(with_bases(refs, evidence.scan))
+        refs = list(counted_once(evidence, tuple(refs)))
     segments = [
         SegmentFiles(ref, None if entry.base is None else files.indexes.get(entry.base), aggregates)
         for ref, entry in zip(refs, files.logs, strict=True)

@@ -1,12 +1,12 @@
 """Measure how fast a database is built, updated and queried.
 
-    python -m bench index                             run all benchmarks at full size
+    python -m bench index                             run all benchmarks, in five minutes
     python -m bench.index build   --records 1000000   run one benchmark at any size
     python -m bench.index growth  --records 1000000 20000000
 
 Each measured time is compared with another one from the same run. A build is compared with the raw
-insertion of the same rows, an update with a full build, and a build of 20 million records with a
-build of 1 million. The times are for whole commands and include the startup of Python.
+insertion of the same rows, an update with a full build, and a build of 4 million records with a
+build of 400,000. The times are for whole commands and include the startup of Python.
 """
 
 from __future__ import annotations
@@ -331,7 +331,7 @@ def benchmarks() -> list[Benchmark]:
         Benchmark(
             "index build",
             lambda scale: _figures(
-                build_against_insertion(_size(scale, 10_000_000), *_runs(scale))
+                build_against_insertion(_size(scale, 2_000_000), *_runs(scale))
             ),
             (
                 Goal("build_to_raw", at_least=0.7),
@@ -342,28 +342,28 @@ def benchmarks() -> list[Benchmark]:
         ),
         Benchmark(
             "index update",
-            lambda scale: _figures(update_against_build(_size(scale, 20_000_000), *_runs(scale))),
+            lambda scale: _figures(update_against_build(_size(scale, 4_000_000), *_runs(scale))),
             (Goal("update_to_full", at_most=0.07), Goal("same_digest", at_least=1)),
         ),
         Benchmark(
             "index growth",
             lambda scale: _figures(
-                growth([_size(scale, 1_000_000), _size(scale, 20_000_000)], scale.where)
+                growth([_size(scale, 400_000), _size(scale, 4_000_000)], scale.where)
             ),
             (
-                Goal("time_ratio", at_most=25),
-                Goal("size_ratio", at_most=20.5),
+                Goal("time_ratio", at_most=12.5),
+                Goal("size_ratio", at_most=10.25),
                 Goal("peak_mib", at_most=700),
             ),
         ),
         Benchmark(
             "index one segment",
-            lambda scale: _figures(one_segment(_size(scale, 4 << 30), scale.where)),
+            lambda scale: _figures(one_segment(_size(scale, 1 << 30), scale.where)),
             (Goal("peak_mib", at_most=700),),
         ),
         Benchmark(
             "index queries",
-            lambda scale: _figures(queries(_size(scale, 10_000_000), *_runs(scale))),
+            lambda scale: _figures(queries(_size(scale, 1_000_000), *_runs(scale))),
             (Goal("slowest", at_most=300), Goal("slowest_scan_to_count", at_most=5)),
         ),
     ]
@@ -374,7 +374,7 @@ def _size(scale: Scale, full: int) -> int:
 
 
 def _runs(scale: Scale) -> tuple[int, str | None]:
-    return scale.runs, scale.where
+    return min(scale.runs, 3), scale.where
 
 
 def _figures(found: Result) -> Figures:

@@ -125,7 +125,7 @@ class _Case:
             if item.code == "committed_transaction_missing_in_log":
                 state = self.plan.journal.transactions[str(item.detail["transactional_id"])]
                 found |= {topic for topic, _ in state.partitions()}
-            elif item.code not in causes.OLDER_PART:
+            elif item.code not in causes.OLDER_PART and item.code != "undeclared_persisted_topic":
                 found.add(str(item.detail.get("topic", causes.part(item))))
         return found
 
@@ -150,6 +150,8 @@ class _Case:
         grave = [item for item in grave if item.path not in self.unborn]
         if self.plan.release.age == "older" or any(loss.filled for loss in self.losses.values()):
             return True
+        if orphans and causes.manifest_is_older(self.found):
+            return True  # they are newer than the manifest, so a restore must bring them back
         if any(item.effect == "refuses" or item.code in _UNUSABLE for item in grave):
             return True
         # A group that is ahead of its log skips new records. A restore corrects that, but it would

@@ -54,6 +54,7 @@ _KINDS: Final = {code: kind for kind, codes in _CODES.items() for code in codes.
 #: The part that looks too old, if it is not the topic of the finding.
 OLDER_PART: Final = {
     "committed_offset_behind_journal": layout.INTERNAL_TOPIC,
+    "declared_topic_partition_out_of_range": layout.MANIFEST,
     "lifecycle_marker_ahead": layout.MANIFEST,
     "transactional_id_epoch_behind_log": layout.JOURNAL,
     "txn_marker_decision_conflict": layout.JOURNAL,
@@ -96,6 +97,14 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
         harmless = kind == "damaged_bytes" or (kind == "crash" and not plan.in_use)
         if id(item) in known or harmless or item.code == _ARCHIVED:
             found[kind].append(item)
+    if manifest_is_older(found):
+        # Topics have been created and deleted since.
+        gone = [it for it in found["missing"] if it.code == "declared_topic_storage_missing"]
+        found["missing"] = [
+            it for it in found["missing"] if it.code != "declared_topic_storage_missing"
+        ]
+        found["different_times"] += gone + found["orphan"]
+        found["orphan"] = []
     broken = {part(item) for item in (*found["damaged_bytes"], *found["missing"])}
     found["different_times"] = [
         item for item in found["different_times"] if not _is_explained(item, broken)
@@ -138,6 +147,12 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
         message = message if len(message) <= _QUOTED else f"{message[:_QUOTED]}…"
         more = f" ({counted(len(items) - 1, 'more sign')})" if len(items) > 1 else ""
         yield Incident(kind, f"{_OPENINGS[kind]}. {where}: {message}{more}.")
+
+
+def manifest_is_older(found: Mapping[Kind, Sequence[Finding]]) -> bool:
+    """Does a topic folder show a change that the manifest lacks?"""
+    parts = (OLDER_PART.get(item.code) for item in found.get("different_times", ()))
+    return layout.MANIFEST in parts
 
 
 def is_proven(item: Finding) -> bool:

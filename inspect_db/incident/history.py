@@ -67,11 +67,12 @@ def with_lost_commits(evidence: Evidence, plan: Plan) -> Plan:
     The check does not compare groups that are absent, or IDs that have begun another transaction.
     """
     journal, groups = plan.journal, plan.consumers.groups
-    if plan.in_use or plan.release.age != "current" or not journal.transactions:
+    if plan.in_use or plan.release.age != "current":
         return plan
     states = [item for item in journal.transactions.values() if item.state == "committed"]
-    done = {item.id for item in states}
-    recent = (it for it in journal.frames[-_RECENT:] if it.state == "committed")
+    done = set() if journal.salvage else {item.id for item in states}
+    frames = (*journal.frames[-_RECENT:], *journal.salvage[-_RECENT:])
+    recent = (item for item in frames if item.state == "committed")
     earlier = {it.transactional_id: it for it in recent if it.transactional_id not in done}
     epochs = plan.consumers.highest_epochs
     for state in chain(states, _states(evidence, list(earlier.values()))):

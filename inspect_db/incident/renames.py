@@ -22,7 +22,7 @@ from cursus.evidence.entry_findings import findings_of_names
 from cursus.evidence.files import open_file
 from cursus.evidence.segment_scan import scan_segment
 from cursus.findings import Finding, FormatError
-from cursus.formats import record
+from cursus.formats import checkpoints, record
 from cursus.formats.offset_index import Prefix
 from cursus.formats.terminal import counted
 from cursus.layout import FileKind
@@ -114,6 +114,8 @@ def _is_confirmed(rename: Rename, after: Plan) -> bool:
             if os.path.dirname(item.path) == os.path.dirname(rename.original):
                 return False
         elif f"{item.path}/".startswith(f"{rename.original}/"):
+            if item.code == "record_identity_mismatch" and not after.manifest.by_name:
+                return False
             at_top = rename.original in {layout.MANIFEST, layout.JOURNAL}
             if (at_top and item.effect == "refuses") or (
                 item.code in foreign and not item.position
@@ -129,14 +131,18 @@ def _candidates(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Ite
     troubled = {item.path.partition("/")[0] for item in found}
     troubled |= {str(item.detail["topic"]) for item in found if "topic" in item.detail}
     misnamed = {item.path for item in found if item.code == "segment_first_offset_mismatch"}
+    foreign = {causes.part(it) for it in found if it.code == "record_identity_mismatch"}
     declared = plan.manifest.by_name
     homeless = {name for name in declared if evidence.get(name) is None}
     for entry in evidence.entries:
         folder, _, name = entry.path.rpartition("/")
-        if entry.type == "directory" and homeless and entry.path not in declared:
+        # Without a manifest, only the records tell which topics there are.
+        nameless = not declared and entry.path in foreign
+        if entry.type == "directory" and (homeless or nameless) and entry.path not in declared:
             litter = layout.is_litter(entry.path.partition("/")[0], directory=True)
-            if not litter and (topic := _topic_of(evidence, entry.path)) in homeless:
-                yield Rename(entry.path, str(topic))
+            topic = "" if litter else _topic_of(evidence, entry.path) or ""
+            if topic in homeless or (nameless and layout.is_topic_name(topic) and topic != name):
+                yield Rename(entry.path, topic)
         elif entry.type != "file" or _REMOVED.search(name):
             continue
         elif entry.kind in _STRAY and not folder:
@@ -159,9 +165,11 @@ def _topic_of(evidence: Evidence, folder: str) -> str | None:
 def _log(evidence: Evidence, entry: Entry, found: Sequence[Finding]) -> Iterator[Rename]:
     topic, _, name = entry.path.rpartition("/")
     position, first = _first_record(evidence, entry.path) or (0, None)
+    hint = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
+    if first is None and hint and _is_empty_log(evidence, entry.path, f"{topic}/{hint[0]}"):
+        yield Rename(entry.path, f"{topic}/{hint[0]}", _packing(name))
     if first is None or os.fsdecode(first.topic) != topic:
         return
-    hint = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
     named = layout.classify((topic, hint[0]), directory=False) if hint else None
     base = first.offset
     if named and named.partition == first.partition:
@@ -179,6 +187,21 @@ def _log(evidence: Evidence, entry: Entry, found: Sequence[Finding]) -> Iterator
     own = entry.path.removesuffix(".log") + ".index"
     if entry.path.endswith(".log") and evidence.get(own) is not None:
         yield Rename(own, index)
+
+
+def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
+    """Does a checkpoint or a compaction marker prove that this log had no records?"""
+    name = layout.classify(tuple(original.split("/")), directory=False)
+    hwm = layout.topic_file(name.topic or "", layout.hwm(name.partition or 0))
+    if name.kind is not FileKind.SEGMENT_LOG or evidence.get(original) is not None:
+        return False
+    with suppress(OSError, FormatError), _content(evidence, path) as stream:
+        end = 0
+        if evidence.get(hwm) is not None:
+            end = checkpoints.decode_hwm(evidence.read(hwm, checkpoints.MAX_NUMBER_BYTES))
+        compacted = evidence.get(layout.compaction_marker(original, 0)) is not None
+        return not stream.read(1) and (compacted or end == name.base)
+    return False
 
 
 def _is_missed(

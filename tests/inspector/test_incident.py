@@ -259,6 +259,22 @@ def test_a_renamed_log_is_recognised_after_its_first_records_are_lost(logs):
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
 
 
+def test_a_renamed_folder_is_recognised_without_a_manifest(logs):
+    (logs / layout.MANIFEST).unlink()
+    (logs / "rides").rename(logs / "rides.old")
+    assert kinds(assessed(logs)) == ["renamed", "missing"]
+
+
+def test_an_empty_log_gets_its_name_back_only_if_it_was_empty(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.partition("rides", 0).roll()
+    newest = logs / "rides" / layout.segment_log(0, 30)
+    newest.rename(f"{newest}.1")
+    assert kinds(assessed(logs)) == ["renamed"]
+    (logs / "rides" / layout.hwm(0)).write_text("35")
+    assert kinds(assessed(logs)) == ["missing"]
+
+
 def test_a_rename_is_not_undone_if_the_broker_would_still_refuse(logs):
     zero(logs / SECOND, 2, 3)
     (logs / "rides").rename(logs / "rides.old")

@@ -115,13 +115,14 @@ def _columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], ...]:
     if not later:
         revision, time = number(run.revision), _stored_time(run.time)
         row = (start.position, start.length, number(start.offset), revision, time)
-        return tuple([value] for value in (*row, _content(run, run.first), None, None, revision))
+        (content,) = _contents(run, [list(map(Item, run.partitions, run.first))])
+        return tuple([value] for value in (*row, content, None, None, revision))
     steps, width = run.steps(), len(run.first)
-    offsets = (
-        accumulate(steps.moves[at::width], initial=first)
+    items = (
+        map(Item, repeat(partition), accumulate(steps.moves[at::width], initial=first))
         if at in digits
-        else repeat(first, run.count)
-        for at, first in enumerate(run.first)
+        else repeat(Item(partition, first), run.count)
+        for at, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True))
     )
     form = b"".join(b"%%0%dd" % count for count in digits.values())
     distances = zip(*(accumulate(steps.moves[at::width]) for at in digits), strict=True)
@@ -131,15 +132,15 @@ def _columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], ...]:
         list(map(number, accumulate(steps.offsets, initial=start.offset))),
         range(run.revision, run.revision + run.count),
         list(map(_stored_time, [run.time, *steps.times])),
-        [_content(run, each) for each in zip(*offsets, strict=True)],
+        _contents(run, zip(*items, strict=True)),
         [None, *[start.position] * later],
         [None, *(map(form.__mod__, distances) if digits else [None] * later)],
         [run.last_revision, *[None] * later],
     )
 
 
-def _content(run: Run, offsets: Iterable[int]) -> int:
-    return content_digest((SNAPSHOT, run.topic, 0, list(map(Item, run.partitions, offsets)), ()))
+def _contents(run: Run, snapshots: Iterable[Sequence[Item]]) -> list[int]:
+    return [content_digest((SNAPSHOT, run.topic, 0, items, ())) for items in snapshots]
 
 
 def _stored_time(text: str) -> str | None:

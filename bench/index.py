@@ -330,9 +330,7 @@ def benchmarks() -> list[Benchmark]:
     return [
         Benchmark(
             "index build",
-            lambda scale: _figures(
-                build_against_insertion(_size(scale, 2_000_000), *_runs(scale))
-            ),
+            lambda scale: _figures(build_against_insertion(_size(scale, 2_000_000), *_runs(scale))),
             (
                 Goal("build_to_raw", at_least=0.7),
                 Goal("scan_two_jobs_to_one", at_least=1.4),

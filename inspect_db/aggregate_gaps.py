@@ -62,7 +62,7 @@ def examined(evidence: Evidence, plan: Plan) -> Iterator[Examined]:
     for partition in plan.partitions.values():
         parts = (partition.log, partition.hwm, partition.aggregates)
         troubled = any(item.severity != "info" for part in parts for item in part.findings)
-        if partition.aggregates.event_sourcing and troubled:
+        if partition.aggregates.event_sourcing and (troubled or not partition.log.segments):
             # Beside a broker, the index can be ahead of the scan. Other releases differ in its use.
             indexed = not plan.in_use and plan.release.age == "current"
             yield _examine(evidence, partition, indexed=indexed)

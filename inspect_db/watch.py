@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
@@ -41,7 +41,6 @@ class State:
     records: Counter[str] = field(default_factory=Counter)
     files: frozenset[str] = frozenset()
     findings: Counter[str] = field(default_factory=Counter)
-    incidents: Mapping[str, str] = field(default_factory=dict)
 
 
 def read_state(path: str) -> State:
@@ -55,7 +54,6 @@ def read_state(path: str) -> State:
         found = connection.execute(
             "select code, path, position from findings where severity <> 'info'"
         ).fetchall()
-        incidents = connection.execute("select kind, text from incidents").fetchall()
     return State(
         str(rows[0][0]),
         Counter({safe_text(from_name(cast(Any, topic))): int(str(n)) for topic, n in records}),
@@ -65,7 +63,6 @@ def read_state(path: str) -> State:
             for code, where, position in found
             if code not in _OF_THE_READING
         ),
-        {str(kind): safe_text(from_name(cast(Any, text))) for kind, text in incidents},
     )
 
 
@@ -78,8 +75,6 @@ def differences(before: State, after: State) -> Iterator[str]:
     """Describe the differences between two states, line by line."""
     if before.verdict != after.verdict:
         yield f"verdict: {before.verdict} → {after.verdict}"
-    for kind in sorted(after.incidents.keys() - before.incidents.keys()):
-        yield f"incident: {after.incidents[kind]}"
     new, gone = after.findings - before.findings, before.findings - after.findings
     for word, found in (("found", new), ("gone", gone)):
         names = sorted(found)

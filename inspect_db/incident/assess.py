@@ -7,6 +7,7 @@ and a salvage would bring back nothing more. Everything else takes the clean boo
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 from typing import Final
@@ -168,6 +169,10 @@ class _Case:
         for topic in () if restored else plan.topics.undeclared:
             for key in (key for key in self.keys if key[0] == topic):
                 losses[key] = Loss(key, beyond=Count(0, impact.unread(plan, key, 0, None)))
+        if causes.archived(plan) and "damaged_bytes" not in self.found:
+            for key, loss in self.losses.items():  # the broker may still have these records
+                beyond = Count(loss.destroyed().low, None) + loss.beyond
+                losses[key] = replace(loss, holes=[], markers=Count(), beyond=beyond)
         yield from self._recoverable()
         for loss in losses.values():
             yield from impact.of_partition(loss, restored=restored)
@@ -182,7 +187,9 @@ class _Case:
             if (key := (found.topic, found.partition)) in self.losses:
                 proven = {gap.key: gap.last for gap in sorted(found.gaps, key=lambda it: it.last)}
                 yield from impact.of_aggregates(losses[key], proven)
-        if self.mixed and causes.was_running(plan):
+        # A file-by-file copy can also have a checkpoint that is newer than its log.
+        ahead = any(item.code == "hwm_checkpoint_ahead_of_log" for item in plan.findings)
+        if (self.mixed or ahead) and causes.was_running(plan):
             yield from impact.row("possibly_missing", UNKNOWN)
             yield from impact.row("never_read", UNKNOWN)
             if any(topic.event_sourcing for topic in plan.manifest.by_name.values()):
@@ -267,7 +274,9 @@ class _Case:
     # -- the route -------------------------------------------------------------------------
 
     def _about_copies(self, rows: Sequence[Impact]) -> Iterator[Step]:
-        if not self.at.fill_from:
+        if written := causes.archived(self.plan):
+            yield Step(written.action)
+        elif not self.at.fill_from:
             lost = (it for it in rows if it.measure in {"destroyed", "possibly_missing"})
             if any(item.topic not in self.plan.topics.undeclared for item in lost):
                 yield way_out.look_for_copies(self.at)

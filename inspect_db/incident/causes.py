@@ -73,6 +73,12 @@ _ARCHIVED: Final = "archived_while_written"
 _PENDING: Final = "txn_recovery_pending"
 _OF_ANY_RELEASE: Final[tuple[Kind, ...]] = ("damaged_bytes", "missing")
 _LATER_DAMAGE: Final = FINDINGS["record_checksum_mismatch"].action
+_OF_A_RACE: Final = _TORN | {
+    *("hwm_checkpoint_ahead_of_log", "index_entry_beyond_log", "index_without_log"),
+    *("internal_metadata_tail_lost", "segment_offsets_gap"),
+}
+#: A topic or a file at the top level, and a partition or ``None``.
+_Place = tuple[object, object]
 _QUOTED: Final = 200
 
 
@@ -105,9 +111,14 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
         ]
         found["different_times"] += gone + found["orphan"]
         found["orphan"] = []
-    broken = {part(item) for item in (*found["damaged_bytes"], *found["missing"])}
+    if archived(plan):
+        # The archive has some files from before a write, and others from after it.
+        found["different_times"] += [it for it in found["missing"] if it.code in _OF_A_RACE]
+        found["missing"] = [it for it in found["missing"] if it.code not in _OF_A_RACE]
+    places = {_place(item) for item in (*found["damaged_bytes"], *found["missing"])}
+    broken = {name for name, _ in places}
     found["different_times"] = [
-        item for item in found["different_times"] if not _is_explained(item, broken)
+        item for item in found["different_times"] if not _is_explained(item, plan, places, broken)
     ]
     if found["different_times"]:
         # An older part has older checkpoints and temporary files.
@@ -138,6 +149,7 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
         }
     for kind, items in found.items():
         first = min(items, key=lambda item: (item.effect not in _GRAVE, item.severity == "info"))
+        first = next((item for item in items if item.code == _ARCHIVED), first)
         where = first.path or "the log directory"
         if first.position:
             where += f" at byte {first.position}"
@@ -158,6 +170,11 @@ def manifest_is_older(found: Mapping[Kind, Sequence[Finding]]) -> bool:
 def is_proven(item: Finding) -> bool:
     """Does a checksum show damage in the storage of a later release?"""
     return "later_release" in item.detail and item.action == _LATER_DAMAGE
+
+
+def archived(plan: Plan) -> Finding | None:
+    """The finding that proves that an archive was made while a broker was writing."""
+    return next((item for item in plan.findings if item.code == _ARCHIVED), None)
 
 
 def was_running(plan: Plan) -> bool:
@@ -206,9 +223,16 @@ def _was_longer(item: Finding, plan: Plan) -> bool:
     return False
 
 
-def _is_explained(item: Finding, broken: set[str]) -> bool:
-    if item.code == _ARCHIVED:
-        return False
+def _place(item: Finding) -> _Place:
+    name = layout.classify(tuple(item.path.split("/")), directory=False)
+    return item.detail.get("topic", part(item)), item.detail.get("partition", name.partition)
+
+
+def _is_explained(item: Finding, plan: Plan, places: set[_Place], broken: set[object]) -> bool:
+    """``places`` are the partitions with damage or a loss, and ``broken`` their topics."""
+    if item.code in OLDER_PART:
+        return OLDER_PART[item.code] in broken
+    about = [_place(item)]
     if item.code == "committed_transaction_missing_in_log":
-        return bool(broken - {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST})
-    return OLDER_PART.get(item.code, item.detail.get("topic", part(item))) in broken
+        about = list(plan.journal.transactions[str(item.detail["transactional_id"])].partitions())
+    return item.code != _ARCHIVED and any({key, (key[0], None)} & places for key in about)

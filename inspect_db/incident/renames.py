@@ -131,6 +131,9 @@ def _candidates(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Ite
     troubled = {item.path.partition("/")[0] for item in found}
     troubled |= {str(item.detail["topic"]) for item in found if "topic" in item.detail}
     misnamed = {item.path for item in found if item.code == "segment_first_offset_mismatch"}
+    # A compacted segment begins late. That is only wrong if the segments after it are gone.
+    markers = (it.path for it in evidence.entries if it.kind is FileKind.COMPACTION_MARKER)
+    misnamed -= set(map(layout.marked_log, markers))
     foreign = {causes.part(it) for it in found if it.code == "record_identity_mismatch"}
     declared = plan.manifest.by_name
     homeless = {name for name in declared if evidence.get(name) is None}

@@ -326,6 +326,12 @@ def test_aggregates_are_named_with_the_events_that_cannot_follow(logs):
     }
 
 
+def test_aggregates_are_named_if_their_whole_log_is_gone(logs):
+    (logs / CARTS).unlink()
+    found = figures(assessed(logs))
+    assert found["a", "missing_versions"] == found["b", "missing_versions"] == ("at_least", 5)
+
+
 def test_a_broker_that_starts_keeps_its_directory_unless_a_backup_helps(logs, history):
     (logs / SECOND).unlink()
     document = assessed(logs)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from cursus import layout
 from cursus.replay.checks.segments import CheckedLog, judge_partition
@@ -20,11 +21,16 @@ def scanned_log(
     partition: int,
     files: PartitionListing,
     visit: Callable[[RecordBatch], None] | None = None,
+    *,
+    other_releases: bool = True,
 ) -> CheckedLog:
     """One partition by itself; ``visit`` sees the records of its segments."""
     internal = topic == layout.INTERNAL_TOPIC
     names = survey_partition(evidence, topic, partition, files, internal=internal)
-    return judge_partition(names, [scan_segment(evidence, item, visit) for item in names.segments])
+    segments = [
+        replace(it, ref=replace(it.ref, later_formats=other_releases)) for it in names.segments
+    ]
+    return judge_partition(names, [scan_segment(evidence, item, visit) for item in segments])
 
 
 def plan_with_records(evidence: Evidence, as_of: int, visit: Callable[[RecordBatch], None]) -> Plan:

@@ -89,7 +89,9 @@ class _Case:
     ) -> None:
         self.real, self.salvage, self.renamed, self.at = real, salvage, renamed, at
         self.evidence, self.plan, self.keys = salvage.evidence, salvage.plan, salvage.wanted
-        self.mixed = mixed
+        # A log that is torn below its checkpoint can also be from a copy of a running broker.
+        ahead = any(item.code in causes.AHEAD for item in self.plan.findings)
+        self.mixed = mixed or (ahead and causes.was_running(self.plan))
         checked = history.with_lost_commits(self.evidence, self.plan)
         self.found = causes.evidence_of(checked)
         self.grave = [it for it in causes.weighty(checked) if not release.is_of_format(it)]
@@ -187,9 +189,7 @@ class _Case:
             if (key := (found.topic, found.partition)) in self.losses:
                 proven = {gap.key: gap.last for gap in sorted(found.gaps, key=lambda it: it.last)}
                 yield from impact.of_aggregates(losses[key], proven)
-        # A file-by-file copy can also have a checkpoint that is newer than its log.
-        ahead = any(item.code == "hwm_checkpoint_ahead_of_log" for item in plan.findings)
-        if (self.mixed or ahead) and causes.was_running(plan):
+        if self.mixed and causes.was_running(plan):
             yield from impact.row("possibly_missing", UNKNOWN)
             yield from impact.row("never_read", UNKNOWN)
             if any(topic.event_sourcing for topic in plan.manifest.by_name.values()):

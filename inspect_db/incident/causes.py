@@ -73,10 +73,11 @@ _ARCHIVED: Final = "archived_while_written"
 _PENDING: Final = "txn_recovery_pending"
 _OF_ANY_RELEASE: Final[tuple[Kind, ...]] = ("damaged_bytes", "missing")
 _LATER_DAMAGE: Final = FINDINGS["record_checksum_mismatch"].action
-_OF_A_RACE: Final = _TORN | {
-    *("hwm_checkpoint_ahead_of_log", "index_entry_beyond_log", "index_without_log"),
-    *("internal_metadata_tail_lost", "segment_offsets_gap"),
-}
+#: Another file is ahead of the log.
+AHEAD: Final = frozenset(
+    {"hwm_checkpoint_ahead_of_log", "index_entry_beyond_log", "internal_metadata_tail_lost"}
+)
+_OF_A_RACE: Final = _TORN | AHEAD | {"index_without_log", "segment_offsets_gap"}
 #: A topic or a file at the top level, and a partition or ``None``.
 _Place = tuple[object, object]
 _QUOTED: Final = 200
@@ -115,6 +116,13 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
         # The archive has some files from before a write, and others from after it.
         found["different_times"] += [it for it in found["missing"] if it.code in _OF_A_RACE]
         found["missing"] = [it for it in found["missing"] if it.code not in _OF_A_RACE]
+    elif found["crash"]:
+        # A crash leaves no checkpoint ahead of an intact log, but a file-by-file copy does.
+        losses = (*found["damaged_bytes"], *found["missing"])
+        hurt = {_place(item) for item in losses if item.code not in AHEAD}
+        raced = {id(it) for it in found["missing"] if it.code in AHEAD and _place(it) not in hurt}
+        found["different_times"] += [item for item in found["missing"] if id(item) in raced]
+        found["missing"] = [item for item in found["missing"] if id(item) not in raced]
     places = {_place(item) for item in (*found["damaged_bytes"], *found["missing"])}
     broken = {name for name, _ in places}
     found["different_times"] = [

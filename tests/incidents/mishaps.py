@@ -78,11 +78,18 @@ class Mishap:
             self.backups = [days.stops[n].files for n in rng.choice([[], [], [0], [1], [1, 0]])]
             chosen = [FIRST[seed]] if seed < len(FIRST) else self.choose()
             with suppress(NoFileError):
-                self.accidents = [getattr(self, name)() for name in chosen]
+                self.accidents = [self.happen(name) for name in chosen]
         self.traces = traces.Traces(self.files, self.ledger)
         self.unmoved, self.frames = dict(self.files), traces.frames_by_value(days.stops[-1].files)
         for old, new in self.moves:
             self.move(old, new)
+
+    def happen(self, name):
+        """A later accident can remove a trace of this one, but it cannot add one."""
+        accident = getattr(self, name)()
+        if accident.trace(traces.Traces(self.files, self.ledger)):
+            return accident
+        return accident._replace(trace=lambda _: False)
 
     def choose(self):
         while True:

@@ -166,7 +166,11 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
         )
         message = message if len(message) <= _QUOTED else f"{message[:_QUOTED]}…"
         more = f" ({counted(len(items) - 1, 'more sign')})" if len(items) > 1 else ""
-        yield Incident(kind, f"{_OPENINGS[kind]}. {where}: {message}{more}.")
+        opening = _OPENINGS[kind]
+        if all(item.code == _PENDING for item in items):
+            # The original broker also leaves a commit unfinished when it stops properly.
+            opening = "A commit was interrupted, by a crash, a shutdown or a snapshot of the files"
+        yield Incident(kind, f"{opening}. {where}: {message}{more}.")
 
 
 def manifest_is_older(found: Mapping[Kind, Sequence[Finding]]) -> bool:

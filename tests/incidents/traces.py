@@ -47,7 +47,7 @@ class Traces:
         for group, topic, items in re.findall(_COMMIT, self.log(OFFSETS)):
             for partition, offset in re.findall(rb'"partition":(\d+),"offset":(\d+)', items):
                 key = (group.decode(), topic.decode(), int(partition))
-                self.positions[key] = max(self.positions[key], int(offset))
+                self.positions[key] = int(offset)  # the last one, because a truncation resets it
 
     def log(self, start):
         names = (name for name in self.files if name.startswith(start) and name.endswith(".log"))

@@ -80,6 +80,8 @@ AHEAD: Final = frozenset(
 _OF_A_RACE: Final = _TORN | AHEAD | {"index_without_log", "segment_offsets_gap"}
 #: A topic or a file at the top level, and a partition or ``None``.
 _Place = tuple[object, object]
+#: These are evidence even if they do not change the verdict.
+_ALWAYS: Final = frozenset({_ARCHIVED, "transactional_id_epoch_behind_log"})
 _QUOTED: Final = 200
 
 
@@ -102,7 +104,7 @@ def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
     for item in plan.findings:
         kind = _kind(item, plan)
         harmless = kind == "damaged_bytes" or (kind == "crash" and not plan.in_use)
-        if id(item) in known or harmless or item.code == _ARCHIVED:
+        if id(item) in known or harmless or item.code in _ALWAYS:
             found[kind].append(item)
     if manifest_is_older(found):
         # Topics have been created and deleted since.

@@ -64,7 +64,8 @@ def of_partition(loss: Loss, *, restored: bool) -> Iterator[Impact]:
 def of_aggregates(loss: Loss, proven: Mapping[bytes, int]) -> Iterator[Impact]:
     """``proven`` has the highest version that any file shows for each key."""
     missing = {}
-    for key in sorted({*loss.versions, *proven}):
+    # Zeros can end the key of a doubtful record, which then looks like another aggregate.
+    for key in sorted({*loss.versions, *(key for key in proven if not key.endswith(b"\0"))}):
         count, highest = loss.versions.get(key, (0, 0))
         missing[key] = max(highest, proven.get(key, 0)) - count
     # A last version can be lost without a trace, unless the known ones account for all holes.

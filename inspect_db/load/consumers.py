@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from types import MappingProxyType
 
 from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
 from cursus.formats.consumer_metadata import ConsumerRecord
@@ -17,8 +18,7 @@ from cursus.replay.checks.consumer_state import (
     GroupState,
     Snapshots,
 )
-from cursus.replay.checks.later_groups import LaterReplay, LaterResult, with_staged
-from cursus.replay.plan import Plan
+from cursus.replay.checks.later_groups import LaterReplay, LaterResult
 from cursus.replay.survey.survey import Survey
 from inspect_db.load.histories import Commits, Summaries, summarise
 from inspect_db.load.later import load_later
@@ -49,18 +49,6 @@ def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> 
     return replace(replay.finish(), status=judged.status, failure=judged.failure)
 
 
-def after_startup(plan: Plan) -> ConsumerResult:
-    """The groups after a broker has finished decided commits and truncations."""
-    result = plan.consumers
-    if plan.after is None:
-        # A decided commit counts even if this broker does not start, as it does in a salvage.
-        decided = "committed" if isinstance(result, LaterResult) else "committing"
-        return with_staged(result, plan.journal, (decided,))
-    groups, epochs = plan.after.groups, plan.after.epochs
-    deleted = {name: epochs[name] for name in result.groups if name not in groups}
-    return replace(result, groups=groups, deleted=result.deleted | deleted)
-
-
 @dataclass(frozen=True, slots=True)
 class _Read:
     """A decoded registration or tombstone. ``content`` is its digest."""
@@ -75,6 +63,7 @@ def load_consumers(
     writer: Writer,
     result: ConsumerResult,
     logs: Logs,
+    doubts: Mapping[str, str] = MappingProxyType({}),
 ) -> None:
     """Write the result of the replay, and the records that are not snapshots."""
     read = [
@@ -100,7 +89,7 @@ def load_consumers(
         ),
     )
     disputed = summaries.two_histories
-    _load_groups(writer, result, {group for group, _ in disputed}, _contradicted(on_disk))
+    _load_groups(writer, result, {group for group, _ in disputed}, _contradicted(on_disk), doubts)
     writer.insert("group_lives", _lives(on_disk, summaries))
     writer.insert("offset_losses", _losses(summaries))
     writer.insert("committed_offsets", _committed(result, disputed, logs.offsets))
@@ -237,6 +226,7 @@ def _load_groups(
     result: ConsumerResult,
     disputed: set[str],
     contradicted: set[tuple[str, int]],
+    doubts: Mapping[str, str],
 ) -> None:
     def common(group: str, epoch: int, state: str) -> dict[str, object]:
         return {
@@ -245,6 +235,7 @@ def _load_groups(
             "state": "conflict" if (group, epoch) in contradicted else state,
             "disputed": group in disputed,
             "next_epoch": result.floors.get(group),
+            "doubt": doubts.get(group),
         }
 
     writer.insert(

@@ -22,12 +22,13 @@ from cursus.evidence.location import Location
 from cursus.evidence.looking import Looks, settled
 from cursus.evidence.segment_scan import DEFAULT
 from cursus.evidence.walk import LogDirectory
+from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.interfaces import Entry, Evidence, SegmentScan
 from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
 from cursus.replay.survey.survey import Survey, survey
 from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION
-from inspect_db.load.consumers import after_startup, load_consumers, replay_all
+from inspect_db.load.consumers import load_consumers, replay_all
 from inspect_db.load.deprecated import load_runs
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.files import Content, load_files, stamp
@@ -37,6 +38,7 @@ from inspect_db.load.logs import judge_logs, load_partitions, load_topics
 from inspect_db.load.options import BuildOptions, BuildResult, Progress
 from inspect_db.load.partition_offsets import reached
 from inspect_db.load.pool import processes, scan_here, scan_shared
+from inspect_db.load.positions import after_startup, proven
 from inspect_db.load.producers import load_producers
 from inspect_db.load.scan_cache import CachedScan, CacheError, KnownSegments, Summary, encode_scan
 from inspect_db.load.scanning import ScannedItem
@@ -169,7 +171,7 @@ class _Fill:
         judged = settled(judged, evidence, self.looks)
         load_files(writer, evidence, start.contents, hashes=options.hashes)
         consumers = replay_all(names, known, judged.consumers)
-        load_plan(writer, evidence, replace(judged, consumers=consumers), known.summaries)
+        load_plan(writer, evidence, judged, consumers, known.summaries)
         if evidence.location.topic is None:
             load_assessment(writer, assessment(evidence, judged, options.config))
         document, refusal = inventory_to_store(evidence, known)
@@ -273,17 +275,24 @@ def _gather_statistics(connection: apsw.Connection) -> None:
 
 
 def load_plan(
-    writer: Writer, evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary]
+    writer: Writer,
+    evidence: Evidence,
+    judged: Plan,
+    consumers: ConsumerResult,
+    summaries: Mapping[str, Summary],
 ) -> None:
     """Write the content of the plan.
 
-    ``summaries`` maps the path of each segment to its summary.
+    ``consumers`` is the replay of all consumer records. ``summaries`` maps the path of each segment
+    to its summary.
     """
     load_topics(writer, judged)
     logs = judge_logs(evidence, judged, summaries)
     load_partitions(writer, judged, logs, summaries)
     load_largest(writer, summaries)
-    load_consumers(writer, after_startup(judged), logs)
+    groups, doubts = proven(evidence, judged, after_startup(judged, consumers))
+    load_consumers(writer, groups, logs, doubts)
+    judged = replace(judged, consumers=consumers)
     load_transactions(writer, evidence, judged, summaries)
     load_producers(writer, evidence, judged, summaries)
     load_checkpoints(writer, judged)

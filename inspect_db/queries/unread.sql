@@ -7,7 +7,7 @@
 --   will then miss all new records until the log reaches the committed offset. A partition
 --   for which the group has never committed has no `committed_offset`, and all its records count.
 --   If `historical` is 1, the row is the lag under an older release. No current broker uses that
---   offset.
+--   offset. If there is a `doubt`, damage may hide a later commit of the group.
 -- parameter group: Name of the group; all groups if omitted.
 with old as (
     select *
@@ -44,7 +44,8 @@ select
     log_end,
     committed_at,
     disputed,
-    historical
+    historical,
+    (select doubt from consumer_groups as g where g.group_name = lags.group_name) as doubt
 from lags
 where :group is null
    or group_name = :group

@@ -303,8 +303,8 @@ class PartitionSalvage:
             self._problem("the log lacks records of a commit that the journal has decided")
         if count := int(self._log.good["size"][self._log.good["estimated"]].sum()):
             self._problem(
-                f"an unknown number of records are lost, so {counted(count, 'later record')} can be "
-                "saved only without an offset; this format numbers records by their position"
+                f"an unknown number of records are lost, so {counted(count, 'later record')} can "
+                "be saved only without an offset; this format numbers records by their position"
             )
         if count or any(segment.undecoded for segment in self._log.own):
             return

@@ -267,7 +267,8 @@ create table consumer_groups ( -- Every group that has a lifecycle record, with 
     next_epoch any, -- The highest epoch in the records of the group, plus 1.
     floor any as (next_epoch), -- Deprecated: use `next_epoch`.
     committed_partitions integer, -- Deprecated: use the `committed_offsets` table.
-    recovered integer -- Deprecated: use the `recovery_steps` table.
+    recovered integer, -- Deprecated: use the `recovery_steps` table.
+    doubt any -- Why the committed offsets may not be the last ones that the group committed; null if no damage affects them.
 ) strict, without rowid;
 
 create table group_lives ( -- History of every group, with one row for each lifecycle epoch.

@@ -49,6 +49,37 @@ def test_destroyed_events_are_gaps_of_their_aggregates(trips, first, count, cut,
     assert site.page("/-/cursus/a/topic/trips/aggregates").count("versions missing") == len(keys)
 
 
+@pytest.mark.parametrize("last_commit_lost", [False, True])
+def test_a_group_whose_new_registration_is_lost_has_no_old_offset(last_commit_lost, tmp_path):
+    log_dir = tmp_path / "logs"
+    with BlockingRuntime.start(str(log_dir)) as runtime:
+        storage = runtime.storage
+        storage.create_topic("gps", {"partitions": 1})
+        storage.publish("gps", 0, [Record(payload=b"x")] * 30)
+        for life, offsets in enumerate(([8], [5, 20])):
+            if life:
+                storage.delete_group("heatmap")
+            storage.register_group("heatmap", "gps", 1)
+            for offset in offsets:
+                storage.commit_offsets("heatmap", "gps", {0: offset})
+    lost = [b'"group_tombstone"', b'"partition_count":1,"epoch":3']
+    lost += [b'"offset":20'] * last_commit_lost
+    for log in log_dir.glob("__consumer_offsets/*.log"):
+        data, at, kept = log.read_bytes(), 0, b""
+        while at < len(data):
+            frame = data[at : (at := at + 4 + int.from_bytes(data[at : at + 4]))]
+            kept += bytes(len(frame)) if any(text in frame for text in lost) else frame
+        log.write_bytes(kept)
+    inspect_db.build(log_dir, tmp_path / "a.db")
+    with inspect_db.open(tmp_path / "a.db") as database:
+        answer = database.query("unread", group="heatmap")
+    row = dict(zip(answer.columns, *answer.rows, strict=True))
+    if last_commit_lost:
+        assert "__consumer_offsets" in row["doubt"]
+    else:
+        assert (row["committed_offset"], row["unread"], row["doubt"]) == (20, 10, None)
+
+
 def test_the_pages_do_not_count_markers_as_records():
     path = database_help.built("shop-healthy")
     ((topic, data, everything),) = database_help.rows(

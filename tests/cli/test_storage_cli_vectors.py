@@ -640,12 +640,12 @@ def test_a_writer_between_the_two_looks_is_noticed(
     looks = []
     real = cli._inventory
 
-    def look(log_dir: str) -> inv.Inventory:
+    def look(log_dir: str, **options: bool) -> inv.Inventory:
         if looks:
             path = base / "logs" / "orders" / layout.segment_log(0, 0)
             os.utime(path, ns=(MTIME, MTIME + 1))
         looks.append(log_dir)
-        return real(log_dir)
+        return real(log_dir, **options)
 
     monkeypatch.setattr(cli, "_inventory", look)
     status, found, err = archive(run, base)

@@ -38,7 +38,7 @@ class Simulated:
 
     def __init__(self):
         self.universe = Universe(random.Random(0), {}, 0.0, Accidents())
-        self.machine = bank.Machine(self.universe, Report(0))
+        self.machine = bank.Machine(self.universe, Report(0), bank.STORAGE)
         self.loop = self.universe.loop
         with patch.object(bank, "CONFIG", _CONFIG):
             self.loop.run(self.machine.start())

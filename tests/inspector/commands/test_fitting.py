@@ -74,7 +74,9 @@ def test_text_is_wrapped_between_words_on_a_terminal_only(command: str) -> None:
     out = io.StringIO()
     with redirect_stdout(out):
         run(words)
-    assert max(map(len, screen.splitlines())) <= 80
+    # A command of the way out stays on one line, so that it can be copied.
+    text = [line for line in screen.splitlines() if not re.match(r" {7}(inspect-db|cursus) ", line)]
+    assert max(map(len, text)) <= 80
     assert max(map(len, out.getvalue().splitlines())) > 100
     assert " ".join(screen.split()).startswith(" ".join(out.getvalue().split()))
 
@@ -83,7 +85,7 @@ def test_the_words_that_matter_have_a_colour_on_a_terminal() -> None:
     log_dir = str(database_help.log_dir("damaged-length-bit-flip"))
     coloured = shown("verdict", log_dir, NO_COLOR="")
     assert coloured.startswith("\x1b[31m\x1b[1mREFUSES\x1b[0m: ")
-    assert set(re.findall(r"\x1b\[3\dm\x1b\[1m([A-Z a-z]+)", coloured)) == {"REFUSES"}
+    assert set(re.findall(r"\x1b\[3\dm\x1b\[1m([A-Z a-z]+)", coloured)) == {"REFUSES", "error"}
     assert "\x1b[31m\x1b[1merror\x1b[0m" in shown("findings", log_dir, NO_COLOR="")
     assert "\x1b" not in shown("verdict", log_dir, NO_COLOR="1")
     assert "\x1b" not in shown("verdict", log_dir, NO_COLOR="", TERM="dumb")

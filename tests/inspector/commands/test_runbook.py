@@ -73,7 +73,7 @@ def test_the_eight_steps(
     assert ready(broker) == 503
     broker.kill(signal.SIGTERM)
     assert contents(old) == before
-    assert "manifest_version_unsupported" in run("inspect-db", "verdict", str(old), status=5)
+    assert "An older release" in run("inspect-db", "verdict", str(old), status=5)
 
     Path("broker.yaml").write_text(
         f"log_dir: {old}\nhost: 127.0.0.1\nbroker_port: {broker.port}\n"

@@ -83,7 +83,7 @@ def test_the_whole_runbook(name, tmp_path, monkeypatch, request):
     assert not os.listdir(logs)
     broker.start()
     # The snapshot of April has no events with a version, so it is left out.
-    assert follow(steps, 6) == [3 * (name == "apr-clean")] * 2
+    assert follow(steps, 6) == [3 * (name == "apr-clean")]
     with subprocess.Popen(shlex.split(steps[6][1][0]), stderr=subprocess.PIPE, text=True) as check:
         request.addfinalizer(check.kill)
         assert any("restart" in line.lower() for line in check.stderr)

@@ -421,7 +421,7 @@ def test_dump_of_a_strange_file_says_so(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("hello")
     assert "--as" in one_line(inspect("dump", tmp_path / "notes.txt"), 1)
     os.mkfifo(tmp_path / "partition_0.hwm")
-    assert "not a regular file" in one_line(inspect("dump", tmp_path / "partition_0.hwm"), 1)
+    assert "is a pipe" in one_line(inspect("dump", tmp_path / "partition_0.hwm"), 1)
     one_line(inspect("dump", tmp_path / "partition_1.hwm"), 1)
     done = inspect("dump", "--as", "hwm", tmp_path / "notes.txt")
     assert "hwm_checkpoint_invalid" in done.stderr

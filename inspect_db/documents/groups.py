@@ -135,8 +135,7 @@ def historical(rows: Rows) -> list[Object] | None:
     return if_known(
         lambda: objects(
             rows,
-            "select group_name, topic, sum(unread) as unread from historical_offsets "
-            "where group_name not in (select group_name from consumer_groups) "
+            "select group_name, topic, sum(unread) as unread from historical_partitions "
             f"group by group_name, topic order by unread desc, group_name limit {LINES}",
         )
     )

@@ -33,7 +33,8 @@ _MANIFEST: Final = _set("topics inventory orphan_directories")
 _JOURNAL: Final = _set("journal_frames transactions transaction_partitions staged_offsets events")
 _GROUPS: Final = _set(
     "consumer_recovery consumer_records lifecycle_records snapshots snapshot_offsets snapshot_runs "
-    "initial_offsets historical_offsets consumer_groups group_lives committed_offsets "
+    "initial_offsets historical_offsets historical_partitions "
+    "consumer_groups group_lives committed_offsets "
     "offset_losses offset_history group_partitions consumer_lag lifecycle_epochs offset_revisions "
     "later_consumer_records later_consumer_items events"
 )

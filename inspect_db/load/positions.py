@@ -34,7 +34,7 @@ def proven(
     """
     if plan.release.age != "current" or definitions.doubt_about_offsets(plan) is None:
         return result, {}
-    groups, deleted, doubts = dict(result.groups), dict(result.deleted), {}
+    groups, doubts = dict(result.groups), {}
     revisions: dict[tuple[str, int], dict[str, int]] = {}
     for (name, topic, epoch), history in result.snapshots.histories.items():
         revisions.setdefault((name, epoch), {})[topic] = max(it.run.last_revision for it in history)
@@ -44,16 +44,15 @@ def proven(
             name, epoch = saved.group, epochs.get(saved.group, 0)
             if saved.doubt:
                 doubts[name] = saved.doubt
-            elif epoch > result.epochs.get(name, 0) and plan.after is not None:
-                doubts[name] = (
-                    f"it has later commits, but the registration of epoch {epoch} is lost"
-                )
-            elif epoch > result.epochs.get(name, 0):
+            elif epoch <= result.epochs.get(name, 0):
+                continue
+            elif plan.after is not None or name not in groups:
+                doubts[name] = f"it has commits of epoch {epoch}, whose registration is lost"
+            else:
                 last = dict.fromkeys(saved.offsets, 0) | revisions.get((name, epoch), {})
                 groups[name] = GroupState(
                     name, saved.topic, saved.partitions, epoch, saved.offsets, last
                 )
-                deleted.pop(name, None)
                 for topic in saved.offsets:
                     result.snapshots.committed_at.pop((name, topic), None)
-    return replace(result, groups=groups, deleted=deleted), doubts
+    return replace(result, groups=groups), doubts

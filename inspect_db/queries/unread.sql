@@ -9,42 +9,17 @@
 --   If `historical` is 1, the row is the lag under an older release. No current broker uses that
 --   offset. If there is a `doubt`, damage may hide a later commit of the group.
 -- parameter group: Name of the group; all groups if omitted.
-with old as (
-    select *
-    from historical_offsets
-    where group_name not in (select group_name from consumer_groups)
-      and group_name not in (select group_name from _histories)
-),
-lags as (
+with lags as (
     select group_name, topic, partition, committed_offset, place, unread, unreachable, log_end,
         committed_at, disputed, 0 as historical
     from group_partitions
     union all
     select group_name, topic, partition, committed_offset, place, unread, unreachable, log_end,
         null, 0, 1
-    from old
-    union all
-    select g.group_name, p.topic, p.partition, null, 'in_log', p.data_records,
-        p.unreachable_data_records, p.log_end, null, 0, 1
-    from (select distinct group_name, topic from old) as g
-    cross join partitions as p on p.topic = g.topic and p.base_offset is not null
-    where not exists (
-        select 1 from historical_offsets as h
-        where (h.group_name, h.topic, h.partition) = (g.group_name, p.topic, p.partition)
-    )
+    from historical_partitions
 )
 select
-    group_name,
-    topic,
-    partition,
-    committed_offset,
-    place,
-    unread,
-    unreachable,
-    log_end,
-    committed_at,
-    disputed,
-    historical,
+    lags.*,
     (select doubt from consumer_groups as g where g.group_name = lags.group_name) as doubt
 from lags
 where :group is null

@@ -414,6 +414,34 @@ where not exists (
     where c.group_name = e.group_name and c.topic = e.topic and c.partition = e.partition
 );
 
+create view historical_partitions ( -- The same as `group_partitions`, for the groups that only an older release knew. No current broker uses these offsets.
+    group_name, -- Name of the group.
+    topic, -- Name of the topic.
+    partition, -- Number of the partition.
+    committed_offset, -- The next offset to read; null if the group has not committed an offset for this partition.
+    place, -- Where the committed offset is, as in the `historical_offsets` table.
+    unread, -- Number of reachable records that the group had not read yet. Control records are not counted.
+    unreachable, -- Number of unreachable records that the group had not read yet. Control records are not counted.
+    log_end -- Offset after the last reachable record; null if there is no live segment.
+) as
+with old as (
+    select *
+    from historical_offsets
+    where group_name not in (select group_name from consumer_groups)
+      and group_name not in (select group_name from _histories)
+)
+select group_name, topic, partition, committed_offset, place, unread, unreachable, log_end
+from old
+union all
+select g.group_name, p.topic, p.partition, null, 'in_log', p.data_records,
+    p.unreachable_data_records, p.log_end
+from (select distinct group_name, topic from old) as g
+cross join partitions as p on p.topic = g.topic and p.base_offset is not null
+where not exists (
+    select 1 from historical_offsets as h
+    where (h.group_name, h.topic, h.partition) = (g.group_name, p.topic, p.partition)
+);
+
 create view consumer_lag ( -- How far each group is behind the end of each of its partitions.
     group_name, -- Name of the group.
     topic, -- Name of the topic.

@@ -90,8 +90,12 @@ class _Case:
         self.real, self.salvage, self.renamed, self.at = real, salvage, renamed, at
         self.evidence, self.plan, self.keys = salvage.evidence, salvage.plan, salvage.wanted
         # A log that is torn below its checkpoint can also be from a copy of a running broker.
-        ahead = any(item.code in causes.AHEAD for item in self.plan.findings)
-        self.mixed = mixed or (ahead and causes.was_running(self.plan))
+        # Without its journal, a commit that a crash interrupted reaches only some of its logs.
+        codes, running = {item.code for item in self.plan.findings}, causes.was_running(self.plan)
+        unsettled = not codes.isdisjoint({*causes.AHEAD, "journal_missing_with_markers"})
+        self.mixed = mixed or (unsettled and running)
+        #: Any log may be older than the rest. An old journal would not mention its newer records.
+        self.open_ended = self.mixed and (running or "transactional_id_epoch_behind_log" in codes)
         checked = history.with_lost_commits(self.evidence, self.plan)
         self.found = causes.evidence_of(checked)
         self.grave = [it for it in causes.weighty(checked) if not release.is_of_format(it)]
@@ -189,7 +193,7 @@ class _Case:
             if (key := (found.topic, found.partition)) in self.losses:
                 proven = {gap.key: gap.last for gap in sorted(found.gaps, key=lambda it: it.last)}
                 yield from impact.of_aggregates(losses[key], proven)
-        if self.mixed and causes.was_running(plan):
+        if self.open_ended:
             yield from impact.row("possibly_missing", UNKNOWN)
             yield from impact.row("never_read", UNKNOWN)
             if any(topic.event_sourcing for topic in plan.manifest.by_name.values()):

@@ -26,3 +26,9 @@ def test_the_way_out_costs_what_the_verdict_announces():
     assert broken == []
     assert counts["named correctly"] == counts["with a trace"] == len(mishaps.FIRST)
     assert counts["figures: exact"]
+
+
+@pytest.mark.full_size
+@pytest.mark.parametrize("seed", [376, 387], ids=["old journal", "no journal after a kill"])
+def test_losses_that_only_the_journal_could_show_are_announced(seed):
+    assert advice.run([seed])[1] == []

@@ -47,6 +47,9 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
                 sql = f"select count(*) from {table}"
                 assert list(old.execute(sql)) == database_help.rows(stored(schema, name), sql)
                 continue
+            if table in {"incidents", "impact", "way_out"} and schema < 6:
+                assert not list(old.execute(f"select * from {table}"))
+                continue
             columns = [it for it in item.columns if schema > 2 or it not in NOT_IN_SCHEMA_2]
             columns = [it for it in columns if schema > 5 or it != "doubt"]
             if table == "snapshot_runs":  # in a converted database, each snapshot is a run

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -181,6 +182,8 @@ def test_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
 def test_verdict_findings_and_inventory_are_those_of_the_directory(name: str) -> None:
     path, plan = str(help_.built(name)), help_.judged(name)
     stored, judged = judging.judge(path), judging.Judgement.of(plan)
+    with LogDirectory.at(str(help_.log_dir(name))) as evidence:
+        judged = replace(judged, assessment=verdict.assessment(evidence, plan, None))
     assert verdict.verdict_json(stored) == verdict.verdict_json(judged)
     for everything in (False, True):
         pages = [list(verdict_text.page(item, everything=everything)) for item in (stored, judged)]
@@ -201,7 +204,7 @@ def test_every_object_and_column_has_a_comment() -> None:
         if row[0] not in hidden_tables()
     ]
     assert set(names) == set(objects)
-    assert len(names) <= 45
+    assert len(names) <= 50
     for name in names:
         columns = [
             str(r[0]) for r in connection.execute(f"select name from pragma_table_xinfo('{name}')")

@@ -19,10 +19,10 @@ TEXTS: Final = frozenset({"name", "word", "time"})
 _LISTED: Final[dict[Kind, str]] = {
     # Text from a log directory. It can contain bytes that are not UTF-8.
     "name": """
-        aggregate auth_policy cleanup_policy control_type event_id event_type failure group_name
-        instance_id inventory_error log_dir marker member message named_topic part partitioner path
-        payload_digest problem producer state text topic transaction_marker transaction_state
-        transactional_id type who without_it
+        aggregate auth_policy cleanup_policy control_type doubt event_id event_type failure
+        group_name instance_id inventory_error log_dir marker member message named_topic part
+        partitioner path payload_digest problem producer state text topic transaction_marker
+        transaction_state transactional_id type who without_it
     """,
     # Text that the build chooses. `timestamp` is a deprecated time in another form.
     "word": "event later_format newer_version shape timestamp",

@@ -469,7 +469,7 @@ def test_a_record_of_an_older_build_is_decoded_as_evidence() -> None:
     assert page["bytes"]["generation"] == "unversioned"
     assert page["bytes"]["hex"] == data.hex()
     assert page["bytes"]["decoded"]["topic"] == "orders"
-    assert page["record"]["state"] == "unreachable"
+    assert page["record"]["state"] == "live"
     text = site(name).page(f"{home(name)}/record/{file_id}/{position}")
     assert "has an older or newer format (unversioned)" in text
 

@@ -70,7 +70,11 @@ def on_query(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> t
 def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
     """The notes on the answer of any statement."""
     words = words_of(sql)
-    attached = {name for _, name, _ in rows.execute("pragma database_list")} - {"main", "temp"}
+    try:
+        attached = {name for _, name, _ in rows.execute("pragma database_list")}
+    except UnicodeDecodeError:  # a path is not UTF-8; only Datasette forbids this other form
+        attached = {name for (name,) in rows.execute("select name from pragma_database_list")}
+    attached -= {"main", "temp"}
     others = sorted(name for name in attached if name.lower() in words)
     return (*_on_records(rows, words), *_on_evidence(rows, others))
 

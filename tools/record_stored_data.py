@@ -2,10 +2,10 @@
 
     python tools/record_stored_data.py VERSION
 
-The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage,
-the expectations and an export go to ``tests/released/VERSION``, and the databases of a new schema
-to ``tests/released/databases``. Then replace the three texts in ``case.json`` that begin with
-DRAFT.
+The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
+expectations, an export and a backup go to ``tests/released/VERSION``, and the databases of a new
+schema to ``tests/released/databases``. Then replace the three texts in ``case.json`` that begin
+with DRAFT.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import closing, suppress
+from contextlib import chdir, closing, suppress
 from pathlib import Path
 
+from cursus.backup.aside import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Settings
 from cursus.formats import timestamps
@@ -70,10 +71,13 @@ def store_database(name: str, kept: Path) -> None:
     """Store the database of a fixture, with its digest and its answers to the named queries."""
     fixture = fixtures.load(ROOT / "fixtures" / name.removesuffix("-none"))
     options = load.BuildOptions(fixture.as_of, records="none" if name.endswith("-none") else "all")
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory() as scratch, chdir(scratch):
         path = f"{scratch}/broker.db"
         load.build(str(fixtures.materialise(fixture, Path(scratch))), path, options)
         with closing(sqlite3.connect(path)) as writing:
+            for column in ("text", "command"):
+                replaced = f"update way_out set {column} = replace({column}, ?, '/srv/cursus')"
+                writing.execute(replaced, (scratch,))
             writing.executescript("update build set log_dir = '/srv/cursus/log_dir'; vacuum")
         with reading(path) as connection:
             queries = {}
@@ -101,7 +105,9 @@ def main(version: str) -> None:
             ["export", "logs", "-o", "exports", "--broker", "node1", "--payload-bytes", "16"],
         ):
             subprocess.run([sys.executable, "-m", "inspect_db", *words], cwd=scratch, check=True)
-        shutil.make_archive(str(kept / "exports"), "xztar", scratch, "exports")
+        back_up(f"{scratch}/logs", f"{scratch}/backup")
+        for name in ("exports", "backup"):
+            shutil.make_archive(str(kept / name), "xztar", scratch, name)
     databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"
     if not databases.exists():
         databases.mkdir()

@@ -31,6 +31,7 @@ from inspect_db.schema import schema_objects
 every_schema = pytest.mark.parametrize("schema", SCHEMAS)
 #: These depend on the checks of the release, or on the copy of the log directory.
 OF_THE_BUILD = {"build", "files", "findings", "finding_codes", "recovery_steps", "recovery_actions"}
+OF_THE_BUILD |= {"incidents", "impact", "way_out"}
 NOT_IN_SCHEMA_2 = {"metadata", "control_key", "control_value", "content", "seam"}
 
 
@@ -43,12 +44,12 @@ def test_every_released_schema_has_stored_databases():
 def test_it_has_the_rows_of_a_new_build(schema, name):
     with reading(str(stored(schema, name))) as old, reading(str(database_help.built(name))) as new:
         for table, item in schema_objects().items():
+            if table in {"incidents", "impact", "way_out"} and schema < 6:
+                assert not list(old.execute(f"select * from {table}"))
+                continue
             if table in OF_THE_BUILD:
                 sql = f"select count(*) from {table}"
                 assert list(old.execute(sql)) == database_help.rows(stored(schema, name), sql)
-                continue
-            if table in {"incidents", "impact", "way_out"} and schema < 6:
-                assert not list(old.execute(f"select * from {table}"))
                 continue
             columns = [it for it in item.columns if schema > 2 or it not in NOT_IN_SCHEMA_2]
             columns = [it for it in columns if schema > 5 or it != "doubt"]

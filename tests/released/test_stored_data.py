@@ -120,6 +120,18 @@ def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
     ]
 
 
+@releases_with("backup.tar.xz")
+def test_the_checksum_list_of_a_backup_still_guards_it(release, tmp_path):
+    with tarfile.open(HERE / release / "backup.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    program, backup = Path(sys.executable).with_name("cursus-storage"), tmp_path / "backup"
+    command = [program, "backup", "validate", "--log-dir", backup]
+    assert subprocess.run(command, capture_output=True, check=False).returncode == 0
+    log = backup / "parcels" / "partition_1_segment_00000000000000000000.log"
+    log.write_bytes(log.read_bytes().replace(b"other", b"Other"))
+    assert subprocess.run(command, capture_output=True, check=False).returncode == 1
+
+
 @releases_with("profiles.yaml")
 @pytest.mark.parametrize(
     ("profile", "expected"),

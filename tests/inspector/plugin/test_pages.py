@@ -115,6 +115,11 @@ def every_query_answers(name: str) -> None:
             continue
         given = {p.name: GIVEN[p.name] for p in query.parameters if p.required}
         response = own.get(f"/{part(name)}/query-{query.name}.json", params=given)
+        if response.status_code == 400:  # as in the commands, a name that no table has is an error
+            assert "no group 'billing'" in response.json()["error"]
+            sql = "select 1 from group_lives where group_name = 'billing'"
+            assert not connection.execute(sql).fetchall()
+            continue
         assert response.status_code == 200, (query.name, response.text)
         direct = connection.execute(query.sql, query.bind(given))
         # JSON appends the deprecated columns of a query.

@@ -94,11 +94,14 @@ class _Case:
         codes, running = {item.code for item in self.plan.findings}, causes.was_running(self.plan)
         unsettled = not codes.isdisjoint({*causes.AHEAD, "journal_missing_with_markers"})
         self.mixed = mixed or (unsettled and running)
-        #: Any log may be older than the rest. An old journal would not mention its newer records.
-        self.open_ended = self.mixed and (running or "transactional_id_epoch_behind_log" in codes)
         checked = history.with_lost_commits(self.evidence, self.plan)
         self.found = causes.evidence_of(checked)
         self.grave = [it for it in causes.weighty(checked) if not release.is_of_format(it)]
+        #: Any log may be older than the rest. An old journal would not mention its newer records,
+        #: and if several topics are behind, no single one came from a backup.
+        self.open_ended = self.mixed and (
+            running or "transactional_id_epoch_behind_log" in codes or len(self.stale) > 1
+        )
         crash = self.found.get("crash", ())
         self.unborn = [
             it.path for it in crash if it.code == "declared_topic_partition_out_of_range"

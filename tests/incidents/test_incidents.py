@@ -32,3 +32,7 @@ def test_the_way_out_costs_what_the_verdict_announces():
 @pytest.mark.parametrize("seed", [376, 387], ids=["old journal", "no journal after a kill"])
 def test_losses_that_only_the_journal_could_show_are_announced(seed):
     assert advice.run([seed])[1] == []
+
+
+def test_if_several_topics_are_behind_any_other_may_be_too():
+    assert advice.run([615])[1] == []

@@ -172,6 +172,8 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
         if all(item.code == _PENDING for item in items):
             # The original broker also leaves a commit unfinished when it stops properly.
             opening = "A commit was interrupted, by a crash, a shutdown or a snapshot of the files"
+            # The list of findings omits notes, so this is the only place for the code.
+            where += f", {_PENDING}"
         yield Incident(kind, f"{opening}. {where}: {message}{more}.")
 
 

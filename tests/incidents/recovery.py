@@ -80,11 +80,18 @@ class Operator:
                     assert step["without"], "the owner's step does not say what happens without it"
                     # The broker is idle, so this copy is from one moment.
                     results[False] = self.work / "without"
-                    subprocess.run(["cp", "-a", self.logs, results[False]], check=True)
+                    self._copy_idle(results[False])
                 self.run(step["command"])
         finally:
             self.run("systemctl stop cursus")
         return results
+
+    def _copy_idle(self, copy):
+        """An idle broker can still rename a checkpoint, and then ``cp`` fails."""
+        for last in (False, False, False, True):
+            if not subprocess.run(["cp", "-a", self.logs, copy], check=last).returncode:
+                return
+            shutil.rmtree(copy)
 
 
 @dataclass

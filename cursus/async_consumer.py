@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.sync import ConsumerOptions
+from cursus.compatibility import still_async
 from cursus.config import ConsumerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected
 from cursus.errors import ConnectionError, ProtocolError, official
@@ -120,6 +121,7 @@ class AsyncConsumer:
     def __aiter__(self) -> Self:
         return self
 
+    @still_async
     def __anext__(self) -> Coroutine[Any, Any, Message]:
         # The consumer has to note the caller now; see :class:`cursus.client.Consumer`.
         return self._next(None if self._consumer is None else self._consumer.caller())
@@ -142,6 +144,7 @@ class AsyncConsumer:
             raise official(error, refusals=False) from error
         return message(record, consumer)
 
+    @still_async
     def anext(self) -> Coroutine[Any, Any, Message]:
         """Return the next record."""
         return self.__anext__()

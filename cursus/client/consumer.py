@@ -43,6 +43,7 @@ from cursus.client.membership import Membership
 from cursus.client.subscription import Reading
 from cursus.client.transaction import Progress
 from cursus.client.unread import beyond_the_end, unread_partitions
+from cursus.compatibility import still_async
 
 log = logging.getLogger("cursus.client")
 
@@ -373,9 +374,11 @@ class Consumer:
     # These methods note their caller before they return a coroutine, because asyncio.wait_for()
     # and asyncio.wait() may run the coroutine in a task of its own.
 
+    @still_async
     def __anext__(self) -> Coroutine[Any, Any, Record]:
         return self.cursor.next(self.caller())
 
+    @still_async
     def get(self, timeout: float | None = None) -> Coroutine[Any, Any, Record]:
         """Return the next record.
 
@@ -383,6 +386,7 @@ class Consumer:
         """
         return self._get(self.caller(), timeout)
 
+    @still_async
     def get_many(
         self, timeout: float | None = None, *, max_records: int | None = None
     ) -> Coroutine[Any, Any, Sequence[Record]]:
@@ -393,6 +397,7 @@ class Consumer:
         check_max_records(max_records)
         return self._get_many(self.caller(), timeout, max_records)
 
+    @still_async
     def page(self) -> Coroutine[Any, Any, Page | None]:
         """Return the next records of one partition, or ``None`` if the consumer has ended."""
         return self._page(self.caller())

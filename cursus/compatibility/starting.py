@@ -11,6 +11,8 @@ from functools import wraps
 from importlib import import_module
 from typing import Any, Final, TypeVar, cast
 
+from cursus.compatibility import still_async
+
 F = TypeVar("F", bound=Callable[..., Any])
 _OF_RUNTIME: Final = (
     "storage",
@@ -26,6 +28,7 @@ _OF_RUNTIME: Final = (
 def also_blocking(start: F) -> F:
     """Let the result of ``start`` serve in a ``with`` statement, too."""
 
+    @still_async
     @wraps(start)
     def either(cls: type, /, *arguments: Any, **options: Any) -> Any:
         def blocking() -> Any:

@@ -8,6 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from pkgutil import resolve_name
+from unittest.mock import MagicMock, create_autospec, patch
 
 import pytest
 
@@ -109,6 +110,28 @@ def test_the_start_is_still_a_coroutine(tmp_path):
         runtime = runner.run(Runtime.start(str(tmp_path)))
         assert isinstance(runtime, Runtime)
         runner.run(runtime.close())
+
+
+@pytest.mark.parametrize(
+    ("place", "method"),
+    [
+        *(("cursus.client:Consumer", name) for name in ("get", "get_many", "page")),
+        ("cursus:AsyncConsumer", "anext"),
+    ],
+)
+def test_a_mock_of_a_method_that_was_async_can_be_awaited(place, method):
+    async def read(consumer):
+        getattr(consumer, method).return_value = "record"
+        return await getattr(consumer, method)()
+
+    kind = resolve_name(place)
+    for consumer in (create_autospec(kind, instance=True), MagicMock(spec=kind)):
+        assert asyncio.run(read(consumer)) == "record"
+
+
+def test_a_patched_start_can_be_awaited():
+    with patch.object(Runtime, "start", return_value="runtime"):
+        assert asyncio.run(Runtime.start("logs")) == "runtime"
 
 
 def test_partition_checkpoints_wait_for_their_interval_and_report_failures(tmp_path):

@@ -113,6 +113,8 @@ def _file(row: _Row, value: Any, addresses: Addresses) -> str | None:
 def _path(row: _Row, value: Any, addresses: Addresses) -> str | None:
     if isinstance(row["file_id"], int):
         return addresses.file(row["file_id"])
+    if row["present"] == 0:
+        return None
     return addresses.place(value) if isinstance(value, str | bytes) else None
 
 

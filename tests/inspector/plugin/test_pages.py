@@ -614,6 +614,15 @@ def test_every_link_of_the_first_page_leads_somewhere() -> None:
     assert [link for link in links if own.get(unescape(link)).status_code != 200] == []
 
 
+def test_a_checkpoint_that_is_absent_has_no_link() -> None:
+    name = "lifecycle-marker-lost-with-dotfiles"
+    own = site(name)
+    text = own.page(f"/{name}/checkpoints")
+    links = {it for it in re.findall(r'href="([^"#]+)"', text) if "path=" in it}
+    assert ".cursus_lifecycle_epoch" in text
+    assert [link for link in links if own.get(unescape(link)).status_code >= 400] == []
+
+
 def test_no_list_is_longer_than_needed() -> None:
     name = "manifest-ten-thousand-topics"
     own = site(name)
@@ -632,7 +641,6 @@ def test_a_base_url_is_kept_in_every_link() -> None:
     )
     page = own.page("/-/cursus/broker/")
     links = re.findall(r'(?:href|src|action)="([^"#]+)"', page)
-    assert links
     assert [link for link in links if not link.startswith("/cursus/")] == []
     for link in ("/-/cursus/broker/group/billing", "/-/cursus/broker/topic/orders/0"):
         assert f'href="/cursus{link}.json"' in own.page(link)

@@ -61,6 +61,7 @@ _SIGNS: Final = frozenset(
     {
         "committed_offset_out_of_range",
         "index_without_log",
+        "log_head_missing",
         "nested_log_directory",
         "offsets_without_registration",
         "partition_log_missing",

@@ -6,13 +6,14 @@ and a salvage would bring back nothing more. Everything else takes the clean boo
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 from typing import Final
 
 from cursus import layout
+from cursus.formats.salvage_report import SavedGroup
 from cursus.replay import release
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
@@ -53,6 +54,7 @@ _OWN_ADVICE: Final = frozenset(
 _HIDE_NOTHING: Final = frozenset({"checkpoint_not_regular", "topic_capacity_exceeded"})
 #: The original broker registers this group by itself.
 _DEFAULT_GROUP: Final = "default-group"
+_Offsets = dict[str, dict[PartitionKey, int]]
 
 
 def assess(evidence: Evidence, plan: Plan, config: StartupConfig | None, at: Setting) -> Assessment:
@@ -160,6 +162,8 @@ class _Case:
         grave = [item for item in grave if item.path not in self.unborn]
         if self.plan.release.age == "older" or any(loss.filled for loss in self.losses.values()):
             return True
+        if self._filled_offsets not in (None, self._replayed_offsets):
+            return True
         if orphans and causes.manifest_is_older(self.found):
             return True  # they are newer than the manifest, so a restore must bring them back
         if any(item.effect == "refuses" or item.code in _UNUSABLE for item in grave):
@@ -224,6 +228,26 @@ class _Case:
         return {item.group for item in definitions.last_commits(self.plan)}
 
     def _metadata_is_behind(self) -> bool:
+        """Does the consumer metadata lack something that is not known to be superseded?"""
+        return self._metadata_has_loss() and self._filled_offsets != self._replayed_offsets
+
+    @cached_property
+    def _replayed_offsets(self) -> _Offsets:
+        return _by_group(definitions.replayed_groups(self.plan))
+
+    @cached_property
+    def _filled_offsets(self) -> _Offsets | None:
+        """The offsets of all groups, if copies fill the consumer metadata and prove them."""
+        if not (self.at.fill_from and self._metadata_has_loss()):
+            return None
+        keys = (key for key in self.plan.partitions if key[0] == layout.INTERNAL_TOPIC)
+        if not any(self.salvage.log(key).filled for key in keys):
+            return None
+        found = self.salvage.positions
+        unsure = found.missing or any(group.doubt for group in found.groups)
+        return None if unsure else _by_group(found.groups)
+
+    def _metadata_has_loss(self) -> bool:
         """Is the consumer metadata older than the journal, or incomplete?"""
         return any(
             item.code == "committed_offset_behind_journal"
@@ -241,7 +265,7 @@ class _Case:
         }
 
     @cached_property
-    def moves(self) -> dict[str, dict[PartitionKey, int]]:
+    def moves(self) -> _Offsets:
         """The offsets in the journal that are above those of their groups."""
         if not self._metadata_is_behind():
             return {}
@@ -285,7 +309,9 @@ class _Case:
             yield Step(written.action)
         elif not self.at.fill_from:
             lost = (it for it in rows if it.measure in {"destroyed", "possibly_missing"})
-            if any(item.topic not in self.plan.topics.undeclared for item in lost):
+            signs = (*self.found.get("missing", ()), *self.found.get("damaged_bytes", ()))
+            commits = rows and any(causes.part(it) == layout.INTERNAL_TOPIC for it in signs)
+            if commits or any(item.topic not in self.plan.topics.undeclared for item in lost):
                 yield way_out.look_for_copies(self.at)
         for key, loss in self.losses.items():
             if loss.unfilled:
@@ -321,6 +347,10 @@ class _Case:
             for name, offsets in self.moves.items()
             for key, offset in offsets.items()
         )
+
+
+def _by_group(groups: Iterable[SavedGroup]) -> _Offsets:
+    return {group.group: _flat(group.offsets) for group in groups}
 
 
 def _flat(offsets: Mapping[str, Mapping[int, int]]) -> dict[PartitionKey, int]:

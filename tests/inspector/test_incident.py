@@ -16,6 +16,7 @@ import inspect_db
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
+from cursus.formats import consumer_keys
 from cursus.formats.record import Record
 from cursus.formats.transaction_journal import Message, StagedOffset, StagedRecord
 from inspect_db import fixtures, sources, verdict
@@ -373,6 +374,76 @@ def test_an_older_topic_lacks_what_the_journal_has(logs, history):
     document = assessed(logs)
     assert kinds(document) == ["different_times"]
     assert figures(document)["payments", "possibly_missing"] == ("at_least", 5)
+
+
+def lose_first_commits(logs, group, *, more_rides):
+    """Remove the first segment of the partition with a group's commits. Returns a backup."""
+    place = consumer_keys.partition_of(consumer_keys.offset_key(group, "rides"), 4)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.partition(layout.INTERNAL_TOPIC, place).roll()
+        if more_rides:
+            work(runtime.storage, 30, 30 + more_rides)
+        for name in "abcdefgh":  # some of them write into the new segment
+            runtime.storage.register_group(name, "rides", 1)
+    backup = copy(logs, logs.with_name("backup"))
+    for path in logs.glob(f"{layout.INTERNAL_TOPIC}/partition_{place}_segment_{0:020}.*"):
+        path.unlink()
+    return backup
+
+
+def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(logs, tmp_path):
+    backup = lose_first_commits(logs, "notify", more_rides=0)
+    assert next(verdict.page(judge(str(logs)))).startswith("STARTS, BUT DATA MAY BE MISSING")
+    document = assessed(logs)
+    assert kinds(document) == ["missing"]
+    assert "--fill-from COPY" in document["way_out"][0]["text"]
+    document = assessed(logs, backup)
+    assert document["impact"] == []
+    saving = [it for it in document["way_out"] if "inspect-db salvage" in (it["command"] or "")]
+    follow({"way_out": saving})
+    (report,) = tmp_path.glob("*/salvage.json")
+    groups = {it["group"]: it["offsets"] for it in json.loads(report.read_text())["groups"]}
+    assert (groups["billing"], groups["notify"]) == ({"rides": {"0": 15}}, {"rides": {"0": 13}})
+
+
+def test_a_directory_is_kept_if_a_backup_shows_that_the_lost_commits_were_old(logs):
+    document = assessed(logs, lose_first_commits(logs, "billing", more_rides=2))
+    assert (kinds(document), document["impact"]) == (["missing"], [])
+    assert [step["command"] for step in document["way_out"]] == ["systemctl start cursus"]
+
+
+def test_if_several_topics_are_older_any_log_may_be(logs, history):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.commit_offsets("notify", "rides", {0: 25})
+    swap(logs, history, "payments")
+    assert (None, "possibly_missing") not in figures(assessed(logs))
+    swap(logs, history, "rides")
+    assert figures(assessed(logs))[None, "possibly_missing"] == ("unknown", None)
+
+
+def test_an_archive_of_a_running_broker_proves_no_loss(logs, history, tmp_path):
+    """The log is from before ten rides, and its checkpoint from after them."""
+    shutil.copy(history / "old" / SECOND, logs / SECOND)
+    for path in logs.glob("rides/*_00000000000000000020.*"):
+        path.unlink()
+    assert figures(assessed(logs))["rides", "destroyed"][1] == 10
+    for path in (logs / "rides", *logs.glob("rides/*")):
+        os.utime(path, (1_700_000_000 + path.is_file(),) * 2)
+    subprocess.run(["tar", "-cSzf", "a.tgz", logs.name], check=True)
+    document = assessed(tmp_path / "a.tgz")
+    assert kinds(document) == ["different_times"]
+    assert ("rides", "destroyed") not in figures(document)
+    assert figures(document)["rides", "possibly_missing"] == ("at_least", 10)
+    assert figures(document)[None, "possibly_missing"] == ("unknown", None)
+
+
+def test_an_unfinished_commit_is_named_with_its_code(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.finish_transaction = lambda name: None
+        bill(runtime.storage, 15)
+    (incident,) = assessed(logs)["incidents"]
+    assert incident["kind"] == "crash"
+    assert "txn_recovery_pending" in str(incident)
 
 
 def test_a_lost_manifest_needs_a_restore_and_a_look_at_the_settings(logs):

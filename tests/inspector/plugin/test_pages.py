@@ -615,11 +615,10 @@ def test_every_link_of_the_first_page_leads_somewhere() -> None:
 
 
 def test_a_checkpoint_that_is_absent_has_no_link() -> None:
-    name = "lifecycle-marker-lost-with-dotfiles"
-    own = site(name)
-    text = own.page(f"/{name}/checkpoints")
-    links = {it for it in re.findall(r'href="([^"#]+)"', text) if "path=" in it}
-    assert ".cursus_lifecycle_epoch" in text
+    own = site("shop-killed")
+    text = own.page("/shop-killed/query-checkpoints")
+    links = {it for it in re.findall(r'href="([^"#]+)"', text) if "/at/" in it}
+    assert "partition_4.hwm" in text
     assert [link for link in links if own.get(unescape(link)).status_code >= 400] == []
 
 

@@ -336,6 +336,11 @@ class Producer:
         finally:
             await self.inner.__aexit__(type(error) if error else None, error, None)
 
+    @property
+    def acknowledged(self) -> int:
+        """The number of records that the broker has accepted."""
+        return self.inner.acknowledged
+
     send = _waits(producing.Producer.send)
 
     def put(
@@ -494,6 +499,11 @@ class Consumer:
     def _ready(self, timeout: float | None) -> bool:
         """The loop only waits, and this thread takes the records. So Ctrl-C loses none."""
         return self.portal.call(self.inner.ready(timeout))
+
+    @property
+    def held_by_others(self) -> tuple[int, ...]:
+        """The partitions of the topic that the group has assigned to other members."""
+        return self.inner.held_by_others
 
     def commit_soon(self) -> None:
         """Commit the offsets of processed records in the background."""

@@ -40,6 +40,20 @@ def test_produce_and_consume(served: BrokerProcess) -> None:
     assert set(threading.enumerate()) <= before
 
 
+def test_the_counts_of_the_asyncio_classes_exist(served: BrokerProcess) -> None:
+    with sync.Client(served.address, tls=served.tls) as client:
+        client.create_topic("counted", 2)
+        with sync.Producer(client) as producer:
+            for value in "abc":
+                producer.put("counted", value)
+        assert producer.acknowledged == 3
+        with (
+            sync.Consumer(client, "counted", group="counting"),
+            sync.Consumer(client, "counted", group="counting") as second,
+        ):
+            assert len(second.held_by_others) == 1
+
+
 def test_what_was_lost_is_raised(served: BrokerProcess) -> None:
     with (
         sync.Client(served.address, tls=served.tls) as client,

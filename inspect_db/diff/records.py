@@ -43,6 +43,10 @@ class _Segment(NamedTuple):
     ref: SegmentRef
 
 
+class _UnknownOffsetsError(Exception):
+    """Release 0.1.0 stored no offsets, so those after a loss cannot be counted."""
+
+
 def changes(pair: Pair) -> Iterator[Change]:
     """For each partition, the offsets that only A has, that only B has, and that differ."""
     if any(side.reports is not None for side in pair.sides):
@@ -70,7 +74,9 @@ def _segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
     for path, topic, partition, base, active, gaps, content, file_id, size, *more in side.rows(
         "select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, f.content, "
         "    file_id, s.size, s.size - s.record_bytes, s.records = s.reachable_records "
-        "    and s.seam in ('first', 'contiguous', 'compacted', 'gap', 'empty') "
+        "    and s.seam in ('first', 'contiguous', 'compacted', 'gap', 'empty'), "
+        "    exists (select 1 from damage as d where d.topic = s.topic "
+        "        and d.partition = s.partition and d.first_offset < s.base_offset) "
         "from segments as s join files as f using (file_id) where s.state = 'live'"
     ):
         path, topic, partition = from_name(path), from_name(topic), int(partition)
@@ -78,8 +84,10 @@ def _segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
             path, topic, partition, int(base), size, active, False, gaps, topic == INTERNAL_TOPIC
         )
         numbered = numbered_segment(path)
-        ref = replace(ref, later_formats=True, number=numbered[1] if numbered else None)
-        undecoded, regular = more
+        undecoded, regular, after_loss = more
+        ref = replace(ref, later_formats=True)
+        if numbered:
+            ref = replace(ref, number=numbered[1], estimated=bool(after_loss))
         found[topic, partition].append(_Segment(path, content, file_id, undecoded, regular, ref))
     return found
 
@@ -99,8 +107,13 @@ def _of_partition(
     with tempfile.TemporaryFile() as of_a, tempfile.TemporaryFile() as of_b:
         prints = Fingerprints(of_a), Fingerprints(of_b)
         for side, segments, into in zip(pair.sides, (a, b), prints, strict=True):
-            for segment in segments:
-                (_read_file if from_files else _read_rows)(pair, side, segment, into)
+            try:
+                for segment in segments:
+                    (_read_file if from_files else _read_rows)(pair, side, segment, into)
+            except _UnknownOffsetsError:
+                why = f"after a loss in {side.label}, their offsets are unknown"
+                pair.note(f"the records of {name}: {why}")
+                return
         found = compare(*prints)
     if found.unproven.count:
         pair.note(
@@ -120,6 +133,8 @@ def _read_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
 
     def take(batch: RecordBatch) -> None:
         if len(batch):
+            if batch.estimated:
+                raise _UnknownOffsetsError
             columns = batch.columns()
             first = int(columns.position[0])
             starts = (columns.position - first).tolist()
@@ -158,7 +173,7 @@ def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
     )
     sql = "select count(*) from _record_rows where file_id = ? and record_offset is null"
     if segment.ref.number is not None and next(iter(side.rows(sql, segment.file_id)))[0]:
-        pair.note(f"records of {segment.path} in {side.label}: their offsets are unknown")
+        raise _UnknownOffsetsError
     prints = ((from_number(row[0]), hash(repr(row)), bool(row[1]), bool(row[2])) for row in rows)
     while chunk := list(islice(prints, 20_000)):
         into.add(*zip(*chunk, strict=True))

@@ -9,7 +9,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 from support import database_help as help_
-from support import growing_logs, released_databases
+from support import growing_logs, older_storage, released_databases
 from support.fixture_cases import as_ordinary_user, open_directory, tree  # noqa: F401
 from support.sent_evidence import private, said, tarred, write_reports  # noqa: F401
 
@@ -293,3 +293,14 @@ def test_windows_give_what_sets_give(seed, tmp_path, monkeypatch):
         lasts = sorted(at for at in expected if at + 1 not in expected)
         assert offsets.ranges == [list(pair) for pair in zip(firsts, lasts, strict=True)][:6]
         assert (offsets.count, offsets.last) == (len(expected), max(expected, default=-1))
+
+
+def test_offsets_that_are_unknown_after_a_loss_are_not_named(tmp_path):
+    a, b = (older_storage.unpacked("v010-clean", tmp_path / name) for name in "ab")
+    (b / "clicks/partition_0_segment_12.log").unlink()
+    assert messages(diff(a, b), "records") == ["clicks/0 loses 10 records: offsets 120 to 129"]
+    for logs in (a, b):
+        (logs / "clicks/partition_0_segment_3.log").unlink()
+    found = diff(a, b)
+    assert (found.result, messages(found, "records")) == ("different", [])
+    assert any("offsets are unknown" in text for text in found.not_compared)

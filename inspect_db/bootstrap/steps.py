@@ -114,7 +114,7 @@ def route(target: Target) -> tuple[Step, ...]:
         Step(f"Save the records{copies}, and archive the directory.", " && ".join(lines.save)),
         Step("Empty the directory. All data in it will be gone.", " && ".join(lines.remove)),
         Step("Start the broker.", "systemctl start cursus"),
-        Step("Restore the topics, groups and records.", fill),
+        Step(f"Restore the topics, groups and records.{_about_access(target)}", fill),
         *filter(None, [owner_step(target)]),
     )
 
@@ -123,6 +123,8 @@ def owner_step(target: Target) -> Step | None:
     """The step that applies the positions of all groups, or ``None`` if no group has any."""
     command = _lines(target).positions
     text = "Outside the supported bootstrap: the application's owner lets the groups continue."
+    if target.settings.get("enable_sasl"):
+        text += " Use a login that may read their topics."
     return None if command is None else Step(text, command, owner=True)
 
 
@@ -183,8 +185,13 @@ def _about_new_broker(target: Target) -> str:
             "Start the current broker, and restore the topics, groups and records. Read the file "
             "of expectations first. Without --execute, the restore prints only its plan."
         )
+    return text + _about_access(target)
+
+
+def _about_access(target: Target) -> str:
+    text = ""
     if target.settings.get("use_tls"):
-        text += " Here and in step 7, add --ca if the certificate is from a private authority."
+        text += " From here on, add --ca if the certificate is from a private authority."
     if target.settings.get("enable_sasl"):
         text += " Set CURSUS_PRINCIPAL and CURSUS_TOKEN to log in."
     return text

@@ -201,6 +201,13 @@ def test_the_last_steps_use_the_given_file_and_ports(logs):
     assert "--health http://localhost:9081/ready" in steps[6][1][0]
 
 
+def test_the_short_route_says_how_to_reach_a_protected_broker(logs):
+    *_, restore, owner = plan(str(logs), {"use_tls": True, "enable_sasl": True}).route
+    assert "--ca" in restore.text
+    assert "CURSUS_TOKEN" in restore.text
+    assert "may read" in owner.text
+
+
 @pytest.mark.parametrize("word", ["a\n", "-\t'%s\\\n\n", "\u202e1", "a!b", "\udcff7"])
 def test_a_shell_reads_a_quoted_word_back(word):
     assert subprocess.check_output(["sh", "-c", f"printf %s {quote(word)}"]) == os.fsencode(word)

@@ -148,6 +148,8 @@ def _progress(totals: Mapping[str, int | None]) -> Iterator[Progress]:
 
 
 async def _execute(client: Client, plan: Plan) -> bool:
+    from asyncio import CancelledError
+
     from cursus.client import CursusError
     from cursus.restore import RestoreError, execute
 
@@ -165,6 +167,9 @@ async def _execute(client: Client, plan: Plan) -> bool:
             say(f"error: {reason}")
         say("the restore has stopped; remove the cause and repeat the command to continue")
         return False
+    except CancelledError:
+        say("the restore is unfinished; repeat the command to continue")
+        raise
     return True
 
 

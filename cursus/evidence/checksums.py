@@ -7,7 +7,8 @@ does not read it.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Final
 
 from cursus import layout
@@ -27,8 +28,20 @@ def first_mismatch(evidence: Evidence) -> Finding | None:
     Names are compared first, and then the newest files. So this reads little of a directory on
     which a broker has run.
     """
-    if evidence.get(layout.CHECKSUM_LIST) is None:
+    found = None if evidence.get(layout.CHECKSUM_LIST) is None else _compared(evidence)
+    if found is None:
         return None
+    # A backup has no lock files, and every broker creates some.
+    used = any(layout.file_class(entry.kind) is FileClass.LOCK for entry in evidence.entries)
+    return replace(found, detail={"broker_has_run": used})
+
+
+def changed_backup(findings: Iterable[Finding]) -> Finding | None:
+    """The difference from the list, if no run of a broker explains it."""
+    return next((item for item in findings if item.detail.get("broker_has_run") is False), None)
+
+
+def _compared(evidence: Evidence) -> Finding | None:
     path = layout.CHECKSUM_LIST
     try:
         listed: dict[str, tuple[Entry, bytes]] = {}

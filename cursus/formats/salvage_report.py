@@ -3,6 +3,7 @@
 ::
 
     salvage.json                  this report; written last, so an interrupted run has none
+    salvage.unfinished            empty; exists until the report is written
     TOPIC-N.jsonl                 the records that consumers of partition N receive
     snapshots/TOPIC-N.jsonl       aggregate snapshots; the last one of each key is current
     undecided/TOPIC-N.jsonl       records of aborted and undecided transactions

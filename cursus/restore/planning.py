@@ -318,6 +318,11 @@ class _Planner:
                 count for topic, count in counts.items() if topic_matches(group.topic, topic)
             ]
             if not (matched or everything):
+                if name == _DEFAULT_GROUP and name not in existing:
+                    found.notes.append(
+                        f"the broker gives {name} to its first topic; to keep it on {group.topic}, "
+                        "restore that topic first"
+                    )
                 continue
             now = await self._client.group(name) if name in existing else None
             count = max(matched, default=1)

@@ -360,7 +360,9 @@ class Salvage:
         if names & {layout.MANIFEST, layout.INTERNAL_TOPIC}:
             raise RestoreError(f"{here} is a log directory; save it first with inspect-db salvage")
         if any(here.glob("*.unfinished")) or any(here.glob("*/*.unfinished")):
-            raise RestoreError(f"the salvage in {here} was interrupted; repeat inspect-db salvage")
+            raise RestoreError(
+                f"the salvage in {here} was interrupted; remove it, and repeat inspect-db salvage"
+            )
         return None
 
     def _listed(self, report: Report, files: list[Path]) -> list[SavedLog]:

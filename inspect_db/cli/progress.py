@@ -26,7 +26,8 @@ def byte_bar(activity: str) -> Iterator[Callable[[int, int], None] | None]:
 
         def report(done: int, total: int) -> None:
             if not bar.task_ids:
-                stack.enter_context(bar).add_task(activity)
-            bar.update(bar.task_ids[0], completed=done, total=total)
+                stack.enter_context(bar).add_task(activity, total=total)
+            # A salvage also counts the bytes that it takes from a copy.
+            bar.update(bar.task_ids[0], completed=min(done, total), total=total)
 
         yield report

@@ -69,10 +69,16 @@ def command(
     import msgspec
 
     from inspect_db.salvage import salvage_with_report
+    from inspect_db.salvage.output import is_unfinished
     from inspect_db.sources import PLAIN_TAR
 
-    with byte_bar("saving") as progress:
-        report = salvage_with_report(log_dir, output, topic, fill_from=fill_from, progress=progress)
+    try:
+        with byte_bar("saving") as bar:
+            report = salvage_with_report(log_dir, output, topic, fill_from=fill_from, progress=bar)
+    except (KeyboardInterrupt, OSError):
+        if is_unfinished(output):
+            say(f"the salvage is unfinished; remove {output} before you repeat the command")
+        raise
     found = report.partitions
     if report.later_release:
         say(

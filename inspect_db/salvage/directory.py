@@ -10,6 +10,7 @@ from typing import Final
 from msgspec import structs
 
 from cursus import layout
+from cursus.evidence.checksums import changed_backup
 from cursus.formats import salvage_report
 from cursus.formats.salvage_report import Report, Salvaged, SavedGroup, SavedTopic
 from cursus.formats.topic_pattern import topic_matches
@@ -26,10 +27,10 @@ from inspect_db.judging import examined
 from inspect_db.salvage import definitions, later
 from inspect_db.salvage.filling import Copy, fill, opened_copies
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.output import new_directory, write
+from inspect_db.salvage.output import finish, new_directory
 from inspect_db.salvage.partition import PartitionSalvage, See
 from inspect_db.salvage.positions import Positions, positions_of
-from inspect_db.salvage.problems import Problems, has_no_manifest, unknowable
+from inspect_db.salvage.problems import Problems, about_backup, has_no_manifest, unknowable
 from inspect_db.salvage.transactions import Journal
 from inspect_db.salvage.workers import Progress, save_all
 
@@ -82,7 +83,7 @@ def salvage_with_report(
     notes = [f"{item.found} was read as {item.original}" for item in renames]
     notes += [*report.notes, *[sources.PLAIN_TAR] * source.plain_tar]
     report = structs.replace(report, notes=tuple(notes))
-    write(target, salvage_report.FILE_NAME, [("", salvage_report.encode(report))])
+    finish(target, salvage_report.encode(report))
     return report
 
 
@@ -160,6 +161,10 @@ class Directory:
         # Without a log, only a checkpoint shows that the copy reaches the end.
         filled = bool(log.filled and not saved.lost and (log.own or log.hwm))
         problems = [*self._problems.of(*key, filled=filled), *saved.problems]
+        used = {item.origin for item in log.filled}
+        for copy in self.copies:
+            if copy.source.name in used and (changed := changed_backup(copy.plan.findings)):
+                problems.append(f"{copy.source.name}: {about_backup(changed)}")
         if state not in _NOT_SERVED:
             if self.evidence.in_use:
                 problems.append("a broker is using the directory and can add records at any time")

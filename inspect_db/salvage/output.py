@@ -1,7 +1,8 @@
 """Write the files of a salvage.
 
 A file gets its final name only when it is complete and on disk. So a file from an interrupted run
-cannot be mistaken for a complete one.
+cannot be mistaken for a complete one. The directory has a mark until its report is written, because
+a run can also stop between two files.
 """
 
 from __future__ import annotations
@@ -15,12 +16,14 @@ from pathlib import Path
 from typing import IO, Final
 
 from cursus import layout
+from cursus.formats import salvage_report
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
 
 _DIRECTORY_MODE, _FILE_MODE = 0o700, 0o600
 _LONGEST_NAME: Final = 200
 _UNFINISHED: Final = ".unfinished"
+_MARK: Final = f"salvage{_UNFINISHED}"
 
 
 def new_directory(output: str, log_dir: str) -> Path:
@@ -31,13 +34,27 @@ def new_directory(output: str, log_dir: str) -> Path:
     try:
         made = [path for path in (target, *target.parents) if not path.exists()]
         target.mkdir(_DIRECTORY_MODE, parents=True, exist_ok=True)
+        if (target / _MARK).exists():
+            raise Failure(f"{output} holds an unfinished salvage; if it has stopped, remove it")
         if any(target.iterdir()):
             raise Failure(f"{output} is not empty")
+        (target / _MARK).touch(_FILE_MODE, exist_ok=False)
         for path in made:
             sync_folder(path.parent)
     except OSError as error:
         raise Failure(f"{output}: {error.strerror}") from error
     return target
+
+
+def finish(target: Path, report: bytes) -> None:
+    """Write the report, and remove the mark."""
+    write(target, salvage_report.FILE_NAME, [("", report)])
+    (target / _MARK).unlink()
+
+
+def is_unfinished(output: str) -> bool:
+    """Has a salvage begun in this directory, and not ended?"""
+    return os.path.exists(os.path.join(output, _MARK))
 
 
 def file_name(topic: str, partition: int) -> str:

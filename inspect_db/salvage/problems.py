@@ -12,6 +12,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.evidence.checksums import changed_backup
 from cursus.findings import Finding
 from cursus.formats import aggregate_files
 from cursus.layout import FileKind
@@ -79,6 +80,11 @@ def unknowable(evidence: Evidence) -> Iterator[str]:
         )
 
 
+def about_backup(changed: Finding) -> str:
+    """Describe a changed backup. Only one difference is known, so all records are in doubt."""
+    return f"{changed.path}: {changed.message}, so records of this backup may be wrong"
+
+
 class Problems:
     """The grave findings, by the partitions that they concern.
 
@@ -112,6 +118,8 @@ class Problems:
                 self.add(text, name, item.detail.get("partition", entry and entry.partition))
             elif name in {"", layout.JOURNAL} or (everything and layout.is_topic_name(name)):
                 self.add(text)
+        if changed := changed_backup(plan.findings):
+            self.add(about_backup(changed))
         if plan.release.age == "later":
             for reason in later.unknowns(evidence):
                 self.add(*reason)

@@ -17,7 +17,8 @@ from cursus.client import sync
 from cursus.formats.record import Record
 from cursus.restore import records
 from inspect_db.cli.program import run as inspect
-from inspect_db.salvage import salvage
+from inspect_db.cli.program import run as inspect_db
+from inspect_db.salvage import Directory, salvage
 
 ORDERS = [(b"a", b"one"), (b"", b""), (b"\xff k", b" \x00\xff\n"), (b"a", b"four"), (b"b", b"five")]
 EVENTS = [(b"x", 1), (b"y", 1), (b"x", 2), (b"y", 2), (b"x", 3)]
@@ -239,6 +240,36 @@ def test_the_wrong_folder_is_named(cursus, broker, original, saved):
     assert "was interrupted" in cursus("restore", str(saved)).err
 
 
+def test_a_salvage_that_stopped_between_two_partitions_is_refused(
+    cursus, client, original, tmp_path, monkeypatch, capfdbinary
+):
+    words = ["salvage", str(original / "logs"), "-o", str(tmp_path / "half")]
+    save = Directory.save
+
+    def interrupted(self, target, key, advance):
+        if key[0] == "orders":
+            raise KeyboardInterrupt
+        return save(self, target, key, advance)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Directory, "save", interrupted)
+        assert inspect_db(words) == 130
+    assert f"remove {tmp_path / 'half'}" in capfdbinary.readouterr().err.decode()
+    found = cursus("restore", str(tmp_path / "half"), "--execute")
+    assert (found.status, "was interrupted" in found.err) == (1, True)
+    assert "audit" not in client.topics()
+    assert inspect_db(words) == 1
+    assert "holds an unfinished salvage" in capfdbinary.readouterr().err.decode()
+    shutil.rmtree(tmp_path / "half")
+    assert inspect_db(words) == 0
+    assert not list(tmp_path.rglob("*.unfinished"))
+
+
+def test_a_first_topic_that_would_get_the_default_group_is_named(cursus, broker, saved):
+    assert "default-group" in cursus("restore", str(saved), "--topic", "carts").err
+    assert "default-group" not in cursus("restore", str(saved), "--topic", "orders").err
+
+
 def test_a_late_batch_of_a_killed_restore_is_not_stored_twice(broker, client, saved, monkeypatch):
     from cursus.client import Client
 
@@ -328,3 +359,4 @@ def test_a_signal_puts_the_policy_back(cursus, client, saved, monkeypatch, numbe
     audit = client.topic("audit")
     assert (found.status, audit.auth_policy, audit.write_acl) == (128 + number, "acl", ("ann",))
     assert during == ["open"]
+    assert "repeat the command to continue" in found.err

@@ -183,7 +183,7 @@ def test_an_interrupted_run_leaves_no_file_that_looks_whole(
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
         salvage(str(tmp_path / "logs"), str(tmp_path / "saved"))
-    assert os.listdir(tmp_path / "saved") == ["t-0.jsonl.unfinished"]
+    assert sorted(os.listdir(tmp_path / "saved")) == ["salvage.unfinished", "t-0.jsonl.unfinished"]
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from cursus.evidence.checksums import changed_backup
 from cursus.formats import timestamps
 from cursus.formats.terminal import counted
 from cursus.replay import verdict_text
+from cursus.replay.release import Release
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.fleet.exports import Exported, NotReplaced, export
@@ -102,6 +104,8 @@ def _line(task: Task, judged: Judgement, built_at: str | None, done: Exported | 
     doubts = []
     if cause is None and (signs := verdict_text.signs_of_loss(judged.findings)):
         doubts.append(f"data may be missing: {signs[0].code} in {signs[0].path}")
+    if changed := changed_backup(judged.findings):
+        doubts.append(f"the backup has changed: {changed.code} in {changed.path}")
     if cause is None and judged.holds_nothing:
         doubts.append("empty: no manifest and no topics")
     if done and done.unread:
@@ -111,6 +115,8 @@ def _line(task: Task, judged: Judgement, built_at: str | None, done: Exported | 
     if built_at and (days := (task.options.as_of - timestamps.parse(built_at)) // _DAY) > 0:
         doubts.append(f"judged {counted(days, 'day')} ago")
     reasons = [f"{cause.code} in {cause.path or 'the log directory'}"] if cause else []
+    if (age := Release.of(judged.findings).age) != "current":
+        reasons.append(f"{'an older' if age == 'older' else 'a later'} release wrote it")
     notes = []
     if built_at and task.given:
         notes.append(

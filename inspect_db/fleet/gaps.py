@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus import layout
+from cursus.evidence.checksums import changed_backup
 from cursus.findings import Finding
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
@@ -102,8 +103,11 @@ def _unread(rows: Rows, findings: Sequence[Finding]) -> Iterator[Gap]:
 
 def _losses(findings: Sequence[Finding]) -> Iterator[Gap]:
     signs = {id(item) for item in signs_of_loss(findings)}
+    if changed := changed_backup(findings):
+        yield Gap(_ALL, f"{changed.code} in {_place(changed.path)}")
     for item in findings:
-        if item.code in _LOSE_NOTHING or item.code == "file_unreadable":
+        older = "older_format" in item.detail  # the inspector reads all of these
+        if older or item.code in _LOSE_NOTHING or item.code == "file_unreadable":
             continue
         if item.code in _LOSSES:
             tables = _LOSSES[item.code] | _groups_of(item.path)

@@ -28,6 +28,7 @@ from cursus.client.sync import Client, Consumer, Producer
 from cursus.evidence.looking import judged
 from cursus.replay.verdict_text import briefly
 from cursus.storage.locks import StorageLockedError, lock_log_directory
+from inspect_db.cli.program import run
 
 LOG = f"rides/{layout.segment_log(0, 0)}"
 INDEX = f"rides/{layout.segment_index(0, 0)}"
@@ -142,6 +143,28 @@ def test_a_changed_backup_fails_the_validation_but_starts(copy, spoil, said, cap
     with judged(str(copy)) as (_, plan):
         assert plan.verdict == "starts_clean"
         assert "info    backup_checksum_mismatch" in "".join(briefly(plan))
+
+
+def test_a_changed_payload_in_a_backup_is_never_called_complete(copy, tmp_path, capsys) -> None:
+    def inspector(*words) -> tuple[int, str]:
+        return run(list(map(str, words))), "".join(capsys.readouterr())
+
+    damaged = shutil.copytree(copy, tmp_path / "damaged")
+    (damaged / layout.CHECKSUM_LIST).unlink()
+    with (damaged / LOG).open("r+b") as file:
+        file.write(bytes(600))
+    assert inspector("salvage", damaged, "--fill-from", copy, "-o", tmp_path / "a")[0] == 0
+    change_a_payload(copy)
+    for number, sources in enumerate(([copy], [damaged, "--fill-from", copy])):
+        status, said = inspector("salvage", *sources, "-o", tmp_path / str(number))
+        assert (status, "differs from the checksum list" in said) == (3, True)
+    status, said = inspector("fleet", "export", copy, "-o", tmp_path / "exports")
+    assert (status, "unconfirmed" in said, "backup_checksum_mismatch" in said) == (6, True, True)
+    _, said = inspector("fleet", "query", tmp_path / "exports", "--sql", "select 1 from records")
+    assert "incomplete" in said
+    with BrokerProcess(copy) as started:  # from now on, the list is only outdated
+        started.kill(signal.SIGTERM)
+    assert inspector("fleet", "verdict", copy)[0] == 0
 
 
 def test_a_copy_without_a_list_is_ready_only_if_it_starts_without_a_loss(broker, copy, capsys):

@@ -7,6 +7,7 @@ import shutil
 import pyarrow.parquet as pq
 import pytest
 from support import database_help as help_
+from support import older_storage
 from support.fixture_cases import as_ordinary_user, open_directory  # noqa: F401
 from support.sent_evidence import said
 
@@ -174,3 +175,13 @@ def test_diff_says_which_copies_are_empty(log, tmp_path, capsys):
     assert (code, out.startswith("EQUAL, BUT BOTH ARE EMPTY")) == (0, True)
     assert f"{b} (empty" in said(capsys, "diff", log, b)[1]
     assert json.loads(said(capsys, "diff", log, b, "--json")[1])["empty"] == ["B"]
+
+
+@pytest.mark.parametrize("name", ["v010-clean", "jul04-clean", "aug04-clean"])
+def test_an_older_format_is_no_gap_but_its_damage_is(name, tmp_path, capsys):
+    logs, folder = older_storage.unpacked(name, tmp_path), tmp_path / "exports"
+    assert said(capsys, "export", logs, "-o", folder)[0] == 0
+    assert lacking(folder) == {}
+    flip(max(logs.glob("[!_]*/*.log"), key=lambda path: len(path.read_bytes().rstrip(b"\0"))))
+    said(capsys, "export", logs, "-o", folder)
+    assert "records" in lacking(folder)

@@ -9,7 +9,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Final
+from itertools import islice
+from typing import Final, cast
 
 from cursus import layout
 from cursus.findings import Finding, finding
@@ -17,7 +18,9 @@ from cursus.formats import checksum_list
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 
+_CODE: Final = "backup_checksum_mismatch"
 _PIECE: Final = 1 << 20
+_MOST_NAMED: Final = 1000
 #: A file of these classes may be added to a backup, because no broker takes data from it.
 _WITHOUT_DATA: Final = {FileClass.LOCK, FileClass.FOREIGN}
 
@@ -26,53 +29,72 @@ def first_mismatch(evidence: Evidence) -> Finding | None:
     """Return the first difference from the list, or ``None`` if there is no difference or no list.
 
     Names are compared first, and then the newest files. So this reads little of a directory on
-    which a broker has run.
+    which a broker has run. For any other, the detail ``changed`` has the paths that differ, or
+    ``None`` if there are too many.
     """
-    found = None if evidence.get(layout.CHECKSUM_LIST) is None else _compared(evidence)
-    if found is None:
+    if evidence.get(layout.CHECKSUM_LIST) is None:
         return None
+    found = _mismatches(evidence)
+    first = next(found, None)
     # A backup has no lock files, and every broker creates some.
-    used = any(layout.file_class(entry.kind) is FileClass.LOCK for entry in evidence.entries)
-    return replace(found, detail={"broker_has_run": used})
+    if first is None or any(
+        layout.file_class(it.kind) is FileClass.LOCK for it in evidence.entries
+    ):
+        return first
+    paths = (first.path, *(item.path for item in islice(found, _MOST_NAMED)))
+    return replace(first, detail={"changed": paths if len(paths) <= _MOST_NAMED else None})
 
 
 def changed_backup(findings: Iterable[Finding]) -> Finding | None:
     """The difference from the list, if no run of a broker explains it."""
-    return next((item for item in findings if item.detail.get("broker_has_run") is False), None)
+    return next((it for it in findings if it.code == _CODE and "changed" in it.detail), None)
 
 
-def _compared(evidence: Evidence) -> Finding | None:
-    path = layout.CHECKSUM_LIST
+def has_changed(findings: Iterable[Finding], path: str) -> bool:
+    """May this file, or a file in this folder, differ from the list of a :func:`changed_backup`?"""
+    if (item := changed_backup(findings)) is None:
+        return False
+    paths = cast("Iterable[str] | None", item.detail["changed"])
+    return paths is None or any(f"{it}/".startswith(f"{path}/") for it in paths)
+
+
+def _mismatches(evidence: Evidence) -> Iterator[Finding]:
+    listed: dict[str, tuple[Entry, bytes]] = {}
     try:
-        listed: dict[str, tuple[Entry, bytes]] = {}
         for number, line in enumerate(_lines(evidence), 1):
             item = checksum_list.decode_line(line)
             if item is None or item[0] in listed:
-                return _mismatch(path, f"line {number} of the checksum list is damaged")
-            entry = evidence.get(item[0])
-            if entry is None or entry.type != "file":
-                return _mismatch(item[0], "the checksum list has this file, but it is missing")
-            listed[entry.path] = entry, item[1]
-        for entry in evidence.entries:
-            with_data = (
-                entry.type != "directory" and layout.file_class(entry.kind) not in _WITHOUT_DATA
-            )
-            if with_data and entry.path not in listed:
-                return _mismatch(entry.path, "this file is not in the checksum list")
-        for entry, expected in sorted(listed.values(), key=lambda item: -item[0].mtime_ns):
-            path, digest = entry.path, hashlib.sha256()
-            for piece in _pieces(evidence, path):
-                digest.update(piece)
-            if digest.digest() != expected:
-                return _mismatch(path, "the content differs from the checksum list")
+                text = f"line {number} of the checksum list is damaged"
+                yield _mismatch(layout.CHECKSUM_LIST, text)
+            elif (entry := evidence.get(item[0])) is None or entry.type != "file":
+                yield _mismatch(item[0], "the checksum list has this file, but it is missing")
+            else:
+                listed[entry.path] = entry, item[1]
     except (OSError, UnreadableError) as error:
-        why = getattr(error, "strerror", None) or error
-        return _mismatch(path, f"cannot be read for the comparison of checksums: {why}")
-    return None
+        yield _unreadable(layout.CHECKSUM_LIST, error)
+    for entry in evidence.entries:
+        with_data = entry.type != "directory" and layout.file_class(entry.kind) not in _WITHOUT_DATA
+        if with_data and entry.path not in listed:
+            yield _mismatch(entry.path, "this file is not in the checksum list")
+    for entry, expected in sorted(listed.values(), key=lambda item: -item[0].mtime_ns):
+        digest = hashlib.sha256()
+        try:
+            for piece in _pieces(evidence, entry.path):
+                digest.update(piece)
+        except (OSError, UnreadableError) as error:
+            yield _unreadable(entry.path, error)
+        else:
+            if digest.digest() != expected:
+                yield _mismatch(entry.path, "the content differs from the checksum list")
+
+
+def _unreadable(path: str, error: Exception) -> Finding:
+    why = getattr(error, "strerror", None) or error
+    return _mismatch(path, f"cannot be read for the comparison of checksums: {why}")
 
 
 def _mismatch(path: str, message: str) -> Finding:
-    return finding("backup_checksum_mismatch", path, message=message)
+    return finding(_CODE, path, message=message)
 
 
 def _pieces(evidence: Evidence, path: str) -> Iterator[bytes]:

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from cursus import layout
+from cursus.evidence.checksums import has_changed
 from cursus.formats import canonical_json, later_manifest, topic_manifest
 from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
 from cursus.formats.salvage_report import LastCommit, SavedGroup
@@ -59,6 +60,8 @@ def doubt_about_offsets(plan: Plan) -> str | None:
     older = plan.release.age == "older"
     if older and (_UNVERSIONED & {it.code for it in plan.findings} or not result.highest_epochs):
         return "the runbook forbids carrying over the unversioned offsets of an older release"
+    if has_changed(plan.findings, layout.INTERNAL_TOPIC):
+        return f"{layout.INTERNAL_TOPIC} differs from the checksum list of this backup"
     # The replay for later releases has judged these records with the rules of those releases.
     replayed = result.findings if isinstance(result, LaterResult) else ()
     judged = {(item.code, item.path) for item in replayed}

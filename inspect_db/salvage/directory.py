@@ -10,7 +10,6 @@ from typing import Final
 from msgspec import structs
 
 from cursus import layout
-from cursus.evidence.checksums import changed_backup
 from cursus.formats import salvage_report
 from cursus.formats.salvage_report import Report, Salvaged, SavedGroup, SavedTopic
 from cursus.formats.topic_pattern import topic_matches
@@ -30,7 +29,7 @@ from inspect_db.salvage.log import Log
 from inspect_db.salvage.output import finish, new_directory
 from inspect_db.salvage.partition import PartitionSalvage, See
 from inspect_db.salvage.positions import Positions, positions_of
-from inspect_db.salvage.problems import Problems, about_backup, has_no_manifest, unknowable
+from inspect_db.salvage.problems import Problems, has_no_manifest, unknowable
 from inspect_db.salvage.transactions import Journal
 from inspect_db.salvage.workers import Progress, save_all
 
@@ -161,10 +160,6 @@ class Directory:
         # Without a log, only a checkpoint shows that the copy reaches the end.
         filled = bool(log.filled and not saved.lost and (log.own or log.hwm))
         problems = [*self._problems.of(*key, filled=filled), *saved.problems]
-        used = {item.origin for item in log.filled}
-        for copy in self.copies:
-            if copy.source.name in used and (changed := changed_backup(copy.plan.findings)):
-                problems.append(f"{copy.source.name}: {about_backup(changed)}")
         if state not in _NOT_SERVED:
             if self.evidence.in_use:
                 problems.append("a broker is using the directory and can add records at any time")

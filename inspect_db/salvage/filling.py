@@ -3,7 +3,8 @@
 A name and an offset do not identify a record: a topic can be truncated, deleted and created again,
 or restored and continued differently. So a copy fills a range only if its topic has the same
 lifecycle epoch, and if the nearest records that both logs have are equal. If they share no record,
-another partition of the topic must show it.
+another partition of the topic must show it. A segment that differs from the checksum list of its
+backup fills nothing.
 
 Only offsets that the directory itself shows as lost are filled. So nothing comes back that
 retention, compaction, a truncation or a deletion has removed.
@@ -20,6 +21,7 @@ import numpy as np
 from msgspec import structs
 
 from cursus import layout
+from cursus.evidence.checksums import has_changed
 from cursus.formats.record import Record
 from cursus.formats.salvage_report import Filled, Gap
 from cursus.formats.terminal import spanned
@@ -123,6 +125,13 @@ class _Filling:
                 continue
             if objection := self._objection(start, stop):
                 yield start, stop, self._refusal(start, stop, objection)
+                continue
+            for number in np.unique(rows["segment"]).tolist():
+                if has_changed(self._copy.plan.findings, path := theirs.segments[number].ref.path):
+                    wrong, rows = rows[rows["segment"] == number], rows[rows["segment"] != number]
+                    span = int(wrong["offset"][0]), int((wrong["offset"] + wrong["size"])[-1])
+                    yield *span, self._refusal(*span, f"{path} differs from the checksum list")
+            if not len(rows):
                 continue
             taken.append(rows)
             compacted += [

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from cursus import layout
+from cursus.evidence.checksums import has_changed
 from cursus.findings import FormatError
 from cursus.formats import consumer_keys, consumer_metadata
 from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, REGISTRATION, SNAPSHOT
@@ -75,7 +76,7 @@ def positions_of(
     doubt = definitions.doubt_about_offsets(plan)
     if doubt is None:
         return Positions(definitions.replayed_groups(plan))
-    if plan.release.age in {"older", "later"}:
+    if plan.release.age in {"older", "later"} or has_changed(plan.findings, layout.INTERNAL_TOPIC):
         groups = definitions.readable_groups(plan)
         return Positions([structs.replace(item, doubt=doubt) for item in groups], doubt)
     return _Proof(plan, journal, other_journals, log).positions()

@@ -80,11 +80,6 @@ def unknowable(evidence: Evidence) -> Iterator[str]:
         )
 
 
-def about_backup(changed: Finding) -> str:
-    """Describe a changed backup. Only one difference is known, so all records are in doubt."""
-    return f"{changed.path}: {changed.message}, so records of this backup may be wrong"
-
-
 class Problems:
     """The grave findings, by the partitions that they concern.
 
@@ -119,7 +114,7 @@ class Problems:
             elif name in {"", layout.JOURNAL} or (everything and layout.is_topic_name(name)):
                 self.add(text)
         if changed := changed_backup(plan.findings):
-            self.add(about_backup(changed))
+            self.add(f"{changed.path}: {changed.message}, so records of this backup may be wrong")
         if plan.release.age == "later":
             for reason in later.unknowns(evidence):
                 self.add(*reason)

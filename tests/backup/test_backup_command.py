@@ -154,10 +154,16 @@ def test_a_changed_payload_in_a_backup_is_never_called_complete(copy, tmp_path, 
     with (damaged / LOG).open("r+b") as file:
         file.write(bytes(600))
     assert inspector("salvage", damaged, "--fill-from", copy, "-o", tmp_path / "a")[0] == 0
+    intact = shutil.copytree(copy, tmp_path / "intact")
     change_a_payload(copy)
     for number, sources in enumerate(([copy], [damaged, "--fill-from", copy])):
         status, said = inspector("salvage", *sources, "-o", tmp_path / str(number))
         assert (status, "differs from the checksum list" in said) == (3, True)
+    assert "differs from the checksum list" in inspector("verdict", damaged, "--fill-from", copy)[1]
+    both = ("--fill-from", copy, "--fill-from", intact)
+    assert inspector("salvage", damaged, *both, "-o", tmp_path / "b")[0] == 0
+    lines = (tmp_path / "b" / "rides-0.jsonl").read_text().splitlines()
+    assert [int(json.loads(line)["value"]) for line in lines] == list(range(100))
     status, said = inspector("fleet", "export", copy, "-o", tmp_path / "exports")
     assert (status, "unconfirmed" in said, "backup_checksum_mismatch" in said) == (6, True, True)
     _, said = inspector("fleet", "query", tmp_path / "exports", "--sql", "select 1 from records")

@@ -28,6 +28,7 @@ from inspect_db.incident.renames import Rename, incidents_of, undone
 from inspect_db.incident.result import Assessment, Impact, Step
 from inspect_db.incident.way_out import Setting
 from inspect_db.salvage import Directory, definitions, opened_copies
+from inspect_db.salvage.log import Log
 
 #: A broker starts with these findings, but its consumers stop, fail, or get an offset twice.
 _UNUSABLE: Final = frozenset(
@@ -236,12 +237,16 @@ class _Case:
         return _by_group(definitions.replayed_groups(self.plan))
 
     @cached_property
+    def _filled_metadata(self) -> list[Log]:
+        """The logs of the consumer metadata, if it has a loss that copies may fill."""
+        wanted = self.at.fill_from and self._metadata_has_loss()
+        keys = (key for key in self.plan.partitions if key[0] == layout.INTERNAL_TOPIC)
+        return [self.salvage.log(key) for key in keys if wanted]
+
+    @cached_property
     def _filled_offsets(self) -> _Offsets | None:
         """The offsets of all groups, if copies fill the consumer metadata and prove them."""
-        if not (self.at.fill_from and self._metadata_has_loss()):
-            return None
-        keys = (key for key in self.plan.partitions if key[0] == layout.INTERNAL_TOPIC)
-        if not any(self.salvage.log(key).filled for key in keys):
+        if not any(log.filled for log in self._filled_metadata):
             return None
         found = self.salvage.positions
         unsure = found.missing or any(group.doubt for group in found.groups)
@@ -258,11 +263,15 @@ class _Case:
     @cached_property
     def stored(self) -> dict[str, Reader]:
         """The groups as a broker would start with them."""
-        exact = not (self.mixed or self._metadata_is_behind())
-        return {
-            group.group: Reader(group.group, group.topic, _flat(group.offsets), exact)
-            for group in definitions.replayed_groups(self.plan)
-        }
+        proven = self._replayed_offsets
+        if self._metadata_is_behind():
+            proven = _by_group(it for it in self.salvage.positions.groups if not it.doubt)
+        found = {}
+        for group in definitions.replayed_groups(self.plan):
+            offsets = _flat(group.offsets)
+            exact = not self.mixed and proven.get(group.group) == offsets
+            found[group.group] = Reader(group.group, group.topic, offsets, exact)
+        return found
 
     @cached_property
     def moves(self) -> _Offsets:
@@ -291,6 +300,9 @@ class _Case:
 
     def _kept_readers(self) -> list[Reader]:
         found = dict(self.stored)
+        for group in self.salvage.positions.groups if self._metadata_is_behind() else ():
+            # A broker does not load this group, so it begins again.
+            found.setdefault(group.group, Reader(group.group, group.topic, {}, False))
         for name, offsets in self.moves.items():
             old = found.get(name) or Reader(name, next(iter(offsets))[0], {}, False)
             found[name] = Reader(name, old.topic, {**old.offsets, **offsets}, False)
@@ -313,9 +325,11 @@ class _Case:
             commits = rows and any(causes.part(it) == layout.INTERNAL_TOPIC for it in signs)
             if commits or any(item.topic not in self.plan.topics.undeclared for item in lost):
                 yield way_out.look_for_copies(self.at)
-        for key, loss in self.losses.items():
-            if loss.unfilled:
-                yield Step(f"Look for another copy of {key[0]}/{key[1]}: {loss.unfilled[0]}.")
+        unfilled = {key: loss.unfilled for key, loss in self.losses.items()}
+        unfilled |= {log.key: tuple(log.unfilled) for log in self._filled_metadata}
+        for key, reasons in unfilled.items():
+            if reasons:
+                yield Step(f"Look for another copy of {key[0]}/{key[1]}: {reasons[0]}.")
                 return
 
     def _route(self, readers: Sequence[Reader], *, restored: bool) -> Iterator[Step]:

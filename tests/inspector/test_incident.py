@@ -14,6 +14,7 @@ from support.warm_commands import warm_commands
 
 import inspect_db
 from cursus import layout
+from cursus.backup.aside import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.formats import consumer_keys
@@ -22,6 +23,7 @@ from cursus.formats.transaction_journal import Message, StagedOffset, StagedReco
 from inspect_db import fixtures, sources, verdict
 from inspect_db.cli.program import run
 from inspect_db.judging import judge
+from inspect_db.salvage import salvage_with_report
 
 FIRST, SECOND, ACTIVE = (f"rides/{layout.segment_log(0, base)}" for base in (0, 10, 20))
 PAYMENTS, CARTS = (f"{topic}/{layout.segment_log(0, 0)}" for topic in ("payments", "carts"))
@@ -404,6 +406,27 @@ def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(log
     (report,) = tmp_path.glob("*/salvage.json")
     groups = {it["group"]: it["offsets"] for it in json.loads(report.read_text())["groups"]}
     assert (groups["billing"], groups["notify"]) == ({"rides": {"0": 15}}, {"rides": {"0": 13}})
+
+
+def test_the_groups_that_lose_their_offsets_are_named(logs):
+    backup = lose_first_commits(logs, "notify", more_rides=0)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.commit_offsets("billing", "rides", {0: 16})
+    assert ("billing", "read_again") not in figures(assessed(logs))
+    for path in backup.glob(f"{layout.INTERNAL_TOPIC}/partition_2_segment_{0:020}.log"):
+        zero(path, 2, 2)
+    assert figures(assessed(logs, backup))["notify", "read_again"] == ("at_most", 30)
+
+
+def test_a_changed_offset_in_a_backup_is_never_a_position(logs, tmp_path):
+    backup = Path(back_up(str(lose_first_commits(logs, "notify", more_rides=0)), "changed").path)
+    for path in backup.glob(f"{layout.INTERNAL_TOPIC}/*.log"):
+        path.write_bytes(path.read_bytes().replace(b'"offset":13', b'"offset":29'))
+    assert any(b'"offset":29' in path.read_bytes() for path in backup.glob("*/*.log"))
+    for number, (source, copies) in enumerate(((backup, []), (logs, [str(backup)]))):
+        report = salvage_with_report(str(source), str(tmp_path / str(number)), fill_from=copies)
+        assert "notify" not in [group.group for group in report.with_positions]
+        assert not report.has_all_positions
 
 
 def test_a_directory_is_kept_if_a_backup_shows_that_the_lost_commits_were_old(logs):

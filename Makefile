@@ -69,7 +69,7 @@ docs: setup
 	@$(BIN)/python tools/generate_docs.py
 
 # A million mutations of log directories, and a hundred thousand directories whose parts
-# contradict each other; minutes to hours. CONTRADICTIONS=N starts another number of them.
+# contradict each other; hours. CONTRADICTIONS=N starts another number of them.
 fuzz: setup
 	@$(BIN)/python -m pytest tests/contradictions/test_contradictions.py -n $(JOBS) \
 		--contradictions $(or $(CONTRADICTIONS),100000)
@@ -88,7 +88,7 @@ bench: setup
 	@$(BIN)/python -m bench $(BENCH)
 
 # A hundred thousand disk states that a crash could leave, each started and held
-# to the laws of tests/crash/harness.py. Minutes. With FAULTS=8 the disk fails
+# to the laws of tests/crash/harness.py; half an hour. With FAULTS=8 the disk fails
 # instead, at every operation of the named workloads and of eight random ones.
 crash: setup
 	@cd tests && ../$(BIN)/python -m crash.campaign --jobs $(JOBS) \

@@ -26,7 +26,7 @@ from inspect_db.judging import examined
 from inspect_db.salvage import definitions, later
 from inspect_db.salvage.filling import Copy, fill, opened_copies
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.output import finish, new_directory
+from inspect_db.salvage.output import abandon, finish, new_directory
 from inspect_db.salvage.partition import PartitionSalvage, See
 from inspect_db.salvage.positions import Positions, positions_of
 from inspect_db.salvage.problems import Problems, has_no_manifest, unknowable
@@ -78,7 +78,11 @@ def salvage_with_report(
             if Path(output).resolve().is_relative_to(Path(copy.source.name).resolve()):
                 raise Failure(f"{output} is inside a copy, and nothing may be written there")
         target = new_directory(output, source.within or source.name)
-        report = directory.report(directory.save_all(target, progress or (lambda *_: None)))
+        try:
+            report = directory.report(directory.save_all(target, progress or (lambda *_: None)))
+        except BaseException:
+            abandon(target)
+            raise
     notes = [f"{item.found} was read as {item.original}" for item in renames]
     notes += [*report.notes, *[sources.PLAIN_TAR] * source.plain_tar]
     report = structs.replace(report, notes=tuple(notes))

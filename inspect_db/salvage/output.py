@@ -11,7 +11,7 @@ import hashlib
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Final
 
@@ -50,6 +50,13 @@ def finish(target: Path, report: bytes) -> None:
     """Write the report, and remove the mark."""
     write(target, salvage_report.FILE_NAME, [("", report)])
     (target / _MARK).unlink()
+
+
+def abandon(target: Path) -> None:
+    """Remove the mark if nothing else was written, so that the directory can be used again."""
+    with suppress(OSError):
+        if os.listdir(target) == [_MARK]:
+            (target / _MARK).unlink()
 
 
 def is_unfinished(output: str) -> bool:

@@ -78,8 +78,10 @@ def guard(datasette: Any) -> Callable[[App], App]:
                 await limited(place, scope, receive, send)
 
         async def limited(place: Place | None, scope: Any, receive: Any, send: Any) -> None:
+            base = datasette.setting("base_url")
             if place is None:
-                await app(scope, receive, send)
+                home = {"path": "/", "raw_path": b"/"} if scope["path"] == base else {}
+                await app({**scope, **home}, receive, send)  # see _without_base
                 return
             reads = scope["method"] in _READING
             message = _mistake(place) if reads else "Databases are read-only: use GET."
@@ -89,7 +91,7 @@ def guard(datasette: Any) -> Callable[[App], App]:
                 return
             scope = {**scope, "query_string": _query(place, scope.get("query_string", b""))}
             if not place.page:
-                scope = _without_base(scope, datasette.setting("base_url"))
+                scope = _without_base(scope, base)
             cost = place.cost()
             if cost.csv:
                 send = csv_files.neutralising(send)
@@ -143,6 +145,8 @@ def _without_base(scope: Any, base: str) -> Any:
     prefix = base.encode()
     if base == "/" or not path.startswith(prefix) or path.endswith(b"/"):
         return scope  # for a last slash, Datasette redirects to the path as it is
+    if b"/-/queries" in path:
+        return scope  # this list of Datasette 1.0 does not add the prefix again
     path = path[len(prefix) - 1 :]
     if path.startswith(prefix):  # a database has this name, and Datasette would remove it too
         path = b"/~%02X%s" % (path[1], path[2:])

@@ -67,6 +67,8 @@ def test_every_link_works_behind_nginx(release, name, whole, tmp_path):
         seen, dead = set(), []
         for url, source in waiting:
             answer = client.get(url)
+            if answer.status_code == 400 and re.search(r"/query[-.]", url) and ".json" in url:
+                continue  # the JSON of a form that is not filled in names the missing parameter
             if answer.status_code >= 400:
                 dead.append(f"{answer.status_code} {url} on {source}")
                 continue

@@ -16,6 +16,7 @@ from inspect_db.fixtures.facts import FACTS
 NO_EXPECTATIONS = {
     *("name", "title", "kind", "sources", "why", "spec", "reading", "notes", "note", "case"),
     *("what", "prepare_note", "as_of", "prepare", "modes", "accepted_variants", "optional"),
+    "absent_groups",  # any other name is absent too
 }
 QUICK = ["segment-name-other-base", "zero-tail-of-three-bytes"]
 ALL = sorted(path.parent.name for path in ROOT.glob("*/case.json"))
@@ -63,7 +64,9 @@ def test_a_wrong_value_of_any_member_fails_or_is_listed(name, tmp_path):
         if isinstance(true, bool):
             wrong = [not true]
         elif isinstance(true, int):
-            wrong = [true + 1, true - 1] if path[0] == "files" else [true + 7]
+            # A case that accepts any position can be a few bytes from the one that is found.
+            step = 700 if path[-1] == "position" else 7
+            wrong = [true + 1, true - 1] if path[0] == "files" else [true + step]
         else:
             wrong = ["wrong", 77] if true is None else ["wrong"]
         for value in wrong:

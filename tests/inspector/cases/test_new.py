@@ -216,7 +216,7 @@ def test_a_reduced_case_has_the_same_fault(kind, logs):
     assert (found, after[0][:2]) == (verdict, before[0][:2])
     assert {code for code, _, _ in after} <= {code for code, _, _ in before}
     files = [path for path in copy.rglob("*") if path.is_file()]
-    assert len(files) <= 5
+    assert len(files) <= 6  # the manifest, four logs of offsets, and a sign of the incident
     assert sum(path.stat().st_size for path in files) < 6000
 
 

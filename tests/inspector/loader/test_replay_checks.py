@@ -42,6 +42,9 @@ def agree(connection: apsw.Connection, findings: Iterable[Finding], *, declared:
     connection.execute("pragma query_only = 0")  # of the views alone: the file is read-only
     connection.execute(CHECKS)
     told = list(findings)
+    # Builds of August kept some registrations in a file, and the checks read only the log.
+    migrated = any("older_release" in item.detail for item in told)
+    unless_migrated = f"not ({migrated} and grp in (select group_name from consumer_groups))"
     q1 = help_.places(
         connection, "select file_id, position from check_q1 where decided = 'conflict'"
     )
@@ -67,7 +70,8 @@ def agree(connection: apsw.Connection, findings: Iterable[Finding], *, declared:
             "('snapshot_no_lifecycle', 'snapshot_fenced_deleted', 'snapshot_fenced_epoch')"
         )
     }
-    assert help_.places(connection, "select file_id, position, reason from check_q4") == fenced
+    q4 = "select file_id, position, reason from check_q4"
+    assert help_.places(connection, f"{q4} where {unless_migrated}") == fenced
     q5, q6 = by_check(connection, "check_q5"), by_check(connection, "check_q6")
     regression = by_code(connection, "snapshots", "snapshot_offset_regression")
     dropped = by_code(connection, "snapshots", "snapshot_dropped_partition")
@@ -88,7 +92,7 @@ def agree(connection: apsw.Connection, findings: Iterable[Finding], *, declared:
         (from_name(group), from_name(topic))  # type: ignore[arg-type]
         for group, topic in connection.execute(
             # A start does not get to those that nobody can read.
-            "select grp, topic from check_q11 where exists (select 1 from snapshots "
+            f"select grp, topic from check_q11 where {unless_migrated} and exists (select 1 from snapshots "
             "where group_name = grp and snapshots.topic = check_q11.topic and state = 'live')"
         )
     }

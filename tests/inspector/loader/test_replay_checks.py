@@ -92,7 +92,8 @@ def agree(connection: apsw.Connection, findings: Iterable[Finding], *, declared:
         (from_name(group), from_name(topic))  # type: ignore[arg-type]
         for group, topic in connection.execute(
             # A start does not get to those that nobody can read.
-            f"select grp, topic from check_q11 where {unless_migrated} and exists (select 1 from snapshots "
+            f"select grp, topic from check_q11 where {unless_migrated} "
+            "and exists (select 1 from snapshots "
             "where group_name = grp and snapshots.topic = check_q11.topic and state = 'live')"
         )
     }

@@ -164,6 +164,8 @@ def _beyond(log: Log, loss: Loss, *, stale: bool) -> Count:
     active = checked.log.active if checked else None
     if stale or checked is None or active is None or active.end == "unreadable":
         return UNKNOWN
+    if max(log.reasons.bases, default=0) > active.segment.base:
+        return UNKNOWN  # only the index of a later segment is left
     tail = log.tail()
     if active.end == "damaged" and tail is not None:
         if tail in log.repaired:

@@ -371,6 +371,16 @@ def test_older_offsets_are_found_after_the_next_transaction_has_begun(logs, hist
     assert figures(assessed(logs))["billing", "read_again"] == ("at_most", 30 - 15)
 
 
+def test_a_last_segment_of_which_only_the_index_is_left_may_have_had_records(logs, history):
+    for path in (history / "old" / "rides").glob("partition_0.*"):  # checkpoints lag behind
+        shutil.copy(path, logs / "rides")
+    (logs / ACTIVE).unlink()
+    (logs / ACTIVE).with_suffix(".index").write_bytes(b"")
+    found = figures(assessed(logs))
+    assert found["rides", "possibly_missing"] == ("unknown", None)
+    assert found["notify", "never_read"] == ("unknown", None)
+
+
 def test_an_older_topic_lacks_what_the_journal_has(logs, history):
     swap(logs, history, "payments")
     document = assessed(logs)

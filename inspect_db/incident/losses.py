@@ -119,7 +119,12 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     loss.markers = _markers(log, loss, found, commits)
     loss.beyond = _beyond(log, loss, stale=stale)
     checked = directory.plan.partitions.get(key)
-    if (further := max([implied, *log.longer.values()]) - loss.end) > 0 and not loss.markers:
+    # The records and markers of unfinished commits are not lost, because the journal has them.
+    states = directory.plan.journal.transactions.values()
+    due = found.from_journal + sum(
+        it.state == "committing" and key in it.partitions() for it in states
+    )
+    if (further := max([implied, *log.longer.values()]) - loss.end - due) > 0 and not loss.markers:
         loss.beyond = Count(further, None)
     elif stale and checked and not loss.holes and not loss.filled:
         loss.beyond = Count(_unwritten(checked, commits), None)

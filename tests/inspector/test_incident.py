@@ -381,6 +381,22 @@ def test_a_last_segment_of_which_only_the_index_is_left_may_have_had_records(log
     assert found["notify", "never_read"] == ("unknown", None)
 
 
+def test_the_records_of_an_unfinished_commit_are_not_counted_as_missing(logs):
+    """A copy has the payments from before a commit, and the offsets from after it."""
+    before = copy(logs / "payments", logs.with_name("payments"))
+    with BlockingRuntime.start(str(logs)) as runtime:
+        finish, runtime.storage.finish_transaction = runtime.storage.finish_transaction, str
+        bill(runtime.storage, 15)
+        journal = (logs / layout.JOURNAL).read_bytes()
+        finish("bill")
+        runtime.storage.register_group("audit", "payments", 1)
+        runtime.storage.commit_offsets("audit", "payments", {0: 32})
+    shutil.rmtree(logs / "payments")
+    copy(before, logs / "payments")
+    (logs / layout.JOURNAL).write_bytes(journal)
+    assert figures(assessed(logs))["payments", "possibly_missing"] == ("unknown", None)
+
+
 def test_an_older_topic_lacks_what_the_journal_has(logs, history):
     swap(logs, history, "payments")
     document = assessed(logs)

@@ -182,14 +182,16 @@ class PartitionSalvage:
             yield folder, record, None if row.estimated else record.offset
 
     def _journal_lines(self) -> _Lines:
+        lossy = self._trusted and any(gap.is_loss for gap in self._log.gaps)
+        overtaken = self._decisions.take_overtaken() if lossy else []
         for record in self._decisions.due(self._log.end):
             self._note(record)
             if not record.is_control:
                 self._from_journal += 1
                 yield _GOOD, record, record.offset
-        if self._trusted and (not self._log.gaps or any(gap.is_loss for gap in self._log.gaps)):
+        if lossy or (self._trusted and not self._log.gaps):
             # Their place in the log is unknown. At its end, they could replace newer values.
-            for record in self._decisions.gone():
+            for record in (*overtaken, *self._decisions.gone()):
                 self._problem("the journal has committed records that the log has lost")
                 yield _DOUBTFUL, record, None
         for record in self._decisions.unwritten():

@@ -106,6 +106,8 @@ class Decisions:
             found.append((marker.offset, marker.transaction_marker))
         #: The staged records that have not been seen in the log, by sequence number.
         self._absent: dict[_Key, dict[int, Record]] = {}
+        #: The sequence number of the last staged record that has been seen in the log.
+        self._reached: dict[_Key, int] = {}
         for key, records in journal.staged.get(partition, {}).items():
             for record in records:
                 self._absent.setdefault(key, {}).setdefault(record.sequence, record)
@@ -120,6 +122,7 @@ class Decisions:
         )
         if decided:
             del self._absent[key][record.sequence]
+            self._reached[key] = record.sequence
         if record.sequence >= self._sequences.get(key, 0):
             self._sequences.pop(key, None)
         if events := self._events.get(key):
@@ -136,6 +139,15 @@ class Decisions:
             return "committed" if decided else "undecided"
         agrees = (state is None or state in COMMITS) and (decided or staged is None)
         return "committed" if marker == b"commit" and agrees else "doubtful"
+
+    def take_overtaken(self) -> list[Record]:
+        """Remove the absent records of unfinished commits that have a later record in the log."""
+        return [
+            records.pop(sequence)
+            for key, records in self._absent.items()
+            if self._states[key] == "committing"
+            for sequence in [it for it in records if it < self._reached.get(key, 0)]
+        ]
 
     def due(self, end: int) -> Iterator[Record]:
         """The records and markers that a broker would append at ``end`` to finish its commits."""

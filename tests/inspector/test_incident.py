@@ -397,6 +397,32 @@ def test_the_records_of_an_unfinished_commit_are_not_counted_as_missing(logs):
     assert figures(assessed(logs))["payments", "possibly_missing"] == ("unknown", None)
 
 
+def test_the_journal_puts_no_lost_record_after_a_later_one(logs, tmp_path):
+    """An unfinished commit has written three payments, and damage has destroyed the first."""
+    with BlockingRuntime.start(str(logs)) as runtime:
+        storage, now = runtime.storage, this_machine().moment()
+        epoch = storage.next_transaction_epoch("bill")
+        state = {"id": "bill", "producer": "txn-bill", "epoch": epoch}
+        state |= {"created_at": now, "updated_at": now}
+        sent = (
+            Message(producer_id="txn-bill", epoch=epoch, sequence=n, payload=f"last-{n}")
+            for n in (1, 2, 3)
+        )
+        state["messages"] = [StagedRecord("payments", 0, message) for message in sent]
+        for number, name in enumerate(("open", "committing"), 1):
+            storage.journal_append(state | {"state": name, "revision": 3 * epoch + number})
+        journal = (logs / layout.JOURNAL).read_bytes()
+        storage.finish_transaction("bill")
+    (logs / layout.JOURNAL).write_bytes(journal)
+    zero(logs / PAYMENTS, 30, 30)
+    salvage_with_report(str(logs), str(tmp_path / "saved"))
+    good, doubtful = (
+        [json.loads(line)["value"] for line in path.read_text().splitlines()]
+        for path in (tmp_path / "saved" / it / "payments-0.jsonl" for it in ("", "doubtful"))
+    )
+    assert (good[-3:], doubtful) == (["pay-14", "last-2", "last-3"], ["last-1"])
+
+
 def test_an_older_topic_lacks_what_the_journal_has(logs, history):
     swap(logs, history, "payments")
     document = assessed(logs)

@@ -31,15 +31,16 @@ test: setup
 	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --target $(VENV)/next \
 		--disable-pip-version-check datasette==1.0a41 || rm -rf $(VENV)/next
 	@$(MAKE) --no-print-directory lint
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools) $(SIZE)
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools) $(SIZE) $(TESTS)
 
 # Every case of the tests of which `make test` runs a sample.
 test-full:
 	@$(MAKE) --no-print-directory test SIZE=--full-size
 
-# The tests that are not marked as slow; about a minute.
+# The tests that are not marked as slow; about a minute. TESTS="tests/wire tests/cli" selects files
+# instead, here and for `make test`.
 quick: setup
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m 'not slow'
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(or $(TESTS),-m 'not slow')
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
 # Chromium walks through the pages, nginx is their proxy, and promtool checks the alert rules. Without
@@ -76,7 +77,7 @@ fuzz: setup
 	@$(BIN)/python -m pytest tests/evidence/test_hostile.py -n $(JOBS) --full-size \
 		--fuzz-mutations 1000000
 	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspector/test_questions.py \
-		tests/inspector/many -n $(JOBS) --full-size --accidents 500
+		tests/inspector/diff tests/inspector/fleet -n $(JOBS) --full-size --accidents 500
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500; half an hour.
 incidents: setup

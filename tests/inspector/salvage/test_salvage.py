@@ -23,7 +23,7 @@ from inspect_db.cli.program import run
 from inspect_db.failure import Failure
 from inspect_db.salvage import Salvaged, salvage
 
-FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
+FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
 
 
 def accounted(item: Salvaged) -> int:

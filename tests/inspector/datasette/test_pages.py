@@ -159,7 +159,7 @@ def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
     own, plan = site(name), help_.judged(name)
     found = own.get(f"{home(name)}/verdict.json")
     assert found.headers["content-type"] == "application/json; charset=utf-8"
-    # A plan has no assessment. tests/inspector/test_incident.py compares that.
+    # A plan has no assessment. tests/inspector/incident/test_assessment.py compares that.
     assessed = {key: found.json()[key] for key in ("incidents", "impact", "way_out")}
     assert found.text == json.dumps(verdict.verdict_json(plan) | assessed, indent=2) + "\n"
     document = own.json(f"{home(name)}/overview.json")

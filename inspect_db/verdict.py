@@ -87,9 +87,9 @@ def assessment(
                 pass
         return Assessment()
     from inspect_db.incident.assess import assess
-    from inspect_db.incident.way_out import Setting
+    from inspect_db.incident.way_out import CommandContext
 
-    at = Setting(plan.log_dir, settings or {}, fill_from, archived=evidence.location.is_copy)
+    at = CommandContext(plan.log_dir, settings or {}, fill_from, archived=evidence.location.is_copy)
     return assess(evidence, plan, config, at)
 
 

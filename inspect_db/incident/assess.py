@@ -22,11 +22,11 @@ from cursus.replay.startup_config import StartupConfig
 from inspect_db import aggregate_gaps, bootstrap
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, history, impact, way_out
-from inspect_db.incident.impact import Reader
+from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import UNKNOWN, Count, Loss, loss_of
 from inspect_db.incident.renames import Rename, incidents_of, undone
 from inspect_db.incident.result import Assessment, Impact, Step
-from inspect_db.incident.way_out import Setting
+from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Directory, definitions, opened_copies
 from inspect_db.salvage.log import Log
 
@@ -58,7 +58,9 @@ _DEFAULT_GROUP: Final = "default-group"
 _Offsets = dict[str, dict[PartitionKey, int]]
 
 
-def assess(evidence: Evidence, plan: Plan, config: StartupConfig | None, at: Setting) -> Assessment:
+def assess(
+    evidence: Evidence, plan: Plan, config: StartupConfig | None, at: CommandContext
+) -> Assessment:
     """Assess a directory in which something has happened."""
     if plan.release.age == "later":
         damage = filter(causes.is_proven, plan.findings)
@@ -86,7 +88,7 @@ class _Case:
         real: Evidence,
         salvage: Directory,
         renamed: Sequence[Rename],
-        at: Setting,
+        at: CommandContext,
         *,
         mixed: bool,
     ) -> None:
@@ -178,7 +180,7 @@ class _Case:
         keys = (key for key in self.keys if key[0] == topic)
         return sum(impact.unread(self.plan, key, 0, None) for key in keys)
 
-    def _impact(self, readers: Sequence[Reader], *, restored: bool) -> Iterator[Impact]:
+    def _impact(self, readers: Sequence[GroupPosition], *, restored: bool) -> Iterator[Impact]:
         plan, losses = self.plan, dict(self.losses)
         for topic in () if restored else plan.topics.undeclared:
             for key in (key for key in self.keys if key[0] == topic):
@@ -261,7 +263,7 @@ class _Case:
         )
 
     @cached_property
-    def stored(self) -> dict[str, Reader]:
+    def stored(self) -> dict[str, GroupPosition]:
         """The groups as a broker would start with them."""
         proven = self._replayed_offsets
         if self._metadata_is_behind():
@@ -270,7 +272,7 @@ class _Case:
         for group in definitions.replayed_groups(self.plan):
             offsets = _flat(group.offsets)
             exact = not self.mixed and proven.get(group.group) == offsets
-            found[group.group] = Reader(group.group, group.topic, offsets, exact)
+            found[group.group] = GroupPosition(group.group, group.topic, offsets, exact)
         return found
 
     @cached_property
@@ -298,19 +300,19 @@ class _Case:
                 found[name] = ahead
         return found
 
-    def _kept_readers(self) -> list[Reader]:
+    def _kept_readers(self) -> list[GroupPosition]:
         found = dict(self.stored)
         for group in self.salvage.positions.groups if self._metadata_is_behind() else ():
             # A broker does not load this group, so it begins again.
-            found.setdefault(group.group, Reader(group.group, group.topic, {}, False))
+            found.setdefault(group.group, GroupPosition(group.group, group.topic, {}, False))
         for name, offsets in self.moves.items():
-            old = found.get(name) or Reader(name, next(iter(offsets))[0], {}, False)
-            found[name] = Reader(name, old.topic, {**old.offsets, **offsets}, False)
+            old = found.get(name) or GroupPosition(name, next(iter(offsets))[0], {}, False)
+            found[name] = GroupPosition(name, old.topic, {**old.offsets, **offsets}, False)
         return list(found.values())
 
-    def _saved_readers(self) -> list[Reader]:
+    def _saved_readers(self) -> list[GroupPosition]:
         return [
-            Reader(it.group, it.topic, _flat(it.offsets), not (it.doubt or self.mixed))
+            GroupPosition(it.group, it.topic, _flat(it.offsets), not (it.doubt or self.mixed))
             for it in self.salvage.positions.groups
         ]
 
@@ -332,7 +334,7 @@ class _Case:
                 yield Step(f"Look for another copy of {key[0]}/{key[1]}: {reasons[0]}.")
                 return
 
-    def _route(self, readers: Sequence[Reader], *, restored: bool) -> Iterator[Step]:
+    def _route(self, readers: Sequence[GroupPosition], *, restored: bool) -> Iterator[Step]:
         at, orphans = self.at, self.plan.topics.undeclared
         if at.archived:
             yield way_out.elsewhere(restored=restored)

@@ -15,7 +15,7 @@ from inspect_db.incident.result import Impact, Measure
 
 
 @dataclass(frozen=True, slots=True)
-class Reader:
+class GroupPosition:
     """A group, and where it will continue. If it is not ``exact``, it had read further."""
 
     name: str
@@ -77,7 +77,7 @@ def of_aggregates(loss: Loss, proven: Mapping[bytes, int]) -> Iterator[Impact]:
 
 
 def of_group(
-    reader: Reader,
+    reader: GroupPosition,
     plan: Plan,
     keys: Sequence[PartitionKey],
     losses: Mapping[PartitionKey, Loss],

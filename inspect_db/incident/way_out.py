@@ -18,7 +18,7 @@ from inspect_db.incident.result import Step
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class CommandContext:
     """What the commands depend on. ``settings`` are from the broker's configuration file."""
 
     log_dir: str
@@ -38,7 +38,7 @@ REPEAT: Final = Step("Then run `inspect-db verdict` again.")
 START: Final = Step("Start the broker.", "systemctl start cursus")
 
 
-def look_for_copies(at: Setting) -> Step:
+def look_for_copies(at: CommandContext) -> Step:
     """The first step if records are lost and the user has named no copy."""
     return Step(
         "If you have a backup or any other copy, begin again with "
@@ -66,7 +66,7 @@ def own_advice(item: Finding) -> Step:
     return Step(f"{where}: {item.action}")
 
 
-def remove_empty(at: Setting, paths: Sequence[str]) -> Step:
+def remove_empty(at: CommandContext, paths: Sequence[str]) -> Step:
     """Remove the logs of partitions that a broker had created, but not yet declared."""
     return Step(
         "Remove the empty logs of the partitions that the broker had not finished adding.",
@@ -74,7 +74,7 @@ def remove_empty(at: Setting, paths: Sequence[str]) -> Step:
     )
 
 
-def undo(at: Setting, renames: Sequence[Rename]) -> Step:
+def undo(at: CommandContext, renames: Sequence[Rename]) -> Step:
     """Give files their names back. If two have swapped names, all are moved aside first."""
     aside = ".renaming" * bool({it.found for it in renames} & {it.original for it in renames})
     first, then = [], []
@@ -90,7 +90,7 @@ def undo(at: Setting, renames: Sequence[Rename]) -> Step:
     return Step("Undo the rename. The startup check passes after that.", " && ".join(first + then))
 
 
-def archive(at: Setting, topic: str, records: int) -> Iterator[Step]:
+def archive(at: CommandContext, topic: str, records: int) -> Iterator[Step]:
     """Move an orphan out of the log directory, and save its records first."""
     here = quote(at.log_dir)
     # The last command renames the folder, so the archive must be on the same file system.
@@ -110,7 +110,10 @@ def archive(at: Setting, topic: str, records: int) -> Iterator[Step]:
 
 
 def move_groups(
-    at: Setting, moves: Mapping[str, Mapping[PartitionKey, int]], new: Sequence[str], again: int
+    at: CommandContext,
+    moves: Mapping[str, Mapping[PartitionKey, int]],
+    new: Sequence[str],
+    again: int,
 ) -> Step:
     """Commit the offsets that the journal proves. The groups in ``new`` are registered first."""
     client, commands = addresses(at.settings)[0], []

@@ -183,7 +183,7 @@ INSPECTOR_ORDER = (
     "database compat load.intervals load.offset_runs load.partition_offsets",
     "judging sql digest dump",
     "salvage bootstrap incident",
-    "verdict",
+    "verdict recovery",
     "load",
     "opened models documents inventory diff fleet watch",
     "fixtures datasette",

@@ -1,0 +1,123 @@
+"""The names beside a recovered directory, and the steps that put it into service."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final
+
+from cursus.formats import positions
+from cursus.formats.terminal import counted
+from inspect_db.bootstrap.steps import addresses, quote
+from inspect_db.incident.result import Step
+
+STOP: Final = Step("Stop the applications and the broker.", "systemctl stop cursus")
+
+
+@dataclass(frozen=True, slots=True)
+class Beside:
+    """The paths that belong to ``new_dir``, which is absolute and has no slash at its end."""
+
+    new_dir: str
+
+    @classmethod
+    def unused(cls, wanted: str) -> Beside:
+        """``wanted``, or else ``wanted-2`` and so on, so that nothing has to be overwritten.
+
+        An unfinished recovery does not use up a name, because the next one removes it.
+        """
+        choices = (cls(f"{wanted}-{n}" if n > 1 else wanted) for n in count(1))
+        return next(it for it in choices if not any(map(os.path.lexists, (*it.made, it.archive))))
+
+    @property
+    def salvage(self) -> str:
+        """The salvage, which also has the records that were not restored."""
+        return f"{self.new_dir}-salvage"
+
+    @property
+    def positions(self) -> str:
+        """The file for the owner's step."""
+        return os.path.join(self.salvage, positions.FILE_NAME)
+
+    @property
+    def expected(self) -> str:
+        """The file in which the operator can correct settings that are unknown."""
+        return os.path.join(self.salvage, "expected.json")
+
+    @property
+    def screen(self) -> str:
+        """The result as text."""
+        return f"{self.new_dir}-report.txt"
+
+    @property
+    def report(self) -> str:
+        """The result as JSON."""
+        return f"{self.new_dir}-report.json"
+
+    @property
+    def unfinished(self) -> str:
+        """The folder in which everything is built."""
+        return f"{self.new_dir}-unfinished"
+
+    @property
+    def archive(self) -> str:
+        """Where the steps keep the old directory."""
+        return f"{self.new_dir}-archive"
+
+    @property
+    def made(self) -> tuple[str, ...]:
+        """What a recovery leaves, in the order in which it appears."""
+        return self.salvage, self.screen, self.report, self.new_dir
+
+
+def recover_command(
+    source: str,
+    new_dir: str,
+    *,
+    fill_from: Sequence[str] = (),
+    config: str | None = None,
+    expect: str | None = None,
+) -> str:
+    """The command as a step of a route, which continues although something is missing."""
+    given = [("--config", config), ("--expect", expect), *(("--fill-from", it) for it in fill_from)]
+    options = "".join(f" {flag} {quote(path)}" for flag, path in given if path)
+    return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
+
+
+def remaining_steps(
+    log_dir: str | None,
+    beside: Beside,
+    settings: Mapping[str, Any],
+    *,
+    read_again: int | None,
+    older_release: bool = False,
+) -> Iterator[Step]:
+    """The steps after a recovery, when the broker is stopped.
+
+    ``log_dir`` is ``None`` if the broker's directory is unknown. ``settings`` are from its
+    configuration file. ``read_again`` is the number of records that the owner's step spares the
+    groups, or ``None`` if no group has positions.
+    """
+    rest = f"--with {quote(beside.new_dir)} --archive {quote(beside.archive)} --execute"
+    if log_dir is None:
+        yield Step(f"With the broker's log directory as DIR: cursus replace --log-dir DIR {rest}")
+    else:
+        yield Step(
+            "Archive the old directory, and put the new one in its place.",
+            f"cursus replace --log-dir {quote(log_dir)} {rest}",
+        )
+    # The unit of the service may still name the older program.
+    which = "the current broker, not the older one" if older_release else "the broker"
+    yield Step(f"Start {which}.", "systemctl start cursus")
+    if read_again is not None:
+        login = " Use a login that may read their topics." * bool(settings.get("enable_sasl"))
+        yield Step(
+            f"Optional, for the application's owner: restore the groups' offsets.{login}",
+            f"cursus offset reset{addresses(settings)[0]} --from {quote(beside.positions)} "
+            "--execute",
+            owner=True,
+            without=f"Without it, the groups read up to {counted(read_again, 'record')} again.",
+        )
+    yield Step("Take a new backup. Older ones cannot fill gaps in the new log.")

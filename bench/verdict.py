@@ -122,7 +122,7 @@ def write_journal(log_dir: Path, states: Iterable[tj.Transaction], *, logs: bool
                 ends[at] += len(staged) + 1
 
 
-def _transactions(frames: int, ids: int, days: int) -> Iterator[tj.Transaction]:
+def transactions(frames: int, ids: int, days: int) -> Iterator[tj.Transaction]:
     """Transactions of two records each, which were committed ``days`` ago."""
     begin = timestamps.from_unix_ns(time.time_ns()) - days * _DAY
     for number in range(frames):
@@ -157,7 +157,7 @@ def journal(scale: Scale, ids: int = FRAMES, days: int = 1, *, logs: bool = True
     frames = 200 if scale.quick else FRAMES
     with scale.place() as place:
         log_dir = place / "logs"
-        write_journal(log_dir, _transactions(frames, ids, days), logs=logs)
+        write_journal(log_dir, transactions(frames, ids, days), logs=logs)
         plain = seconds(lambda: _payloads_as_json(log_dir / layout.JOURNAL, frames))
         verdict, build = Command("verdict", str(log_dir)), built(log_dir, place / "logs.db")
     return {

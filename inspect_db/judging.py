@@ -19,6 +19,7 @@ from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.replay import partial, release, verdict_text
+from cursus.replay.losses import signs_of_loss
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
@@ -78,6 +79,13 @@ class Judgement:
     def first_cause(self) -> Finding | None:
         """The first finding that causes the verdict, or ``None`` for a clean start."""
         return first_cause(self.verdict, self.findings)
+
+    @property
+    def data_may_be_missing(self) -> bool:
+        """Do the files point to data that a broker would not serve?"""
+        if self.assessment is not None and self.assessment.impact:
+            return True
+        return self.verdict == "starts_with_damage" or bool(signs_of_loss(self.findings))
 
 
 def judge(
@@ -174,8 +182,7 @@ def stored_judgement(rows: Rows) -> Judgement:
 
 def stored_assessment(rows: Rows) -> Assessment | None:
     """The result is ``None`` for a database before schema 6, or of a part of a directory."""
-    (version,) = rows.execute("select schema_version from build").fetchone()
-    if version < 6 or coverage_of(rows) is not None:
+    if not _is_assessed(rows):
         return None
 
     def name(value: Any) -> str | None:
@@ -211,12 +218,22 @@ def stored_assessment(rows: Rows) -> Assessment | None:
 def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
     """The words for the verdict of a database."""
     codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
-    return verdict_text.headline(verdict, list(_stored_findings(rows, f"code in ({codes})")))
+    findings = list(_stored_findings(rows, f"code in ({codes})"))
+    impact = _is_assessed(rows) and rows.execute("select 1 from impact limit 1").fetchall()
+    return verdict_text.headline(verdict, findings, has_impact=bool(impact))
+
+
+def _is_assessed(rows: Rows) -> bool:
+    (version,) = rows.execute("select schema_version from build").fetchone()
+    return version >= 6 and coverage_of(rows) is None
 
 
 def stored_release(rows: Rows) -> release.Release:
     """Which release wrote the directory of a database."""
-    marked = "detail glob '*\"*er_release\"*' or code = 'unsupported_record_format'"
+    marked = (
+        """instr(detail, '"older_release"') or instr(detail, '"later_release"') """
+        "or code = 'unsupported_record_format'"
+    )
     return release.Release.of(list(_stored_findings(rows, marked)))
 
 

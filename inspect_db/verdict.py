@@ -2,7 +2,7 @@
 
 The JSON format is stable::
 
-    {"log_dir", "as_of", "verdict", "in_use", "release",
+    {"log_dir", "as_of", "verdict", "data_may_be_missing", "in_use", "release",
      "steps": [{"step", "name", "outcome", "findings": […]}],
      "actions": [{"step", "kind", "path", "position", "message",
                   "files": [{"path", "keeps", "written", "sha256", "size"}]}],
@@ -18,6 +18,7 @@ The JSON format is stable::
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
@@ -35,8 +36,8 @@ from cursus.replay.plan import Plan
 from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, history, text
-from inspect_db.incident.result import Assessment
+from inspect_db.incident import causes, text
+from inspect_db.incident.result import Assessment, Impact, Incident
 from inspect_db.judging import Judgement, examined, judge
 from inspect_db.sources import Source, opened
 
@@ -47,6 +48,7 @@ EXIT_CODES: Final[Mapping[str, int]] = {
     "refuses": 5,
     "undetermined": 6,
 }
+UNEXPLAINED: Final = "the verdict has no explanation"
 
 
 def assessed(
@@ -80,8 +82,26 @@ def assessment(
     fill_from: Sequence[str] = (),
 ) -> Assessment:
     """The incident, the impact and the way out. If nothing has happened, no log is read."""
-    checked = history.with_lost_commits(evidence, plan)
-    if not any(causes.incidents(checked, causes.evidence_of(checked))):
+    try:
+        return _assessment(evidence, plan, config, settings or {}, fill_from)
+    except Failure:
+        raise
+    except Exception as error:  # a bug in the explanation must not cost the verdict
+        # The tests turn this warning into an error.
+        warnings.warn(f"{UNEXPLAINED}: {error!r:.200}", RuntimeWarning, stacklevel=1)
+        said = f"A bug has prevented the incident, the impact and the way out: {error!r:.200}"
+        unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
+        return Assessment((Incident("unknown", f"{said}. Please report it."),), (unknown,))
+
+
+def _assessment(
+    evidence: LogDirectory,
+    plan: Plan,
+    config: StartupConfig | None,
+    settings: Mapping[str, Any],
+    fill_from: Sequence[str],
+) -> Assessment:
+    if not causes.incidents_of(plan, ()):
         for path in fill_from:  # a wrong path is an error, even if the copy is not needed
             with opened(path) as copy, examined(copy.files()):
                 pass
@@ -89,7 +109,7 @@ def assessment(
     from inspect_db.incident.assess import assess
     from inspect_db.incident.way_out import CommandContext
 
-    at = CommandContext(plan.log_dir, settings or {}, fill_from, archived=evidence.location.is_copy)
+    at = CommandContext(plan.log_dir, settings, fill_from, archived=evidence.location.is_copy)
     return assess(evidence, plan, config, at)
 
 
@@ -161,12 +181,14 @@ def outcome_json(outcome: FileOutcome) -> dict[str, Any]:
     }
 
 
-def verdict_json(judged: Judgement) -> dict[str, Any]:
+def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
     """The whole verdict as a JSON object."""
+    judged = Judgement.of(judged) if isinstance(judged, Plan) else judged
     return {
         "log_dir": judged.log_dir,
         "as_of": timestamps.canonical(judged.as_of),
         "verdict": judged.verdict,
+        "data_may_be_missing": judged.data_may_be_missing,
         "in_use": judged.in_use,
         "release": Release.of(judged.findings).age,
         "steps": [
@@ -180,8 +202,7 @@ def verdict_json(judged: Judgement) -> dict[str, Any]:
         ],
         "actions": [action_json(action) for action in judged.actions],
         "findings": [finding_json(item) for item in judged.findings],
-        # Programs also pass a startup plan, which has all other members.
-        **assessment_json(getattr(judged, "assessment", None)),
+        **assessment_json(judged.assessment),
     }
 
 
@@ -207,7 +228,7 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
         yield "The directory may be different now."
         yield ""
     found = judged.assessment
-    yield from verdict_text.opening(judged, doubtful=found is not None and bool(found.impact))
+    yield from verdict_text.opening(judged, has_impact=found is not None and bool(found.impact))
     if found is None:
         yield from verdict_text.details(judged, everything=everything)
         if judged.built_at is not None and judged.verdict != "starts_clean":

@@ -20,6 +20,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # Hundreds of programs start here. Compiling their modules takes longer than most of them run, so
 # they may keep the result, as Python usually does.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# A verdict survives a bug in its explanation, but no test may. See also pytest_configure.
+UNEXPLAINED = "error:the verdict has no explanation"
+os.environ["PYTHONWARNINGS"] = UNEXPLAINED
 os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy's idle threads would add a tenth to each start
 
 #: A test that needs one of these programs names it in the reason for skipping.
@@ -33,7 +36,11 @@ QUICK = (
     *("broker/test_groups.py", "cli/test_options", "cli/test_restore.py", "client/test_use"),
     *("client/test_transactions", "evidence/test_segment_scan", "evidence/test_walk"),
     *("incidents/test_examples", "released/test_interface", "released/test_older_sql"),
-    *("inspector/test_named_queries", "inspector/test_questions", "inspector/salvage/test_salvage.py"),
+    *(
+        "inspector/test_named_queries",
+        "inspector/test_questions",
+        "inspector/salvage/test_salvage.py",
+    ),
     *("server/test_authorisation", "server/test_config.py", "server/test_publish"),
     *("server/test_transactions", "server/test_typed_settings"),
 )
@@ -96,6 +103,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="fail a test that would be skipped because a tool is missing (.ci/run)",
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("filterwarnings", UNEXPLAINED)
 
 
 def pytest_collection_finish() -> None:

@@ -23,7 +23,8 @@ from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay import startup
 from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import Evidence
-from cursus.replay.verdict_text import HEADLINES, place, signs_of_loss
+from cursus.replay.losses import signs_of_loss
+from cursus.replay.verdict_text import HEADLINES, place
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,14 +28,14 @@ from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
+from cursus.replay.losses import keeps_head
 
 
 def head_missing(log: CheckedLog, definition: TopicDefinition | None) -> Finding | None:
     """Report a missing first segment if retention never removes segments of the log."""
     if not log.segments or log.log_start == 0 or definition is None:
         return None
-    only_compacted = definition.policy.cleanup_policy == "compact" and definition.revision == 1
-    if not (log.internal or definition.event_sourcing or only_compacted):
+    if not keeps_head(definition, internal=log.internal):
         return None
     return finding(
         "log_head_missing",
@@ -184,6 +184,34 @@ class CommittedInLogs:
                         f"{now.get(partition, 0)}, not {offset}"
                     )
         return ""
+
+
+def lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> Iterator[Finding]:
+    """Report each group that lacks a commit of any frame of the journal.
+
+    This also sees absent groups, and IDs that have begun another transaction since. The finding
+    is a sign of loss. It is only a note, so that verdicts and stored regression cases stay valid.
+    """
+    epochs = consumers.highest_epochs if journal.commits else {}
+    for name in sorted(journal.commits, key=layout.name_order):
+        commits, group = journal.commits[name], consumers.groups.get(name)
+        unknown = commits.epoch > epochs.get(name, 0)
+        if not unknown and (group is None or group.epoch != (commits.epoch or 1)):
+            continue  # it has been deleted since
+        stored = {} if unknown or group is None else group.offsets
+        for (topic, partition), offset in sorted(commits.offsets.items()):
+            if unknown or stored.get(topic, {}).get(partition, 0) < offset:
+                yield finding(
+                    "committed_offset_behind_journal",
+                    layout.JOURNAL,
+                    position=commits.position,
+                    message=f'group "{shorten(name)}" has committed offset {offset} for '
+                    f"{topic}/{partition}, but {layout.INTERNAL_TOPIC} lacks this commit",
+                    severity="info",
+                    effect="ignores",
+                    group=name,
+                )
+                break
 
 
 # -- times -------------------------------------------------------------------------------

@@ -133,6 +133,11 @@ def is_of_format(item: Finding) -> bool:
     return "older_format" in item.detail or later_format(item) is not None
 
 
+def is_proven(item: Finding) -> bool:
+    """Does a checksum show damage in the storage of a later release?"""
+    return "later_release" in item.detail and item.code in _PROVEN
+
+
 def is_unknown_record(item: Finding) -> bool:
     """Is the finding about records in a later format that is recognised, but cannot be decoded?"""
     return later_format(item) is not None and item.detail.get("decoded") is False

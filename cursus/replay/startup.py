@@ -62,6 +62,7 @@ from cursus.replay.cross_checks import (
     CommittedInLogs,
     head_missing,
     journal_behind_logs,
+    lost_commits,
     times_in_future,
 )
 from cursus.replay.interfaces import Evidence, RecordBatch
@@ -411,7 +412,7 @@ class _Judge:
         for items in (*self.found.values(), self.without_step):
             items[:] = map(advised, items)
 
-    def _release(self, consumers: ConsumerResult) -> None:
+    def _is_of_another_release(self, consumers: ConsumerResult) -> bool:
         """Decide which release wrote the directory, and record the answer in the findings."""
         findings = [*chain(*self.found.values()), *self.without_step]
         manifest, logs = self.survey.manifest, {key: it.log for key, it in self.parts.items()}
@@ -426,6 +427,9 @@ class _Judge:
         ):
             self._add(older_generations.losses(older, manifest, logs, consumers.historical), 2)
             self._advise(partial(release.as_older, older))
+        else:
+            return False
+        return True
 
     def _conclude(
         self,
@@ -436,7 +440,10 @@ class _Judge:
     ) -> Plan:
         if self.survey.topics.undeclared:
             self._advise(self.survey.topics.advised)
-        self._release(consumers)
+        # Other releases keep their offsets in other ways, and a running broker is ahead of itself.
+        if not self._is_of_another_release(consumers) and not journal.live:
+            told = any(item.code == "committed_offset_behind_journal" for item in self.found[4])
+            self._add(() if told else lost_commits(journal, consumers), 4)
         steps = outcomes(self.found)
         verdict = verdict_of(steps)
         openings: list[Opening] = []

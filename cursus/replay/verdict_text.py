@@ -19,6 +19,7 @@ from cursus.formats import timestamps
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted, spanned
 from cursus.replay import partial
+from cursus.replay.losses import SIGN_CODES, signs_of_loss
 from cursus.replay.openings import Action
 from cursus.replay.release import Release, is_of_format
 from cursus.replay.verdicts import StepOutcome, Verdict
@@ -55,31 +56,8 @@ DOUBTFUL: Final = (
 )
 PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
 _OF_PARTS: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
-#: Findings that leave the verdict ``starts_clean``, because a crash or a deliberate change can
-#: cause them. A loss can cause them too, so the page does not say "clean".
-_SIGNS: Final = frozenset(
-    {
-        "committed_offset_out_of_range",
-        "index_without_log",
-        "log_head_missing",
-        "nested_log_directory",
-        "offsets_without_registration",
-        "partition_log_missing",
-        "segment_ends_early",
-        "topic_entry_symlink",
-    }
-)
-#: A write in progress looks like these signs, so they count only if no broker is running.
-_SIGNS_AT_REST: Final = frozenset(
-    {
-        "index_entry_beyond_log",
-        "snapshot_record_torn",
-        "stream_index_diverges_from_log",
-        "txn_record_unresolved",
-    }
-)
 #: The codes of all findings that :func:`headline` looks at.
-HEADLINE_CODES: Final = _SIGNS | _SIGNS_AT_REST | _OF_PARTS | {"storage_in_use"}
+HEADLINE_CODES: Final = SIGN_CODES | _OF_PARTS
 STEP_TITLES: Final = {step: name.replace("_", " ") for step, name in STEP_NAMES.items()}
 _OUTCOMES: Final[Mapping[str, str]] = {
     "passed": "passed",
@@ -116,24 +94,17 @@ class Judged(Protocol):
 # -- words ------------------------------------------------------------------------------
 
 
-def signs_of_loss(findings: Sequence[Finding]) -> list[Finding]:
-    """Return the findings that can mean missing data, although they do not change the verdict."""
-    running = any(item.code == "storage_in_use" for item in findings)
-    codes = _SIGNS if running else _SIGNS | _SIGNS_AT_REST
-    return [item for item in findings if item.code in codes and not _is_explained(item)]
+def headline(
+    verdict: str, findings: Sequence[Finding], *, has_impact: bool = False
+) -> tuple[str, str]:
+    """Return the verdict in capitals, and the sentence that explains it.
 
-
-def _is_explained(item: Finding) -> bool:
-    if item.code == "committed_offset_out_of_range":  # retention has overtaken the group
-        return int(str(item.detail.get("offset", 0))) <= int(str(item.detail.get("log_end", 0)))
-    return bool(item.detail.get("explained"))
-
-
-def headline(verdict: str, findings: Sequence[Finding]) -> tuple[str, str]:
-    """Return the verdict in capitals, and the sentence that explains it."""
+    A database of 0.3.0 can have an impact without a finding that shows it.
+    """
     if any(item.code in _OF_PARTS for item in findings):
         return PARTIAL
-    return DOUBTFUL if verdict == "starts_clean" and signs_of_loss(findings) else HEADLINES[verdict]
+    doubtful = verdict == "starts_clean" and (has_impact or signs_of_loss(findings))
+    return DOUBTFUL if doubtful else HEADLINES[verdict]
 
 
 def place(item: Finding, *, length: bool = True) -> str:
@@ -172,16 +143,14 @@ def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     yield from details(judged, everything=everything)
 
 
-def opening(judged: Judged, *, doubtful: bool = False) -> Iterator[str]:
-    """Return the headline and the directory. ``doubtful`` means that the start is not clean."""
+def opening(judged: Judged, *, has_impact: bool = False) -> Iterator[str]:
+    """Return the headline and the directory."""
     release = Release.of(judged.findings)
     if release.notice:
         yield safe_text(release.notice)
         yield ""
-    word, sentence = headline(judged.verdict, judged.findings)
-    if judged.verdict == "starts_clean" and doubtful:
-        word, sentence = DOUBTFUL
-    elif judged.verdict == "starts_clean" and judged.holds_nothing and word != DOUBTFUL[0]:
+    word, sentence = headline(judged.verdict, judged.findings, has_impact=has_impact)
+    if judged.verdict == "starts_clean" and judged.holds_nothing and word != DOUBTFUL[0]:
         word, sentence = EMPTY
     if release.notice:
         sentence = sentence.replace("a broker", "a broker of this release")

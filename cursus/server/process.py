@@ -31,7 +31,8 @@ from cursus import __version__
 from cursus.broker.runtime import Progress, Runtime
 from cursus.evidence.walk import LogDirectoryError
 from cursus.formats.terminal import counted
-from cursus.replay.verdict_text import headline, page, signs_of_loss
+from cursus.replay.losses import signs_of_loss
+from cursus.replay.verdict_text import headline, page
 from cursus.server import health, interpreter, listener, logs, metrics
 from cursus.server.clients import Clients
 from cursus.server.cuts import CutService

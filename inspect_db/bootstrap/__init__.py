@@ -34,7 +34,7 @@ from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.bootstrap.ownership import Ownership, ownership
 from inspect_db.bootstrap.steps import Step, Target, owner_step, route, steps
 from inspect_db.failure import Failure
-from inspect_db.incident.renames import Rename, undone
+from inspect_db.renames import Rename, undone
 from inspect_db.salvage import Directory, opened_copies
 
 _UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")

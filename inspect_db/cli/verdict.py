@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     multiple=True,
     help="Take lost records from this backup or archive into account. Can be repeated.",
 )
+@click.option(
+    "--strict", is_flag=True, help="Exit with 4 instead of 0 or 3 if data may be missing."
+)
 @options.config_option
 @options.as_of_option
 def command(
@@ -33,6 +36,7 @@ def command(
     as_json: bool,
     everything: bool,
     fill_from: tuple[str, ...],
+    strict: bool,
     config: StartupConfig,
     as_of: int,
 ) -> int:
@@ -46,7 +50,8 @@ def command(
     The exit code is 0 if the broker starts and has nothing to repair, 3 if it repairs files and
     then starts, 4 if it starts but data is missing, and 5 if it refuses to start. The exit code is
     6 if the result is undetermined: you have no permission to read a file, a file kept changing,
-    or you have named only reports. It is 1 if LOG_DIR is neither a log directory nor empty.
+    or you have named only reports. It is 1 if LOG_DIR is neither a log directory nor empty. A
+    monitor should use --strict, because STARTS, BUT DATA MAY BE MISSING also exits with 0.
 
     \b
     Example:
@@ -69,4 +74,7 @@ def command(
                 click.echo(line)
             else:
                 show([line])
-    return verdict.EXIT_CODES[judged.verdict]
+    status = verdict.EXIT_CODES[judged.verdict]
+    if strict and judged.data_may_be_missing:
+        return max(status, verdict.EXIT_CODES["starts_with_damage"])
+    return status

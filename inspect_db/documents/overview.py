@@ -7,7 +7,6 @@ from typing import Final
 
 import msgspec
 
-from cursus.replay.verdict_text import DOUBTFUL
 from inspect_db.documents import (
     FINDING,
     LINES,
@@ -56,8 +55,6 @@ def overview(rows: Rows) -> Object:
         raise LookupError("the table build is empty")
     word, sentence = stored_headline(rows, build["verdict"])
     coverage, assessed = coverage_of(rows), stored_assessment(rows)
-    if assessed and assessed.impact and build["verdict"] == "starts_clean":
-        word, sentence = DOUBTFUL
     return {
         **partial_note(rows),
         "build": build,

@@ -13,7 +13,7 @@ from typing import Any, Final
 from cursus.evidence.checksums import changed_backup
 from cursus.formats import timestamps
 from cursus.formats.terminal import counted
-from cursus.replay import verdict_text
+from cursus.replay.losses import signs_of_loss
 from cursus.replay.release import Release
 from inspect_db import sources
 from inspect_db.failure import Failure
@@ -102,8 +102,9 @@ def examine(task: Task) -> Line:
 def _line(task: Task, judged: Judgement, built_at: str | None, done: Exported | None) -> Line:
     cause = judged.first_cause
     doubts = []
-    if cause is None and (signs := verdict_text.signs_of_loss(judged.findings)):
-        doubts.append(f"data may be missing: {signs[0].code} in {signs[0].path}")
+    if cause is None and judged.data_may_be_missing:
+        first = [f": {it.code} in {it.path}" for it in signs_of_loss(judged.findings)[:1]]
+        doubts.append("data may be missing" + "".join(first).removesuffix(" in "))
     if changed := changed_backup(judged.findings):
         doubts.append(f"the backup has changed: {changed.code} in {changed.path}")
     if cause is None and judged.holds_nothing:

@@ -15,7 +15,7 @@ from cursus.evidence.checksums import changed_backup
 from cursus.findings import Finding
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
-from cursus.replay.verdict_text import signs_of_loss
+from cursus.replay.losses import signs_of_loss
 from inspect_db.reading import Rows
 from inspect_db.schema import schema_objects
 from inspect_db.values import from_name

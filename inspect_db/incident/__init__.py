@@ -7,8 +7,7 @@ reads files again only if records may be lost. docs/recovery-contract.md has the
 
     result     the three answers, as values
     causes     what happened: one rule for each kind of finding
-    renames    files under a wrong name, and the directory as it would be without the renames
-    history    what the older frames of the journal prove
+    history    the records of the commits in the journal
     losses     what one partition has lost
     impact     the figures for partitions, groups and aggregates
     way_out    the commands

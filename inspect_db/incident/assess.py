@@ -17,6 +17,7 @@ from cursus.formats.salvage_report import SavedGroup
 from cursus.replay import release
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
+from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db import aggregate_gaps, bootstrap
@@ -24,9 +25,9 @@ from inspect_db.failure import Failure
 from inspect_db.incident import causes, history, impact, way_out
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import UNKNOWN, Count, Loss, loss_of
-from inspect_db.incident.renames import Rename, incidents_of, undone
 from inspect_db.incident.result import Assessment, Impact, Step
 from inspect_db.incident.way_out import CommandContext
+from inspect_db.renames import Rename, undone
 from inspect_db.salvage import Directory, definitions, opened_copies
 from inspect_db.salvage.log import Log
 
@@ -63,14 +64,14 @@ def assess(
 ) -> Assessment:
     """Assess a directory in which something has happened."""
     if plan.release.age == "later":
-        damage = filter(causes.is_proven, plan.findings)
+        damage = filter(release.is_proven, plan.findings)
         item = next(chain(damage, filter(release.later_format, plan.findings)))
-        return Assessment(incidents_of(evidence, plan, ()), (), (Step(item.action),))
+        return Assessment(causes.incidents_of(plan, ()), (), (Step(item.action),))
     with (
         undone(evidence, plan, config) as (view, after, renamed),
         opened_copies(at.fill_from) as copies,
     ):
-        incidents = incidents_of(view, after, renamed)
+        incidents = causes.incidents_of(after, renamed)
         mixed = any(item.kind == "different_times" for item in incidents)
         try:
             case = _Case(evidence, Directory(view, after, copies), renamed, at, mixed=mixed)
@@ -99,9 +100,8 @@ class _Case:
         codes, running = {item.code for item in self.plan.findings}, causes.was_running(self.plan)
         unsettled = not codes.isdisjoint({*causes.AHEAD, "journal_missing_with_markers"})
         self.mixed = mixed or (unsettled and running)
-        checked = history.with_lost_commits(self.evidence, self.plan)
-        self.found = causes.evidence_of(checked)
-        self.grave = [it for it in causes.weighty(checked) if not release.is_of_format(it)]
+        self.found = causes.evidence_of(self.plan)
+        self.grave = [it for it in weighty(self.plan.findings) if not release.is_of_format(it)]
         #: Any log may be older than the rest. An old journal would not mention its newer records,
         #: and if several topics are behind, no single one came from a backup.
         self.open_ended = self.mixed and (
@@ -281,8 +281,8 @@ class _Case:
         if not self._metadata_is_behind():
             return {}
         plan, found = self.plan, {}
-        for name, offsets in self.commits.offsets.items():
-            epoch, group = self.commits.epochs[name], plan.consumers.groups.get(name)
+        for name, commits in plan.journal.commits.items():
+            offsets, epoch, group = commits.offsets, commits.epoch, plan.consumers.groups.get(name)
             if group is None and plan.consumers.deleted.get(name, 0) >= epoch:
                 continue
             if group is not None and group.epoch > epoch:

@@ -6,17 +6,18 @@ shortened log also disagrees with its checkpoints, its groups and the journal.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus import layout
-from cursus.catalogue import FINDINGS
 from cursus.findings import Finding
 from cursus.formats.terminal import counted
 from cursus.replay import release
+from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
-from cursus.replay.verdict_text import signs_of_loss
+from cursus.replay.release import is_proven
 from inspect_db.incident.result import Incident, Kind
+from inspect_db.renames import Rename
 
 #: A file ends inside a write. That is a crash, unless another file shows that it was longer.
 _TORN: Final = frozenset(
@@ -72,7 +73,6 @@ _GRAVE: Final = frozenset({"refuses", "unknown", "data_missing"})
 _ARCHIVED: Final = "archived_while_written"
 _PENDING: Final = "txn_recovery_pending"
 _OF_ANY_RELEASE: Final[tuple[Kind, ...]] = ("damaged_bytes", "missing")
-_LATER_DAMAGE: Final = FINDINGS["record_checksum_mismatch"].action
 #: Another file is ahead of the log.
 AHEAD: Final = frozenset(
     {"hwm_checkpoint_ahead_of_log", "index_entry_beyond_log", "internal_metadata_tail_lost"}
@@ -80,70 +80,100 @@ AHEAD: Final = frozenset(
 _OF_A_RACE: Final = _TORN | AHEAD | {"index_without_log", "segment_offsets_gap"}
 #: A topic or a file at the top level, and a partition or ``None``.
 _Place = tuple[object, object]
-#: These are evidence even if they do not change the verdict.
-_ALWAYS: Final = frozenset({_ARCHIVED, "transactional_id_epoch_behind_log"})
+Signs = dict[Kind, list[Finding]]
 _QUOTED: Final = 200
 
 
-def weighty(plan: Plan) -> list[Finding]:
-    """The findings that stop a broker, or that can mean a loss."""
-    signs = set(map(id, signs_of_loss(plan.findings)))
-    return [
-        item
-        for item in plan.findings
-        if (item.effect in _GRAVE or item.effect == "repairs" or id(item) in signs)
-        and not item.detail.get("explained")
-    ]
+def evidence_of(plan: Plan) -> Signs:
+    """The findings that show each kind of incident.
+
+    Each pass reads what the earlier ones have decided, so their order matters.
+    """
+    found = sorted_by_code(plan)
+    blame_older_manifest(found)
+    blame_running_broker(found, plan)
+    drop_explained_differences(found, plan)
+    drop_old_crash_marks(found)
+    drop_consequences(found, plan)
+    return {kind: items for kind, items in found.items() if items}
 
 
-def evidence_of(plan: Plan) -> dict[Kind, list[Finding]]:
-    """The findings that show each kind of incident."""
-    grave = weighty(plan)
-    known = set(map(id, grave))
-    found: dict[Kind, list[Finding]] = {kind: [] for kind in _OPENINGS}
+def sorted_by_code(plan: Plan) -> Signs:
+    """Give each finding the kind that it shows by itself. The result has every kind."""
+    known = set(map(id, weighty(plan.findings)))
+    found: Signs = {kind: [] for kind in _OPENINGS}
     for item in plan.findings:
         kind = _kind(item, plan)
-        harmless = kind == "damaged_bytes" or (kind == "crash" and not plan.in_use)
-        if id(item) in known or harmless or item.code in _ALWAYS:
+        if id(item) in known or kind == "damaged_bytes" or (kind == "crash" and not plan.in_use):
             found[kind].append(item)
+    return found
+
+
+def blame_older_manifest(found: Signs) -> None:
+    """Topics have been created and deleted since an older manifest was written."""
     if manifest_is_older(found):
-        # Topics have been created and deleted since.
-        gone = [it for it in found["missing"] if it.code == "declared_topic_storage_missing"]
-        found["missing"] = [
-            it for it in found["missing"] if it.code != "declared_topic_storage_missing"
-        ]
-        found["different_times"] += gone + found["orphan"]
+        _move_missing(found, lambda item: item.code == "declared_topic_storage_missing")
+        found["different_times"] += found["orphan"]
         found["orphan"] = []
+
+
+def blame_running_broker(found: Signs, plan: Plan) -> None:
+    """A copy of a running broker has some files from before a write, and others from after it."""
     if archived(plan):
-        # The archive has some files from before a write, and others from after it.
-        found["different_times"] += [it for it in found["missing"] if it.code in _OF_A_RACE]
-        found["missing"] = [it for it in found["missing"] if it.code not in _OF_A_RACE]
+        _move_missing(found, lambda item: item.code in _OF_A_RACE)
     elif found["crash"]:
         # A crash leaves no checkpoint ahead of an intact log, but a file-by-file copy does.
-        losses = (*found["damaged_bytes"], *found["missing"])
-        hurt = {_place(item) for item in losses if item.code not in AHEAD}
-        raced = {id(it) for it in found["missing"] if it.code in AHEAD and _place(it) not in hurt}
-        found["different_times"] += [item for item in found["missing"] if id(item) in raced]
-        found["missing"] = [item for item in found["missing"] if id(item) not in raced]
-    places = {_place(item) for item in (*found["damaged_bytes"], *found["missing"])}
+        hurt = {_place(item) for item in _losses(found) if item.code not in AHEAD}
+        _move_missing(found, lambda item: item.code in AHEAD and _place(item) not in hurt)
+
+
+def drop_explained_differences(found: Signs, plan: Plan) -> None:
+    """A damaged or shortened part disagrees with the others, although it is not older."""
+    places = set(map(_place, _losses(found)))
     broken = {name for name, _ in places}
     found["different_times"] = [
         item for item in found["different_times"] if not _is_explained(item, plan, places, broken)
     ]
+
+
+def drop_old_crash_marks(found: Signs) -> None:
+    """An older part has older checkpoints, and lost frames may have finished a commit."""
     if found["different_times"]:
-        # An older part has older checkpoints and temporary files.
         found["crash"] = [it for it in found["crash"] if it.code in {*_TORN, _PENDING}]
-    if layout.JOURNAL in {*broken, *(OLDER_PART.get(it.code) for it in found["different_times"])}:
-        # The lost frames may have finished the commit.
+    older = (OLDER_PART.get(item.code) for item in found["different_times"])
+    if layout.JOURNAL in {*older, *(_place(item)[0] for item in _losses(found))}:
         found["crash"] = [item for item in found["crash"] if item.code != _PENDING]
-    named = any(found[kind] for kind in ("damaged_bytes", "missing", "different_times"))
-    # After a named incident, most other findings are its consequences.
+
+
+def drop_consequences(found: Signs, plan: Plan) -> None:
+    """After a named incident, most findings without a kind are its consequences."""
+    named = bool(_losses(found) or found["different_times"])
+    cause = plan.first_cause
     found["unknown"] = [
         item
         for item in found["unknown"]
-        if item is plan.first_cause or not (named or (found["crash"] and item.effect not in _GRAVE))
+        if item is cause or not (named or (found["crash"] and item.effect not in _GRAVE))
     ]
-    return {kind: items for kind, items in found.items() if items}
+
+
+def _losses(found: Signs) -> list[Finding]:
+    return [*found["damaged_bytes"], *found["missing"]]
+
+
+def _move_missing(found: Signs, is_older: Callable[[Finding], bool]) -> None:
+    found["different_times"] += filter(is_older, found["missing"])
+    found["missing"] = [item for item in found["missing"] if not is_older(item)]
+
+
+def incidents_of(plan: Plan, renames: Sequence[Rename]) -> tuple[Incident, ...]:
+    """Everything that has happened. The arguments are results of ``renames.undone``."""
+    others = tuple(incidents(plan, evidence_of(plan)))
+    if not renames:
+        return others
+    first = renames[0]
+    text = f"{first.original} is now {first.found}, as its contents show"
+    more = f" ({counted(len(renames) - 1, 'more file')})" if len(renames) > 1 else ""
+    return (Incident("renamed", f"Something was renamed. {text}{more}."), *others)
 
 
 def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[Incident]:
@@ -181,11 +211,6 @@ def manifest_is_older(found: Mapping[Kind, Sequence[Finding]]) -> bool:
     """Does a topic folder show a change that the manifest lacks?"""
     parts = (OLDER_PART.get(item.code) for item in found.get("different_times", ()))
     return layout.MANIFEST in parts
-
-
-def is_proven(item: Finding) -> bool:
-    """Does a checksum show damage in the storage of a later release?"""
-    return "later_release" in item.detail and item.action == _LATER_DAMAGE
 
 
 def archived(plan: Plan) -> Finding | None:

@@ -15,6 +15,7 @@ from cursus.formats import control_marker, record
 from cursus.formats.record import Record
 from cursus.formats.salvage_report import Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Partition
 from inspect_db.incident.history import Commits
 from inspect_db.salvage import Directory
@@ -94,7 +95,6 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
             if offset is not None:
                 loss.undecided.append(offset)
             return
-        loss.saved += 1
         if events and item.aggregate_version and offset is not None:
             count, highest = loss.versions.get(item.key, (0, 0))
             if item.aggregate_version > highest:
@@ -102,13 +102,14 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
             if item.aggregate_version > count + 1:
                 loss.held_back.append(offset)
 
-    found = directory.preview(key, see)
+    found = directory.preview(log, see)
+    loss.saved = found.records
     loss.filled, loss.unfilled = sum(item.records for item in found.filled), found.unfilled
     loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in found.lost]
-    source, implied = log.implied_end()
+    _, implied, synced = log.implied_end()
     # An offset index is written before the sync. And in an intact log, the higher offset of a
     # group can also be from an earlier life of the topic.
-    if implied > loss.end and not stale and not source.endswith(".index"):
+    if implied > loss.end and not stale and synced:
         loss.holes.append((loss.end, implied))
         loss.end = implied
     if _expires(log) and not log.files.files.logs:
@@ -137,8 +138,7 @@ def _in_hole(loss: Loss, offset: int) -> bool:
 
 
 def _expires(log: Log) -> bool:
-    topic = log.definition
-    return topic is None or ("delete" in topic.policy.cleanup_policy and not topic.event_sourcing)
+    return not keeps_head(log.definition, internal=log.files.internal)
 
 
 def _markers(log: Log, loss: Loss, found: Salvaged, commits: Commits) -> Count:
@@ -148,7 +148,7 @@ def _markers(log: Log, loss: Loss, found: Salvaged, commits: Commits) -> Count:
     headless = _expires(log) and not log.reasons.bases
     if compacts or headless or checked is None or log.plan.release.age != "current":
         return UNKNOWN
-    committed = commits.records.get(loss.key, {})
+    committed = commits.get(loss.key, {})
     lost = len(committed) - found.markers
     accounted = sum(committed.values()) + len(committed) == loss.end
     if committed and accounted and 0 <= lost <= loss.offsets() and found.lost == found.gaps:
@@ -191,5 +191,5 @@ def _unwritten(checked: Partition, commits: Commits) -> int:
     last: dict[str, int] = {}
     for name, epoch in (*checked.transactions.markers, *checked.transactions.open):
         last[os.fsdecode(name)] = max(epoch, last.get(os.fsdecode(name), 0))
-    found = commits.records.get((checked.log.topic, checked.log.partition), {})
+    found = commits.get((checked.log.topic, checked.log.partition), {})
     return sum(count for (name, epoch), count in found.items() if epoch > last.get(name, epoch))

@@ -13,8 +13,8 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.limited import listed
 from inspect_db.bootstrap import BootstrapPlan
 from inspect_db.bootstrap.steps import addresses, new_paths, quote
-from inspect_db.incident.renames import UNPACK, Rename
 from inspect_db.incident.result import Step
+from inspect_db.renames import UNPACK, Rename
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.checkpoints import judge_hwm
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, SegmentScan
+from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Partition, Plan
 from cursus.replay.survey.topics import TopicStorage
 from inspect_db.load.partition_offsets import (
@@ -127,16 +128,9 @@ def judge_logs(evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary
 
 
 def _keeps_head(log: CheckedLog, definition: TopicDefinition | None) -> bool:
-    """Is it certain that retention never removes the start of this log?
-
-    Source: docs/spec/README.md, decision 61.
-    """
-    if log.segments and log.segments[0].segment.number is not None:
-        return True  # releases with numbered segments had no retention
-    if log.internal or definition is None:
-        return log.internal
-    compacted = definition.policy.cleanup_policy == "compact" and definition.revision == 1
-    return definition.event_sourcing or compacted
+    # Releases with numbered segments had no retention.
+    numbered = bool(log.segments) and log.segments[0].segment.number is not None
+    return numbered or keeps_head(definition, internal=log.internal)
 
 
 def load_partitions(

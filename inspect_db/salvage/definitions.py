@@ -13,13 +13,12 @@ from cursus.formats import canonical_json, later_manifest, topic_manifest
 from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
 from cursus.formats.salvage_report import LastCommit, SavedGroup
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.replay.changes.commit import staged_offsets
-from cursus.replay.checks.later_groups import LaterResult, served
+from cursus.replay.checks.later_groups import LaterResult, served, with_staged
 from cursus.replay.interfaces import Evidence
+from cursus.replay.losses import is_grave
 from cursus.replay.partial import INCREMENTAL
 from cursus.replay.plan import Plan
 from inspect_db.salvage import later
-from inspect_db.salvage.problems import is_grave
 from inspect_db.salvage.transactions import COMMITS
 
 #: Findings that show offsets outside the versioned consumer metadata.
@@ -69,6 +68,8 @@ def doubt_about_offsets(plan: Plan) -> str | None:
         source = item.path.partition("/")[0]
         if (item.code, item.path) in judged or later.is_decoded(item, plan):
             continue
+        if item.code == "committed_offset_out_of_range":
+            continue  # the offset is right, and the log is too short
         if item.code == INCREMENTAL:
             return item.message
         if source in {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST}:
@@ -81,23 +82,13 @@ def doubt_about_offsets(plan: Plan) -> str | None:
 
 def replayed_groups(plan: Plan) -> list[SavedGroup]:
     """The groups, with the offsets that they have after a broker has finished its commits."""
-    groups = {
-        name: SavedGroup(
-            name,
-            item.topic,
-            {key: dict(at) for key, at in item.offsets.items()},
-            item.partition_count,
-        )
-        for name, item in sorted(served(plan.consumers, plan.journal, COMMITS).groups.items())
-    }
-    for state in plan.journal.transactions.values():
-        if state.state != "committing" or state.expired:
-            continue
-        for (name, topic, _), staged in staged_offsets(state).items():
-            offsets = groups[name].offsets.setdefault(topic, {}) if name in groups else {}
-            for partition, offset in staged.items():
-                offsets[partition] = max(offset, offsets.get(partition, 0))
-    return list(groups.values())
+    result = with_staged(
+        served(plan.consumers, plan.journal, COMMITS), plan.journal, {"committing"}
+    )
+    return [
+        SavedGroup(name, item.topic, item.offsets, item.partition_count)
+        for name, item in sorted(result.groups.items())
+    ]
 
 
 def last_commits(plan: Plan) -> list[LastCommit]:

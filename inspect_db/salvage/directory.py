@@ -11,7 +11,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.formats import salvage_report
-from cursus.formats.salvage_report import Report, Salvaged, SavedGroup, SavedTopic
+from cursus.formats.salvage_report import LastCommit, Report, Salvaged, SavedGroup, SavedTopic
 from cursus.formats.topic_pattern import topic_matches
 from cursus.layout import FileKind
 from cursus.replay.changes.storage_state import PartitionKey
@@ -21,8 +21,8 @@ from cursus.replay.plan import Plan
 from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
 from inspect_db import sources
 from inspect_db.failure import Failure
-from inspect_db.incident.renames import undone
 from inspect_db.judging import examined
+from inspect_db.renames import undone
 from inspect_db.salvage import definitions, later
 from inspect_db.salvage.filling import Copy, fill, opened_copies
 from inspect_db.salvage.log import Log
@@ -103,6 +103,8 @@ class Directory:
         declared = definitions.declared_topics(evidence, plan)
         self._declared = declared or {}
         self._journal = Journal(evidence, plan.journal)
+        #: Several questions need these logs. All others are read once, and then forgotten.
+        self._internal: dict[PartitionKey, Log] = {}
         self._skipped = _skipped(evidence)
         self._unreadable = unreadable_entries(evidence)
         keys = {*plan.partitions, *self._skipped, *self._journal.staged}
@@ -125,8 +127,12 @@ class Directory:
 
     def log(self, key: PartitionKey) -> Log:
         """Find the records of a partition, and fill its gaps from the copies."""
+        if key in self._internal:
+            return self._internal[key]
         log = Log(self.evidence, self.plan, key, self._declared.get(key[0]))
         fill(log, self.copies)
+        if key[0] == layout.INTERNAL_TOPIC:
+            self._internal[key] = log
         return log
 
     @cached_property
@@ -145,19 +151,16 @@ class Directory:
 
     def save(self, target: Path, key: PartitionKey, advance: Callable[[int], None]) -> Salvaged:
         """Write the files of a partition."""
-        return self._second_pass(key, lambda partition: partition.save(target, advance))
+        return self._second_pass(self.log(key), lambda partition: partition.save(target, advance))
 
-    def preview(self, key: PartitionKey, see: See) -> Salvaged:
+    def preview(self, log: Log, see: See) -> Salvaged:
         """Like :meth:`save`, but only pass each record to ``see``."""
-        return self._second_pass(key, lambda partition: partition.preview(see))
+        return self._second_pass(log, lambda partition: partition.preview(see))
 
-    def _second_pass(
-        self, key: PartitionKey, run: Callable[[PartitionSalvage], Salvaged]
-    ) -> Salvaged:
-        topic, partition = key
+    def _second_pass(self, log: Log, run: Callable[[PartitionSalvage], Salvaged]) -> Salvaged:
+        topic, partition = key = log.key
         storage = self.plan.topics.topics.get(topic)
         state = storage.state if storage else "live"
-        log = self.log(key)
         # Somebody has deleted these records on purpose. They come back only on request.
         trusted = state != "resumable" or self._only is not None
         saved = run(PartitionSalvage(log, self._journal, trusted=trusted))
@@ -176,28 +179,8 @@ class Directory:
         """The report about the saved partitions."""
         plan, only = self.plan, self._only
         topics = sorted({item.topic for item in partitions})
-        notes = [
-            f"{name}: {_NOT_SERVED[storage.state]}"
-            for name in topics
-            if (storage := plan.topics.topics.get(name)) and storage.state in _NOT_SERVED
-        ]
-        expired = {
-            item.topic for item in partitions for gap in item.gaps if gap.reason == "expired"
-        }
-        if expired:
-            notes.append(
-                f"the first offsets of {listed(sorted(expired))} count as expired, but segments "
-                "that somebody has removed would look the same"
-            )
         commits = [it for it in definitions.last_commits(plan) if only in {None, it.topic}]
-        if plan.release.age != "older":
-            notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
-        elif absent := sorted({item.topic for item in commits}.difference(topics)):
-            notes.append(
-                f"groups have committed offsets for {listed(absent)}, but no log is left. "
-                "Somebody has deleted these topics, or their folders are lost"
-            )
-        notes += later.reservations(plan)
+        notes = self._notes(partitions, commits)
         added = plan.manifest.later.topics if plan.manifest.later else {}
         doubt = definitions.doubt_about_offsets(plan)
         groups = [item for item in self.positions.groups if not only or _reads(item, only)]
@@ -231,6 +214,32 @@ class Directory:
             exact_groups=exact if doubt else (),
             groups_missing=self.positions.missing,
         )
+
+    def _notes(self, partitions: Sequence[Salvaged], commits: Sequence[LastCommit]) -> list[str]:
+        """What a reader must know about the topics, although it is no loss."""
+        plan, topics = self.plan, sorted({item.topic for item in partitions})
+        notes = [
+            f"{name}: {_NOT_SERVED[storage.state]}"
+            for name in topics
+            if (storage := plan.topics.topics.get(name)) and storage.state in _NOT_SERVED
+        ]
+        expired = {
+            item.topic for item in partitions for gap in item.gaps if gap.reason == "expired"
+        }
+        if expired:
+            notes.append(
+                f"the first offsets of {listed(sorted(expired))} count as expired, but segments "
+                "that somebody has removed would look the same"
+            )
+        if plan.release.age != "older":
+            notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
+        elif absent := sorted({item.topic for item in commits}.difference(topics)):
+            notes.append(
+                f"groups have committed offsets for {listed(absent)}, but no log is left. "
+                "Somebody has deleted these topics, or their folders are lost"
+            )
+        notes += later.reservations(plan)
+        return notes
 
 
 def _reads(group: SavedGroup, topic: str) -> bool:

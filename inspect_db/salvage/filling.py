@@ -27,6 +27,7 @@ from cursus.formats.salvage_report import Filled, Gap
 from cursus.formats.terminal import spanned
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
+from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Plan
 from inspect_db import sources
 from inspect_db.judging import examined
@@ -152,10 +153,8 @@ class _Filling:
 
     def _floor(self) -> int:
         """The lowest offset that retention cannot have removed."""
-        log, definition = self._log, self._log.definition
-        if log.files.internal or (definition and definition.event_sourcing):
-            return 0
-        if definition and (definition.policy.cleanup_policy, definition.revision) == ("compact", 1):
+        log = self._log
+        if keeps_head(log.definition, internal=log.files.internal):
             return 0
         return min(log.reasons.bases, default=_END)
 

@@ -12,8 +12,10 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from cursus import layout
 from cursus.formats.salvage_report import Gap, Reason
 from cursus.formats.topic_manifest import TopicDefinition
+from cursus.replay.losses import keeps_head
 from cursus.replay.survey.partition_files import PartitionListing
 from inspect_db.salvage.frames import Segment
 from inspect_db.salvage.stretches import Stretches, last_offsets
@@ -37,12 +39,9 @@ class Gaps:
     ) -> None:
         self._live = {item.ref.base: item for item in segments if not item.ref.deleted}
         self._damaged = {base: sorted(item.holes()) for base, item in self._live.items()}
-        self._expires = bool(
-            self._live
-            and definition
-            and "delete" in definition.policy.cleanup_policy
-            and not definition.event_sourcing
-        )
+        internal = definition is not None and definition.name == layout.INTERNAL_TOPIC
+        known = bool(self._live and definition)
+        self._expires = known and not keeps_head(definition, internal=internal)
         if undefined:
             # Numbered segments never expired, and a release that leaves .deleted files leaves all.
             refs = [item.ref for item in segments]

@@ -21,7 +21,7 @@ from cursus.replay.survey.partition_files import PartitionListing, survey_partit
 from inspect_db.salvage import stretches
 from inspect_db.salvage.frames import Hole, Segment, apart, read
 from inspect_db.salvage.gaps import Gaps
-from inspect_db.salvage.problems import has_no_manifest, known_ends
+from inspect_db.salvage.problems import KnownEnd, has_no_manifest, known_ends
 from inspect_db.salvage.stretches import NO_STRETCHES, STRETCH, Stretch, Stretches
 
 
@@ -91,10 +91,10 @@ class Log:
         holes = (hole for item in self.own if item.ref.active for hole in item.holes())
         return next((hole for hole in holes if hole.stop > layout.MAX_OFFSET), None)
 
-    def implied_end(self) -> tuple[str, int]:
+    def implied_end(self) -> KnownEnd:
         """The highest end that an index or a group implies, with its source."""
         ends = known_ends(self.evidence, self.plan, self.files)
-        return max(ends, key=lambda item: item[1], default=("", 0))
+        return max(ends, key=lambda item: item.offset, default=KnownEnd())
 
     # -- records of copies -----------------------------------------------------------------
 

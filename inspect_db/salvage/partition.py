@@ -310,7 +310,9 @@ class PartitionSalvage:
             )
         if count or any(segment.undecoded for segment in self._log.own):
             return
-        source, end = max([self._log.implied_end(), *self._log.longer.items()], key=itemgetter(1))
+        source, end = max(
+            [self._log.implied_end()[:2], *self._log.longer.items()], key=itemgetter(1)
+        )
         if end > self._log.end:
             self._problem(f"the log ends at offset {self._log.end}, but {source} implies {end}")
         elif not any(gap.is_loss for gap in self._log.gaps) and (ahead := self._producers_ahead()):

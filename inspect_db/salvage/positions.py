@@ -32,13 +32,13 @@ from cursus.formats.record import MAGIC, Record
 from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.terminal import spanned
 from cursus.formats.topic_pattern import is_pattern, topic_matches
-from cursus.replay.changes.commit import staged_offsets
+from cursus.formats.transaction_journal import StagedOffset
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.transactions import JournalReplay
+from cursus.replay.losses import is_grave
 from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.problems import is_grave
 from inspect_db.salvage.transactions import COMMITS, Journal
 
 _END: Final = layout.MAX_OFFSET
@@ -170,7 +170,12 @@ class _Proof:
         other_journals: Sequence[JournalReplay],
         log: Callable[[PartitionKey], Log],
     ) -> None:
-        self._plan, self._journal, self._log = plan, journal, log
+        self._plan, self._log = plan, log
+        self._unfinished: dict[str, list[StagedOffset]] = defaultdict(list)
+        for state in journal.latest.values():
+            if state.state in COMMITS - {"committed"} and not state.expired:
+                for staged in state.offsets:
+                    self._unfinished[staged.group].append(staged)
         declared = plan.manifest.by_name.get(layout.INTERNAL_TOPIC)
         present = [number for topic, number in plan.partitions if topic == layout.INTERNAL_TOPIC]
         count = max([INTERNAL_PARTITIONS, declared.partitions if declared else 0])
@@ -193,6 +198,9 @@ class _Proof:
 
     def positions(self) -> Positions:
         groups = [found for name in sorted(self._records) if (found := self._group(name))]
+        for name in self._plan.journal.commits.keys() - self._records.keys():
+            if self._plan.journal.commits[name].epoch:
+                self._note_lost_commit(consumer_keys.group_key(name), None)
         holes = (hole.text for part in self._parts for hole in part.holes)
         missing = self._mixed or next(holes, None)
         groups += [
@@ -247,21 +255,31 @@ class _Proof:
         self, group: SavedGroup, epoch: int, snapshots: dict[str, _Found]
     ) -> Iterator[str]:
         """Apply the offsets of decided commits, and compare those of finished ones."""
-        for state in self._journal.latest.values():
-            if state.state not in COMMITS or state.expired:
+        for staged_epoch, (topic, partition), offset, finished in self._commits(group.group):
+            if (staged_epoch or epoch) < epoch:
                 continue
-            for (name, topic, staged_epoch), staged in staged_offsets(state).items():
-                if name != group.group or (staged_epoch or epoch) < epoch:
-                    continue
-                offsets = group.offsets.setdefault(topic, {})
-                raised = {at: new for at, new in staged.items() if new > offsets.get(at, 0)}
-                offsets.update(raised)
-                if staged_epoch > epoch:
-                    yield "the journal shows that it was deleted and created again"
-                elif raised and state.state == "committed":
-                    key = consumer_keys.offset_key(name, topic)
-                    if not any(self._holes(key, snapshots.get(topic))):
-                        self._mixed = f"{layout.INTERNAL_TOPIC} is older than the journal"
+            offsets = group.offsets.setdefault(topic, {})
+            if raised := offset > offsets.get(partition, 0):
+                offsets[partition] = offset
+            if staged_epoch > epoch:
+                yield "the journal shows that it was deleted and created again"
+                if finished:
+                    self._note_lost_commit(consumer_keys.group_key(group.group), None)
+            elif raised and finished:
+                key = consumer_keys.offset_key(group.group, topic)
+                self._note_lost_commit(key, snapshots.get(topic))
+
+    def _commits(self, name: str) -> Iterator[tuple[int, PartitionKey, int, bool]]:
+        """The epoch, partition and offset of each commit of a group, and whether it is finished."""
+        if found := self._plan.journal.commits.get(name):
+            yield from ((found.epoch or 1, *item, True) for item in found.offsets.items())
+        for item in self._unfinished.get(name, ()):
+            yield item.registration_epoch, (item.topic, item.partition), item.offset, False
+
+    def _note_lost_commit(self, key: str, last: _Found | None) -> None:
+        """A record that is missing where there is no hole shows that all partitions may be old."""
+        if not any(self._holes(key, last)):
+            self._mixed = f"{layout.INTERNAL_TOPIC} is older than the journal"
 
     def _about_life(
         self, group: SavedGroup, life: _Found | None, snapshots: Sequence[_Found]

@@ -8,43 +8,42 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus import layout
-from cursus.catalogue import FINDINGS
 from cursus.evidence.checksums import changed_backup
 from cursus.findings import Finding
 from cursus.formats import aggregate_files
 from cursus.layout import FileKind
 from cursus.replay.index_check import load_index
 from cursus.replay.interfaces import Evidence
+from cursus.replay.losses import is_grave
 from cursus.replay.older_generations import has_manifest
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import SurveyedPartition
 from inspect_db.salvage import later
 
-_GRAVE: Final = frozenset({"refuses", "unknown", "data_missing", "repairs"})
-#: A broker starts in spite of these findings, but they can mean that data is gone.
-_SIGNS: Final = frozenset(
-    {
-        "offsets_without_registration",
-        "snapshot_file_damaged",
-        "snapshot_record_torn",
-        "topic_entry_symlink",
-        "txn_marker_decision_conflict",
-    }
-)
-#: Findings that the gaps, the counts or the notes of a salvage cover.
+#: Findings that the salvage accounts for in another way, so that a copy can make it complete.
 _ACCOUNTED: Final = frozenset(
     {
-        "aggregate_snapshot_ahead_of_log",
-        "committed_offset_behind_journal",
-        "committed_transaction_missing_in_log",
-        "hwm_checkpoint_ahead_of_log",
+        # These are gaps.
+        "index_without_log",
         "log_head_missing",
-        "producer_checkpoint_ahead_of_log",
+        "segment_ends_early",
         "segment_offsets_gap",
+        # The end of each log is compared with these files; see ``known_ends``.
+        "aggregate_snapshot_ahead_of_log",
+        "committed_offset_out_of_range",
+        "hwm_checkpoint_ahead_of_log",
+        "index_entry_beyond_log",
+        "producer_checkpoint_ahead_of_log",
+        "stream_index_diverges_from_log",
+        # The records are counted as doubtful, or taken from the journal.
+        "committed_transaction_missing_in_log",
         "segment_offsets_overlap",
+        "txn_record_unresolved",
+        # All records are saved. The groups get a doubt, and the topic gets a note.
+        "committed_offset_behind_journal",
         "undeclared_persisted_topic",
     }
 )
@@ -54,11 +53,6 @@ _OF_GAPS: Final = frozenset(
 )
 #: Maximum number of findings that are quoted for the directory, a topic or a partition.
 _QUOTED: Final = 5
-
-
-def is_grave(item: Finding) -> bool:
-    """Can the finding mean a loss? It also counts in files that a broker would not open."""
-    return bool({item.effect, FINDINGS[item.code].effect} & _GRAVE) or item.code in _SIGNS
 
 
 def has_no_manifest(plan: Plan) -> bool:
@@ -89,8 +83,8 @@ class Problems:
     def __init__(
         self, evidence: Evidence, plan: Plan, topics: Collection[str], *, everything: bool
     ) -> None:
-        self._found: dict[tuple[object, object], list[str]] = {}
-        self._of_gaps: set[str] = set()
+        #: Each problem has its text, and says whether it only follows from a gap.
+        self._found: dict[tuple[object, object], list[tuple[str, bool]]] = {}
         in_frames = {
             (item.path, item.code)
             for partition in plan.partitions.values()
@@ -106,12 +100,11 @@ class Problems:
             if name in {layout.INTERNAL_TOPIC, layout.MANIFEST, layout.LOG_DIR_LOCK}:
                 continue  # they hold no records; see ``definitions``
             text = f"{item.path or '.'}: {item.message}"
-            if item.code in _OF_GAPS:
-                self._of_gaps.add(text)
             if name in topics:
                 entry = evidence.get(item.path)
-                self.add(text, name, item.detail.get("partition", entry and entry.partition))
-            elif name in {"", layout.JOURNAL} or (everything and layout.is_topic_name(name)):
+                partition = item.detail.get("partition", entry and entry.partition)
+                self._found.setdefault((name, partition), []).append((text, item.code in _OF_GAPS))
+            elif name in {"", layout.JOURNAL} or (everything and _may_hold_topics(item, name)):
                 self.add(text)
         if changed := changed_backup(plan.findings):
             self.add(f"{changed.path}: {changed.message}, so records of this backup may be wrong")
@@ -123,22 +116,31 @@ class Problems:
 
     def add(self, text: str, topic: str | None = None, partition: object = None) -> None:
         """Add a problem of a partition, a topic or the whole directory."""
-        self._found.setdefault((topic, partition), []).append(text)
+        self._found.setdefault((topic, partition), []).append((text, False))
 
     def of(self, topic: str, partition: int, *, filled: bool) -> Iterator[str]:
         """The problems of a partition. ``filled`` means that copies have filled all its gaps."""
         for scope in ((None, None), (topic, None), (topic, partition)):
-            found = self._found.get(scope, [])
-            if filled and scope == (topic, partition):
-                found = [text for text in found if text not in self._of_gaps]
+            ended = filled and scope == (topic, partition)
+            found = [text for text, of_gap in self._found.get(scope, []) if not (ended and of_gap)]
             yield from found[:_QUOTED]
             if len(found) > _QUOTED:
                 yield "`inspect-db verdict` lists more problems"
 
 
-def known_ends(
-    evidence: Evidence, plan: Plan, files: SurveyedPartition
-) -> Iterator[tuple[str, int]]:
+def _may_hold_topics(item: Finding, name: str) -> bool:
+    return layout.is_topic_name(name) or item.code == "nested_log_directory"
+
+
+class KnownEnd(NamedTuple):
+    """``synced`` is false for an offset index, which is written before its records are durable."""
+
+    source: str = ""
+    offset: int = 0
+    synced: bool = True
+
+
+def known_ends(evidence: Evidence, plan: Plan, files: SurveyedPartition) -> Iterator[KnownEnd]:
     """The log end offsets that indexes and groups imply, each with its source.
 
     A broker corrects or ignores these values. But after a log and its checkpoints were replaced
@@ -147,15 +149,15 @@ def known_ends(
     topic, partition = files.topic, files.partition
     for name, group in plan.consumers.groups.items():
         if offset := group.offsets.get(topic, {}).get(partition):
-            yield f'the committed offset of group "{name}"', offset
+            yield KnownEnd(f'the committed offset of group "{name}"', offset)
     for (name, *place), offset in plan.consumers.historical.items():
         if place == [topic, partition] and plan.release.age == "older":
-            yield f'the committed offset of group "{name}"', offset
+            yield KnownEnd(f'the committed offset of group "{name}"', offset)
     if indexes := files.files.indexes:
         entry = indexes[max(indexes)]
         index = load_index(evidence, entry, active=False, step=2)
         if index is not None and index.prefix is not None and index.prefix.offsets:
-            yield entry.path, index.prefix.offsets[-1] + 1
+            yield KnownEnd(entry.path, index.prefix.offsets[-1] + 1, synced=False)
     events = evidence.get(layout.aggregate_path(topic, partition, FileKind.AGGREGATE_INDEX))
     size = aggregate_files.INDEX_ENTRY_BYTES
     if events is not None and events.size >= size:
@@ -164,4 +166,4 @@ def known_ends(
             data = source.pread(size, (events.size // size - 1) * size)
         if len(data) == size:
             _, version, last, _ = aggregate_files.INDEX_ENTRY.unpack(data)
-            yield events.path, last + 1 if version else 0
+            yield KnownEnd(events.path, last + 1 if version else 0)

@@ -49,6 +49,7 @@ def _check(mishap, operator, counts, story):
     excused = not all(accident.harmless for accident in hidden)
     untrue = list(laws.named_incidents_happened(mishap, named))
     yield from untrue
+    yield from laws.all_commands_agree(verdict, operator)
     due = {item.names[0] for item in mishap.accidents if item not in hidden}
     counts.update(f"no trace: {accident.names[0]}" for accident in hidden)
     counts["excused"] += excused

@@ -3,9 +3,13 @@
 import re
 from collections import Counter, defaultdict
 from math import inf
+from tempfile import TemporaryDirectory
 
 from incidents.application import GROUPS, TOPICS
 from incidents.traces import Traces
+from inspect_db.fleet.board import Task, examine
+from inspect_db.load.options import BuildOptions
+from inspect_db.salvage import salvage_with_report
 
 LOST = ("destroyed", "left_out", "possibly_missing")
 
@@ -16,6 +20,22 @@ def named_incidents_happened(mishap, named):
         true.add("missing")  # the records that the older part lacks
     for kind in named - true - {"unknown"}:
         yield f"names {kind}, which did not happen"
+
+
+def all_commands_agree(verdict, operator):
+    """If the verdict counts a loss, no command calls the directory healthy, and the reverse."""
+    logs = str(operator.logs)
+    if verdict["impact"]:
+        if not verdict["data_may_be_missing"]:
+            yield "the verdict counts a loss, but its JSON says that no data may be missing"
+        if examine(Task(logs, BuildOptions(as_of=0))).status == "starts_clean":
+            yield "the verdict counts a loss, but the fleet is clean"
+        if operator.is_ready():
+            yield "the verdict counts a loss, but the backup is ready"
+    elif (verdict["verdict"], verdict["incidents"]) == ("starts_clean", []):
+        with TemporaryDirectory() as folder:
+            if not salvage_with_report(logs, f"{folder}/saved").complete:
+                yield "it starts clean without an incident, but its salvage is incomplete"
 
 
 def nothing_is_invented(mishap, outcome):

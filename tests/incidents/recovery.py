@@ -70,6 +70,10 @@ class Operator:
         assert copy_of(self.logs) == before, "the verdict has changed the directory"
         return text
 
+    def is_ready(self):
+        """Does the directory pass as a backup?"""
+        return self.run("cursus-storage backup validate --log-dir logs >/dev/null && echo yes; :")
+
     def follow(self, steps) -> dict[bool, Path]:
         """Run the commands. Return the directory with the owner's step (True) and without it."""
         steps, results = [step for step in steps if step["command"]], {True: self.logs}

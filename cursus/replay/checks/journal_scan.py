@@ -21,6 +21,7 @@ from cursus.formats import canonical_json, text_mode, timestamps
 from cursus.formats import transaction_journal as tj
 from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
+from cursus.replay.checks.journal_commits import GroupCommits, add_commit
 from cursus.replay.interfaces import ByteSource
 
 Profile = Literal["A", "B"]
@@ -87,6 +88,7 @@ class JournalScan:
     frames: list[JournalFrame] = field(default_factory=list)
     latest: dict[str, Transaction] = field(default_factory=dict)
     positions: dict[str, int] = field(default_factory=dict)
+    commits: dict[str, GroupCommits] = field(default_factory=dict)
     problem: JournalProblem | None = None
     salvage: list[JournalFrame] = field(default_factory=list)
     searched: bool = False
@@ -218,6 +220,7 @@ def _take(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) 
     if state is not None:
         scan.latest[state.id] = state
         scan.positions[state.id] = position
+        add_commit(scan.commits, state, position)
         scan.next_epoch = max(scan.next_epoch, state.epoch + 1)
     scan.frames.append(_row(envelope, state, position, length, salvage=False))
 
@@ -335,7 +338,7 @@ def _salvage(source: ByteSource, scan: JournalScan) -> None:
         budget -= length
         if budget < 0:
             return
-        frame = _good_frame(source, position - 4, length) if length else None
+        frame = _good_frame(source, scan, position - 4, length) if length else None
         if frame is None:
             position += 1
         else:
@@ -364,7 +367,9 @@ def _payload(source: ByteSource, position: int, length: int) -> bytes | None:
     return payload if _U32.unpack(stored)[0] == tj.checksum(payload) else None
 
 
-def _good_frame(source: ByteSource, position: int, length: int) -> JournalFrame | None:
+def _good_frame(
+    source: ByteSource, scan: JournalScan, position: int, length: int
+) -> JournalFrame | None:
     payload = _payload(source, position, length)
     if payload is None:
         return None
@@ -372,6 +377,8 @@ def _good_frame(source: ByteSource, position: int, length: int) -> JournalFrame 
         envelope = tj.decode(payload, versions=VERSIONS["B"])
     except FormatError:
         return None
+    if envelope.transaction is not None:
+        add_commit(scan.commits, envelope.transaction, position)
     return _row(envelope, envelope.transaction, position, length, salvage=True)
 
 

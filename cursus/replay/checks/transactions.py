@@ -18,6 +18,7 @@ from cursus.formats import transaction_journal as tj
 from cursus.formats.canonical_json import UINT64
 from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
+from cursus.replay.checks.journal_commits import GroupCommits
 from cursus.replay.checks.journal_scan import (
     JournalFrame,
     JournalScan,
@@ -58,6 +59,8 @@ class JournalReplay:
     live: bool = False
     #: Has every frame of a later release's journal been read?
     later_complete: bool = False
+    #: What all frames prove about each group, also those after damage. Empty for a later release.
+    commits: dict[str, GroupCommits] = field(default_factory=dict)
 
     def decision(self, transactional_id: str, epoch: int) -> str | None:
         """Return the state of a transaction, or ``None`` if it is unknown or has expired."""
@@ -139,6 +142,7 @@ def replay_journal(evidence: Evidence, *, outline: bool = False) -> JournalRepla
         later_versions=tuple(sorted({f.version for f in shown if f.version != 1})),
         live=bool(evidence.in_use),
         later_complete=later is not None and later.problem is None,
+        commits=scan.commits if later is None else {},
     )
 
 

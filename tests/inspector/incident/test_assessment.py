@@ -10,7 +10,23 @@ from pathlib import Path
 
 import pytest
 from support.browse_help import Site
-from support.warm_commands import warm_commands
+from support.rides import (
+    ACTIVE,
+    CARTS,
+    FIRST,
+    PAYMENTS,
+    SECOND,
+    assessed,
+    bill,
+    copy,
+    figures,
+    files,
+    follow,
+    kinds,
+    swap,
+    work,
+    zero,
+)
 
 import inspect_db
 from cursus import layout
@@ -18,121 +34,11 @@ from cursus.backup.aside import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.formats import consumer_keys
-from cursus.formats.record import Record
-from cursus.formats.transaction_journal import Message, StagedOffset, StagedRecord
-from inspect_db import fixtures, sources, verdict
+from cursus.formats.transaction_journal import Message, StagedRecord
+from inspect_db import fixtures, verdict
 from inspect_db.cli.program import run
 from inspect_db.judging import judge
 from inspect_db.salvage import salvage_with_report
-
-FIRST, SECOND, ACTIVE = (f"rides/{layout.segment_log(0, base)}" for base in (0, 10, 20))
-PAYMENTS, CARTS = (f"{topic}/{layout.segment_log(0, 0)}" for topic in ("payments", "carts"))
-
-
-def bill(storage, ride):
-    """One transaction: a payment, its marker, and the offset after the ride."""
-    epoch, now = storage.next_transaction_epoch("bill"), this_machine().moment()
-    message = Message(producer_id="txn-bill", epoch=epoch, sequence=1, payload=f"pay-{ride}")
-    state = {"id": "bill", "producer": "txn-bill", "epoch": epoch}
-    state |= {"created_at": now, "updated_at": now}
-    state["messages"] = [StagedRecord("payments", 0, message)]
-    state["offsets"] = [StagedOffset("rides", "billing", "m", 1, 0, ride + 1, 1)]
-    for number, name in enumerate(("open", "committing"), 1):
-        storage.journal_append(state | {"state": name, "revision": 3 * epoch + number})
-    storage.finish_transaction("bill")
-
-
-def work(storage, start, stop):
-    for ride in range(start, stop):
-        if ride in {10, 20}:
-            storage.partition("rides", 0).roll()
-        storage.publish("rides", 0, [Record(payload=b"ride-%d" % ride)])
-    for ride in range(start // 2, stop // 2):
-        bill(storage, ride)
-    storage.commit_offsets("notify", "rides", {0: stop // 2 - 2})
-
-
-@pytest.fixture(scope="module")
-def history(tmp_path_factory):
-    """``old`` has 20 rides and ``new`` 30. Half are paid, and notify is two rides behind that."""
-    root = tmp_path_factory.mktemp("history")
-    with BlockingRuntime.start(str(root / "new")) as runtime:
-        storage = runtime.storage
-        for topic in ("rides", "payments"):
-            storage.create_topic(topic, {"partitions": 1})
-        storage.create_topic("carts", {"partitions": 1, "event_sourcing": True})
-        for group in ("billing", "notify"):
-            storage.register_group(group, "rides", 1)
-        for number in range(10):
-            key, version = (b"a", b"b")[number % 2], number // 2 + 1
-            event = Record(key=key, payload=b"e", event_type=b"E", aggregate_version=version)
-            storage.append_event("carts", 0, event)
-        work(storage, 0, 20)
-    copy(root / "new", root / "old")
-    with BlockingRuntime.start(str(root / "new")) as runtime:
-        work(runtime.storage, 20, 30)
-    return root
-
-
-@pytest.fixture
-def logs(history, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    return copy(history / "new", tmp_path / "it's here")
-
-
-def copy(source, target):
-    subprocess.run(["cp", "-aT", source, target], check=True)  # keeps the holes of indexes
-    return target
-
-
-def swap(logs, history, part):
-    shutil.rmtree(logs / part)
-    copy(history / "old" / part, logs / part)
-
-
-def zero(path, first, last):
-    """Overwrite the records from ``first`` to ``last`` of a segment, by their place in it."""
-    data, starts = bytearray(path.read_bytes()), [0]
-    while starts[-1] < len(data):
-        starts.append(starts[-1] + 4 + int.from_bytes(data[starts[-1] : starts[-1] + 4]))
-    # The length field stays, so that the record before it is not doubtful.
-    data[starts[first] + 4 : starts[last + 1]] = bytes(starts[last + 1] - starts[first] - 4)
-    path.write_bytes(data)
-
-
-def assessed(logs, *copies):
-    with sources.opened(str(logs)) as source:
-        found = verdict.assessed(source, fill_from=list(map(str, copies)))
-    return verdict.verdict_json(found)
-
-
-def kinds(document):
-    return [item["kind"] for item in document["incidents"]]
-
-
-def figures(document):
-    return {
-        (row["aggregate"] or row["group"] or row["topic"], row["measure"]): (
-            row["precision"],
-            row["records"],
-        )
-        for row in document["impact"]
-    }
-
-
-def follow(document):
-    """Run the commands that need no broker."""
-    path = f"{warm_commands()}:{os.environ['PATH']}"
-    for step in document["way_out"]:
-        if step["command"] and not step["command"].startswith("systemctl"):
-            subprocess.run(
-                ["sh", "-c", step["command"]], check=True, env=os.environ | {"PATH": path}
-            )
-
-
-def files(root):
-    found = (path for path in Path(root).rglob("*") if path.is_file() and path.suffix != ".index")
-    return {path.relative_to(root): path.read_bytes() for path in found}
 
 
 def test_nothing_has_happened_to_a_healthy_directory(logs, capsys):
@@ -358,17 +264,6 @@ def test_older_offsets_concern_every_group(logs, history):
     assert owner["owner"]
     assert "--partition 0 --to 15 --execute -- billing" in owner["command"]
     assert "5 more records" in owner["without"]
-
-
-def test_older_offsets_are_found_after_the_next_transaction_has_begun(logs, history):
-    with BlockingRuntime.start(str(logs)) as runtime:
-        epoch, now = runtime.storage.next_transaction_epoch("bill"), this_machine().moment()
-        state = {"id": "bill", "producer": "txn-bill", "epoch": epoch, "state": "open"}
-        state |= {"revision": 3 * epoch + 1, "created_at": now, "updated_at": now}
-        runtime.storage.journal_append(state)
-    assert kinds(assessed(logs)) == []
-    swap(logs, history, layout.INTERNAL_TOPIC)
-    assert figures(assessed(logs))["billing", "read_again"] == ("at_most", 30 - 15)
 
 
 def test_a_last_segment_of_which_only_the_index_is_left_may_have_had_records(logs, history):

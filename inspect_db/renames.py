@@ -24,7 +24,6 @@ from cursus.evidence.segment_scan import scan_segment
 from cursus.findings import Finding, FormatError
 from cursus.formats import checkpoints, record
 from cursus.formats.offset_index import Prefix
-from cursus.formats.terminal import counted
 from cursus.layout import FileKind
 from cursus.replay import startup
 from cursus.replay.interfaces import (
@@ -36,12 +35,9 @@ from cursus.replay.interfaces import (
     SegmentScan,
     Visit,
 )
+from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
-from inspect_db.incident import causes
-from inspect_db.incident.causes import weighty
-from inspect_db.incident.history import with_lost_commits
-from inspect_db.incident.result import Incident
 
 #: The command that unpacks a file in place, by its ending.
 UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "zstd -qdf --rm"}
@@ -74,7 +70,9 @@ def undone(
     for other reasons.
     """
     with ExitStack() as stack:
-        found = weighty(plan) if plan.release.age == "current" and not evidence.in_use else []
+        found = (
+            weighty(plan.findings) if plan.release.age == "current" and not evidence.in_use else []
+        )
         renames = _unique(_candidates(evidence, plan, found), evidence) if found else []
         unpacked = {
             it: path for it in renames if it.packed and (path := _unpack(evidence, it, stack))
@@ -89,25 +87,13 @@ def undone(
         yield evidence, plan, ()
 
 
-def incidents_of(evidence: Evidence, plan: Plan, renames: Sequence[Rename]) -> tuple[Incident, ...]:
-    """Everything that has happened. The arguments are results of :func:`undone`."""
-    plan = with_lost_commits(evidence, plan)
-    others = tuple(causes.incidents(plan, causes.evidence_of(plan)))
-    if not renames:
-        return others
-    first = renames[0]
-    text = f"{first.original} is now {first.found}, as its contents show"
-    more = f" ({counted(len(renames) - 1, 'more file')})" if len(renames) > 1 else ""
-    return (Incident("renamed", f"Something was renamed. {text}{more}."), *others)
-
-
 def _is_confirmed(rename: Rename, after: Plan) -> bool:
     """Is the content at home under its old name? Damage in it does not speak against that."""
     foreign = {"record_identity_mismatch", "segment_first_offset_mismatch"}
     # If the name is valid, a damaged offset is as likely as a rename. So nothing may stay wrong.
     valid = layout.classify(tuple(rename.found.split("/")), directory=False)
-    for item in weighty(after):
-        topic = item.detail.get("topic", causes.part(item))
+    for item in weighty(after.findings):
+        topic = item.detail.get("topic", item.path.partition("/")[0])
         if valid.kind is FileKind.SEGMENT_LOG and topic == valid.topic:
             return False
         if item.code == "segment_offsets_overlap" and "/" in rename.original:
@@ -134,26 +120,37 @@ def _candidates(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Ite
     # A compacted segment begins late. That is only wrong if the segments after it are gone.
     markers = (it.path for it in evidence.entries if it.kind is FileKind.COMPACTION_MARKER)
     misnamed -= set(map(layout.marked_log, markers))
-    foreign = {causes.part(it) for it in found if it.code == "record_identity_mismatch"}
+    yield from _folders(evidence, plan, found)
+    for entry in evidence.entries:
+        folder, _, name = entry.path.rpartition("/")
+        if entry.type != "file" or _REMOVED.search(name):
+            continue
+        if entry.kind in _STRAY and not folder:
+            yield from _top_file(entry, troubled)
+        elif (entry.kind in _STRAY and folder in troubled) or entry.path in misnamed:
+            yield from _log(evidence, entry, found)
+
+
+def _folders(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterator[Rename]:
+    """The folders that hold the logs of another topic."""
+    foreign = {it.path.partition("/")[0] for it in found if it.code == "record_identity_mismatch"}
     declared = plan.manifest.by_name
     homeless = {name for name in declared if evidence.get(name) is None}
     for entry in evidence.entries:
-        folder, _, name = entry.path.rpartition("/")
         # Without a manifest, only the records tell which topics there are.
         nameless = not declared and entry.path in foreign
         if entry.type == "directory" and (homeless or nameless) and entry.path not in declared:
             litter = layout.is_litter(entry.path.partition("/")[0], directory=True)
             topic = "" if litter else _topic_of(evidence, entry.path) or ""
-            if topic in homeless or (nameless and layout.is_topic_name(topic) and topic != name):
+            differs = layout.is_topic_name(topic) and topic != os.path.basename(entry.path)
+            if topic in homeless or (nameless and differs):
                 yield Rename(entry.path, topic)
-        elif entry.type != "file" or _REMOVED.search(name):
-            continue
-        elif entry.kind in _STRAY and not folder:
-            for original in (layout.MANIFEST, layout.JOURNAL):
-                if name.startswith(original) and original in troubled and entry.size:
-                    yield Rename(name, original, _packing(name))
-        elif (entry.kind in _STRAY and folder in troubled) or entry.path in misnamed:
-            yield from _log(evidence, entry, found)
+
+
+def _top_file(entry: Entry, troubled: set[str]) -> Iterator[Rename]:
+    for original in (layout.MANIFEST, layout.JOURNAL):
+        if entry.path.startswith(original) and original in troubled and entry.size:
+            yield Rename(entry.path, original, _packing(entry.path))
 
 
 def _topic_of(evidence: Evidence, folder: str) -> str | None:

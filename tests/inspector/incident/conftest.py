@@ -1,0 +1,1 @@
+from support.rides import history, logs  # noqa: F401

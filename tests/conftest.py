@@ -36,11 +36,9 @@ QUICK = (
     *("broker/test_groups.py", "cli/test_options", "cli/test_restore.py", "client/test_use"),
     *("client/test_transactions", "evidence/test_segment_scan", "evidence/test_walk"),
     *("incidents/test_examples", "released/test_interface", "released/test_older_sql"),
-    *(
-        "inspector/test_named_queries",
-        "inspector/test_questions",
-        "inspector/salvage/test_salvage.py",
-    ),
+    *("inspector/test_named_queries", "inspector/test_questions", "inspector/incident/"),
+    *("inspector/salvage/test_salvage.py", "inspector/salvage/test_salvage_filling"),
+    *("client/test_cursor", "backup/test_cut"),
     *("server/test_authorisation", "server/test_config.py", "server/test_publish"),
     *("server/test_transactions", "server/test_typed_settings"),
 )

@@ -71,7 +71,7 @@ for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
 #: imports do not count, and every part may import them.
 FORWARDING = {"cursus.compatibility", "cursus.compatibility.starting"}
 ALLOWED["cursus.compatibility"] = ALLOWED["cursus.server"]
-#: Only its commands talk to a running broker, as those of ``cursus`` do.
+#: Only its commands and the recovery talk to a running broker.
 TALKING = {"cursus.wire", "cursus.client", "cursus.cli"}
 
 #: The source of each module.
@@ -132,6 +132,8 @@ def upward(sources: Mapping[str, str]) -> list[tuple[str, str]]:
         allowed = {part_of(module), "cursus"} | ALLOWED[part_of(module)]
         if module.startswith(("inspect_db.cli.", "inspect_db.__main__")):
             allowed |= TALKING
+        elif module.startswith("inspect_db.recovery.") and module != "inspect_db.recovery.route":
+            allowed |= TALKING | {"cursus.restore"}
         found += [(module, name) for name in sorted(imported) if part_of(name) not in allowed]
     return found
 
@@ -184,7 +186,7 @@ INSPECTOR_ORDER = (
     "judging sql digest dump",
     "renames",
     "salvage",
-    "bootstrap",
+    "bootstrap recovery.route",
     "incident",
     "verdict recovery",
     "load",

@@ -81,6 +81,7 @@ class HttpServer:
         )
         self._server = _Server(config)
         self._socket = listener
+        self.port: int = listener.getsockname()[1]
         self._listener: Listener | None = None
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None

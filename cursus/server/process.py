@@ -27,6 +27,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from starlette.types import ASGIApp
+
 from cursus import __version__
 from cursus.broker.runtime import Progress, Runtime
 from cursus.evidence.walk import LogDirectoryError
@@ -57,14 +59,19 @@ class FatalError(Exception):
 
 
 class Process:
-    """The broker of this process. After SIGHUP, ``load_again`` returns the new configuration."""
+    """The broker of this process. After SIGHUP, ``load_again`` returns the new configuration.
+
+    ``guard`` wraps the health and metrics pages.
+    """
 
     def __init__(
         self,
         loaded: Loaded,
         certificate: Certificate,
         load_again: Callable[[], Loaded] | None = None,
+        guard: Callable[[ASGIApp], ASGIApp] = lambda pages: pages,
     ) -> None:
+        self._guard = guard
         self._reloader = Reloader(loaded.config, certificate, load_again)
         self.config = loaded.config
         self._loaded = loaded
@@ -79,6 +86,13 @@ class Process:
         self._runtime: Runtime | None = None
         self._serving: Serving | None = None
         self._cuts: CutService | None = None
+
+    @property
+    def ports(self) -> tuple[int, int, int] | None:
+        """The ports for clients, health and metrics, or ``None`` unless all three are open."""
+        if self._serving is None or self._health is None or self._metrics is None:
+            return None
+        return self._serving.port, self._health.port, self._metrics.port
 
     async def run(self) -> None:
         """Start the broker, wait for a signal, and shut down. Raises :class:`FatalError`."""
@@ -183,7 +197,7 @@ class Process:
     async def _serve(self, app: Any, port: int, what: str) -> HttpServer:
         """Start an HTTP server. Raises :class:`FatalError`."""
         try:
-            server = HttpServer(app, listener.bind(port, self.config.host))
+            server = HttpServer(self._guard(app), listener.bind(port, self.config.host))
         except OSError as error:
             raise self._unbound(what, port, error) from error
         await server.start()

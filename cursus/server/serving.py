@@ -47,6 +47,7 @@ class Serving:
         self.services = services
         self.clients = Clients(services)
         self._port = port
+        self.port: int = port.getsockname()[1]
         self._coders = coders
         self._listener: listener.Listener | None = None
 

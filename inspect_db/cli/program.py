@@ -41,6 +41,7 @@ COMMANDS: Final = {
     "diff": "Show what changes if one copy replaces another.",
     "export": "Write the tables of a database as Parquet files.",
     "fleet": "Examine many brokers or backups at once.",
+    "recover": "Build a new log directory from a damaged or older one.",
     "salvage": "Save every record that can still be read.",
     "bootstrap-plan": "Print the steps to delete all data and restart the broker.",
     "bootstrap-check": "Check a new broker before and after a restart.",

@@ -1,0 +1,102 @@
+"""``inspect-db recover``: build a new log directory, and leave the old one alone."""
+
+from __future__ import annotations
+
+import os
+
+import click
+
+from inspect_db.cli.options import PATH, settings_of
+from inspect_db.cli.output import show, write_json
+from inspect_db.cli.progress import byte_bar
+from inspect_db.failure import Failure
+
+MISSING = 3
+
+
+@click.command("recover")
+@click.argument("source", type=PATH)
+@click.option(
+    "-o", "--output", required=True, metavar="NEW_DIR", type=PATH, help="The new log directory."
+)
+@click.option(
+    "--fill-from",
+    metavar="COPY",
+    type=PATH,
+    multiple=True,
+    help="Take lost records from this backup or archive. Can be repeated.",
+)
+@click.option(
+    "--config", metavar="FILE", type=PATH, help="Take the broker's limits and defaults from here."
+)
+@click.option(
+    "--expect",
+    metavar="FILE",
+    type=PATH,
+    help="Take the settings of topics, and further groups, from this file.",
+)
+@click.option("--allow-missing", is_flag=True, help="Exit with 0 even if something is missing.")
+@click.option("--json", "as_json", is_flag=True, help="Print all details as JSON.")
+def command(
+    source: str,
+    output: str,
+    fill_from: tuple[str, ...],
+    config: str | None,
+    expect: str | None,
+    allow_missing: bool,
+    as_json: bool,
+) -> int:
+    """Build a new log directory from a damaged or older one.
+
+    This command saves every readable record of SOURCE, sends it to a private broker on an empty
+    directory, and checks that broker before and after a restart. It never changes SOURCE, which can
+    also be an archive. NEW_DIR appears only when it is whole, so after an interruption, repeat the
+    command. The salvage and the report stay beside NEW_DIR. `cursus replace` then puts NEW_DIR into
+    service.
+
+    The exit code is 0 if nothing is missing, and 3 if something is missing or may be missing.
+
+    \b
+    Example:
+      inspect-db recover /var/lib/cursus -o recovered
+      inspect-db recover /var/lib/cursus -o recovered --fill-from backup.tar.gz
+    """
+    import msgspec
+
+    from cursus.formats import expectations
+    from cursus.user_files import read_limited
+    from inspect_db.recovery.request import Request
+    from inspect_db.recovery.route import Beside
+    from inspect_db.recovery.run import recover
+    from inspect_db.recovery.screen import Command, screen
+
+    if "" in {source, output, expect, *fill_from}:
+        raise Failure("a path is empty; is a variable not set?")
+    try:
+        expected = expectations.decode(read_limited(expect)) if expect else None
+    except ValueError as error:
+        raise Failure(f"{expect}: {error}") from None
+    request = Request(
+        _absolute(source),
+        Beside(_absolute(output)),
+        tuple(map(_absolute, fill_from)),
+        config and _absolute(config),
+        {} if config is None else settings_of(config),
+        expect and _absolute(expect),
+        expected,
+    )
+    with byte_bar("recovering") as bar:
+        result = recover(
+            request, lambda _, done, total: bar(done, total) if bar and total else None
+        )
+    if as_json:
+        write_json(msgspec.to_builtins(result))
+    else:
+        for line in screen(result):
+            click.echo(line) if isinstance(line, Command) else show([line])
+    return MISSING if result.missing and not allow_missing else 0
+
+
+def _absolute(path: str) -> str:
+    """Unlike ``abspath``, this finds the same place as the system does for ``link/..``."""
+    return os.path.realpath(path) if os.pardir in path.split(os.sep) else os.path.abspath(path)

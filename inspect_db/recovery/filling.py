@@ -1,0 +1,127 @@
+"""Restore a salvage into the private broker, check the broker, and restart it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from cursus import restore
+from cursus.client import Client, CursusError
+from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
+from cursus.formats.topic_manifest import TopicDefinition
+from cursus.restore.topics import accessible, admitting, settings_of
+from inspect_db.failure import Failure
+from inspect_db.recovery import checks
+from inspect_db.recovery.private import PrivateBroker
+
+#: Receives the name of a stage, the amount that is done, and the total, which is 0 if unknown.
+Progress = Callable[[str, int, int], None]
+
+
+async def fill(
+    broker: PrivateBroker,
+    salvage: restore.Salvage,
+    expected: Expectations | None,
+    progress: Progress,
+) -> restore.Plan:
+    """Return the finished plan, after the broker has stopped. Raises :class:`Failure`."""
+    client = broker.client()
+    work = asyncio.ensure_future(_fill(broker, client, salvage, expected, progress))
+    died = asyncio.ensure_future(broker.died.wait())
+    try:
+        await asyncio.wait([work, died], return_when=asyncio.FIRST_COMPLETED)
+        if not work.done():
+            raise broker.failure("has ended")
+        return work.result()
+    except restore.RestoreError as error:
+        raise Failure("; ".join(error.args)) from error
+    except CursusError as error:
+        raise Failure(
+            f"the private broker refused: {error}. --config gives it the limits of your broker"
+        ) from error
+    finally:
+        # The folder will be removed, so the work need not tidy up on the broker.
+        broker.kill()
+        died.cancel()
+        while not work.done():
+            work.cancel()
+            await asyncio.wait([work], timeout=0.05)
+        if not work.cancelled():
+            work.exception()
+        await client.close()
+
+
+async def _fill(
+    broker: PrivateBroker,
+    client: Client,
+    salvage: restore.Salvage,
+    expected: Expectations | None,
+    progress: Progress,
+) -> restore.Plan:
+    await broker.start()
+    advance = _counting(salvage, progress)
+    plan = await restore.plan(client, salvage, expected=expected, progress=advance)
+    # Access for this login, which nobody else has, is not worth a note.
+    plan.notes = [text for text in plan.notes if broker.principal not in text]
+    final = [topic.wanted for topic in plan.topics]
+    for topic in plan.topics:
+        topic.wanted = admitting(topic.wanted, broker.principal)
+    await restore.execute(client, plan, advance)
+
+    progress("restarting", 0, 0)
+    found = checks.Checks()
+    groups = tuple(ExpectedGroup(item.group, item.topic) for item in plan.groups)
+    meanwhile = Expectations(expected_topics(topic.wanted for topic in plan.topics), groups)
+    await checks.check_definitions(found, client, meanwhile)
+    for topic, definition in zip(plan.topics, final, strict=True):
+        if topic.wanted != definition:
+            async with accessible(client, definition):
+                topic.wanted = definition
+
+    async def check_pages() -> None:
+        ready, metrics = broker.pages()
+        await asyncio.to_thread(checks.check_ready, found, ready, client.timeout)
+        await asyncio.to_thread(checks.check_recovery, found, metrics, client.timeout)
+
+    async def restart() -> None:
+        await broker.stop()
+        await broker.start()
+
+    await check_pages()
+    await checks.commit_and_restart(found, client, restart, [item.name for item in final])
+    await check_pages()
+    for name, result, detail in found.found:
+        if result != "ok":
+            raise Failure(broker.without_token(f'the check "{name}" did not pass: {detail}'))
+    await client.close()
+    await broker.stop()
+    return plan
+
+
+def expected_topics(definitions: Iterable[TopicDefinition]) -> tuple[ExpectedTopic, ...]:
+    """Definitions as a file of expectations has them."""
+    known = ExpectedTopic.__struct_fields__
+    every = ({"topic": item.name, **settings_of(item)} for item in definitions)
+    return tuple(
+        msgspec.convert({key: item[key] for key in known if key in item}, ExpectedTopic)
+        for item in every
+    )
+
+
+def _counting(salvage: restore.Salvage, progress: Progress) -> restore.Progress:
+    """Sending and comparing alternate, so they are one stage."""
+    assert salvage.report is not None
+    records = sum(item.records for item in salvage.report.partitions)
+    snapshots = sum(item.snapshots for item in salvage.report.partitions)
+    totals = {"checking": records, "restoring": 2 * records + snapshots}
+    done: Counter[str] = Counter()
+
+    def advance(stage: str, count: int) -> None:
+        stage = stage if stage in totals else "restoring"
+        done[stage] += count
+        progress(stage, done[stage], totals[stage])
+
+    return advance

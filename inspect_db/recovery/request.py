@@ -1,0 +1,115 @@
+"""What a recovery was asked to do, and whether the disk has room for it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from cursus import layout
+from cursus.formats.expectations import Expectations
+from cursus.layout import FileClass, FileKind
+from cursus.settings.table import DEFAULTS
+from inspect_db import sources
+from inspect_db.failure import Failure
+from inspect_db.recovery.private import TAKEN
+from inspect_db.recovery.route import Beside
+
+#: For the salvage and the new log together, in sizes of the old logs. Lines of JSON with binary
+#: values need a third more than the log, and so do the short records of older releases.
+_GROWTH: Final = 2.7
+_WITH_RECORDS: Final = {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """The arguments, with absolute paths.
+
+    ``settings`` are from the file ``config``, and ``expected`` is from the file ``expect``.
+    """
+
+    source: str
+    beside: Beside
+    fill_from: Sequence[str] = ()
+    config: str | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    expect: str | None = None
+    expected: Expectations | None = None
+
+    @property
+    def limits(self) -> dict[str, Any]:
+        """The settings of the private broker."""
+        return {key: self.settings.get(key, getattr(DEFAULTS, key)) for key in TAKEN}
+
+    def require_separate_places(self) -> None:
+        """Raise :class:`Failure` if the recovery would write or remove anything in its evidence."""
+        for named in (self.source, *self.fill_from):
+            evidence = Path(sources.archive_on(named) or named).resolve()
+            for path in (*self.beside.made, self.beside.unfinished):
+                require_outside(path, str(evidence))
+                if evidence.is_relative_to(Path(path).resolve()):
+                    raise Failure(f"{named} is inside {path}; choose another name with -o")
+
+    def digest(self) -> str:
+        """Changes with anything that the new directory depends on. No file is read."""
+        found = hashlib.sha256(ascii((self.limits, self.expected)).encode())
+        for named in (self.source, *self.fill_from):
+            found.update(ascii(os.path.realpath(named)).encode())
+            for path, status in _files(sources.archive_on(named) or named):
+                facts = (path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+                found.update(ascii(facts).encode())
+        return found.hexdigest()
+
+    def require_room(self, size: int) -> None:
+        """Raise :class:`Failure` unless ``size`` more bytes fit above the broker's reserve."""
+        parent, limits = os.path.dirname(self.beside.new_dir), self.limits
+        disk = shutil.disk_usage(parent)
+        share = int(disk.total * limits["storage_min_free_percent"] / 100)
+        reserve = max(limits["storage_min_free_bytes"], share)
+        if disk.free < size + reserve:
+            raise Failure(
+                f"{parent} has {_mib(disk.free)} free, but the recovery needs about {_mib(size)}, "
+                f"and a broker keeps {_mib(reserve)} free (storage_min_free_bytes and "
+                "storage_min_free_percent). Free some space, or name another disk with -o"
+            )
+
+
+def require_outside(path: str, evidence: str) -> None:
+    """Raise :class:`Failure` if ``path`` is in the directory ``evidence``."""
+    if Path(path).resolve().is_relative_to(Path(evidence).resolve()):
+        raise Failure(f"nothing may be written in {evidence}; name a place outside it with -o")
+
+
+def size_needed(source: sources.Source) -> int:
+    """An estimate of the bytes that the salvage and the new directory need together."""
+    location, size = source.files(), 0
+    for path, status in _files(location.path):
+        parts = (*filter(None, [location.topic]), *path.split(os.sep))
+        kind = layout.classify(parts, directory=False).kind
+        kept = kind in _WITH_RECORDS or layout.file_class(kind) is FileClass.CLIENT_DATA
+        if (kept or path.endswith(".log")) and parts[0] != layout.INTERNAL_TOPIC:
+            size += status.st_size
+    return int(size * _GROWTH)
+
+
+def _files(top: str) -> Iterator[tuple[str, os.stat_result]]:
+    """A file, or the files below a directory, without the locks that a refusing broker touches."""
+    if os.path.isfile(top):
+        yield "", os.stat(top)
+    for folder, inner, names in os.walk(top):
+        inner.sort()
+        start = os.path.relpath(folder, top).split(os.sep) if folder != top else []
+        for name in sorted(names):
+            kind = layout.classify((*start, name), directory=False).kind
+            if layout.file_class(kind) is not FileClass.LOCK:
+                with suppress(OSError):  # the salvage reports what it cannot read
+                    yield os.path.join(*start, name), os.lstat(os.path.join(folder, name))
+
+
+def _mib(size: int) -> str:
+    return f"{-(-size >> 20):,} MiB"

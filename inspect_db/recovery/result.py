@@ -1,0 +1,78 @@
+"""The report of a recovery: the file ``NEW_DIR-report.json``, and the output of ``--json``.
+
+docs/salvage.md describes the members. A reader ignores those that it does not know.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Literal
+
+import msgspec
+
+from cursus.formats import typed_json
+from inspect_db.incident.result import Step
+
+
+class Topic(msgspec.Struct, frozen=True):
+    """A topic of the new directory. ``partitions`` has the number of records in each."""
+
+    topic: str
+    records: int
+    partitions: tuple[int, ...]
+    snapshots: int
+    auth_policy: str
+
+
+class Group(msgspec.Struct, frozen=True):
+    """A group of the new directory. It has no offsets."""
+
+    group: str
+    topic: str
+
+
+class Missing(msgspec.Struct, frozen=True):
+    """One kind of thing that the new directory lacks. ``count`` is ``None`` if it is unknown."""
+
+    kind: str
+    count: int | None
+    text: str
+    details: tuple[str, ...] = ()
+
+
+class Result(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the file.
+
+    ``open_topics`` have unknown settings, and ``repeat`` is the command that recovers them with
+    those of the file ``expected``. ``request`` and ``checksum_list`` are the digests by which a
+    repeated command recognises its own result.
+    """
+
+    version: Literal[1] = 1
+    complete: bool
+    source: str
+    new_dir: str
+    salvage: str
+    positions: str | None
+    records: int
+    topics: tuple[Topic, ...]
+    groups: tuple[Group, ...]
+    open_topics: tuple[str, ...]
+    expected: str | None
+    repeat: str | None
+    missing: tuple[Missing, ...]
+    notes: tuple[str, ...]
+    steps: tuple[Step, ...]
+    request: str
+    checksum_list: str
+
+
+def encode(result: Result) -> bytes:
+    """Encode the file with indentation, so that an operator can read it."""
+    # Unlike msgspec, the json module can write file names that are not valid UTF-8.
+    return json.dumps(msgspec.to_builtins(result), indent=2).encode() + b"\n"
+
+
+def decode(data: bytes) -> Result:
+    """Decode the file. Raises ``ValueError``."""
+    return typed_json.decode(data, Result, "the report of a recovery")

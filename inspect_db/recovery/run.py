@@ -1,0 +1,185 @@
+"""A recovery from its first check to its report."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from cursus import restore
+from cursus.evidence.in_use import is_path_in_use
+from cursus.formats import expectations, positions
+from cursus.formats.salvage_report import Report
+from cursus.formats.terminal import counted, spanned
+from cursus.user_files import read_limited
+from inspect_db import sources
+from inspect_db.failure import Failure
+from inspect_db.incident.result import Step
+from inspect_db.recovery import result, route, sealing
+from inspect_db.recovery.filling import Progress, expected_topics, fill
+from inspect_db.recovery.missing import missing
+from inspect_db.recovery.private import PrivateBroker
+from inspect_db.recovery.request import Request, require_outside, size_needed
+from inspect_db.recovery.result import Result
+from inspect_db.recovery.screen import screen
+from inspect_db.recovery.workshop import Workshop, taken, workshop, write
+from inspect_db.salvage import salvage_with_report
+
+#: Notes that begin like this repeat what ``missing`` says.
+_SAID: Final = ("the salvage may lack", "committed offsets are not saved", "groups may be missing")
+
+
+def recover(request: Request, progress: Progress = lambda *_: None) -> Result:
+    """Build the new directory, unless the same request already has. Raises :class:`Failure`."""
+    request.require_separate_places()
+    digest, beside = request.digest(), request.beside
+    if os.path.lexists(beside.new_dir):
+        progress("validating", 0, 0)
+        found = _earlier(beside, digest)
+        if os.path.lexists(beside.unfinished):
+            with workshop(beside):
+                pass  # the earlier run was killed before it had removed the folder
+        return found
+    with sources.opened(request.source) as source:
+        require_outside(beside.new_dir, source.within or source.name)
+        size = size_needed(source)
+        with workshop(beside) as shop:
+            shop.require_free_names()
+            request.require_room(size)
+            found = _build(request, source, shop, digest, progress)
+            write(shop.screen, "".join(f"{line}\n" for line in screen(found)).encode())
+            write(shop.report, result.encode(found))
+            shop.give_names()
+    return found
+
+
+def _earlier(beside: route.Beside, digest: str) -> Result:
+    """The result of an earlier run, if it is whole and answers the same request."""
+    new_dir = beside.new_dir
+    try:
+        if not os.path.isfile(beside.report):
+            raise taken(new_dir)
+        found = result.decode(read_limited(beside.report))
+    except ValueError as error:
+        raise taken(new_dir, f", and {beside.report} is {error}") from None
+    if (found.new_dir, found.request) != (new_dir, digest):
+        raise taken(new_dir, ", but the source or the options have changed since its recovery")
+    problem: str | None = "it has another checksum list, or none"
+    with suppress(FileNotFoundError, NotADirectoryError):
+        if sealing.list_digest(new_dir) == found.checksum_list:
+            problem = sealing.problem_of(new_dir)
+    for path in filter(None, (found.salvage, found.positions, found.expected)):
+        problem = problem or (None if os.path.exists(path) else f"{path} is missing")
+    if problem:
+        raise taken(new_dir, f", but has changed since its recovery: {problem}")
+    return found
+
+
+def _build(
+    request: Request, source: sources.Source, shop: Workshop, digest: str, progress: Progress
+) -> Result:
+    beside, in_use = request.beside, _is_in_use(source)
+    progress("reading", 0, 0)
+    report = salvage_with_report(
+        source, shop.salvage, fill_from=request.fill_from, progress=partial(progress, "saving")
+    )
+    # Copies and the journal can add any amount, which the first estimate does not know.
+    request.require_room(sum(it.stat().st_size for it in Path(shop.salvage).glob("*.jsonl")))
+    os.mkdir(shop.log_dir, 0o700)
+    try:
+        salvage = restore.Salvage(shop.salvage)
+    except restore.RestoreError as error:
+        raise Failure("; ".join(error.args)) from error
+    sent = asyncio.run(
+        fill(PrivateBroker(shop, request.limits), salvage, request.expected, progress)
+    )
+
+    progress("validating", 0, 0)
+    sealing.seal(shop.log_dir)
+    topics, groups = sealing.counted_in(shop.log_dir, sent)
+    if source.archive is None:
+        sealing.hand_over(shop.log_dir, source.name)
+
+    def inside(path: str) -> str:
+        return os.path.join(shop.salvage, os.path.basename(path))
+
+    if sent.positions is not None:
+        write(inside(beside.positions), positions.encode(sent.positions, sent.unknown))
+    given = request.expected or expectations.Expectations()
+    known = {it.topic for it in report.topics if it.definition} | {it.topic for it in given.topics}
+    guessed = expected_topics(it.wanted for it in sent.topics if it.wanted.name not in known)
+    unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
+    if unknown:
+        expected = beside.expected
+        draft = expectations.Expectations((*guessed, *given.topics), given.groups)
+        write(inside(expected), expectations.encode(draft))
+        repeat = _again(request, expected)
+    lacks = tuple(missing(report, sent, topics, unknown))
+    notes = (text.replace(shop.salvage, beside.salvage) for text in _notes(report, sent))
+    return Result(
+        complete=report.complete and not (lacks or source.plain_tar or source.kind == "topic"),
+        source=source.name,
+        new_dir=beside.new_dir,
+        salvage=beside.salvage,
+        positions=None if sent.positions is None else beside.positions,
+        records=sum(item.records for item in topics),
+        topics=topics,
+        groups=groups,
+        open_topics=tuple(unknown),
+        expected=expected,
+        repeat=repeat,
+        missing=lacks,
+        notes=tuple(dict.fromkeys(notes)),
+        steps=tuple(_steps(request, source, report, sent, in_use or _is_in_use(source))),
+        request=digest,
+        checksum_list=sealing.list_digest(shop.log_dir),
+    )
+
+
+def _is_in_use(source: sources.Source) -> bool:
+    return source.archive is None and bool(is_path_in_use(source.name))
+
+
+def _again(request: Request, expect: str | None) -> str:
+    """The command for another recovery, which needs another name."""
+    new_dir = route.Beside.unused(f"{request.beside.new_dir}-again").new_dir
+    return route.recover_command(
+        request.source, new_dir, fill_from=request.fill_from, config=request.config, expect=expect
+    )
+
+
+def _notes(report: Report, sent: restore.Plan) -> Iterator[str]:
+    """The warnings of the salvage come first, because the screen shows only a few notes."""
+    yield from (text for text in reversed(report.notes) if not text.startswith(_SAID))
+    for item in report.partitions:
+        name = f"{item.topic} partition {item.partition}"
+        yield from (f"{name}: {text}" for text in item.unfilled)
+        for part in item.filled:
+            yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
+    if count := sum(item.from_journal for item in report.partitions):
+        yield f"{counted(count, 'committed record')} came from the transaction journal"
+    yield from (it for it in sent.notes if not (it.startswith(_SAID) or it in report.unknown))
+
+
+def _steps(
+    request: Request, source: sources.Source, report: Report, sent: restore.Plan, in_use: bool
+) -> Iterator[Step]:
+    if source.kind == "topic":
+        yield Step("This is only one topic, so it must not replace a log directory.")
+        return
+    yield route.STOP
+    if in_use:
+        text = "A broker was using the source, so this was only a rehearsal. Recover again."
+        yield Step(text, _again(request, request.expect))
+        return
+    yield from route.remaining_steps(
+        None if source.archive else source.name,
+        request.beside,
+        request.settings,
+        read_again=sum(item.offset for item in sent.positions) if sent.positions else None,
+        older_release=bool(report.older_release),
+    )

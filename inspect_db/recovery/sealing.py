@@ -1,0 +1,109 @@
+"""Turn the directory of the stopped broker into a valid backup, and count what it holds."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+
+from cursus import layout, restore
+from cursus.evidence.backup import validate_backup
+from cursus.evidence.inventory import InventoryError
+from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.formats import checksum_list
+from cursus.layout import FileClass
+from cursus.replay import startup
+from cursus.replay.plan import Plan
+from cursus.restore.topics import settings_of
+from cursus.user_files import sync_folder
+from inspect_db.failure import Failure
+from inspect_db.recovery.result import Group, Topic
+from inspect_db.recovery.workshop import write
+
+
+def seal(log_dir: str) -> None:
+    """Remove the locks, which no backup has, and write the checksum list. All is durable then."""
+    lines = []
+    with LogDirectory.at(log_dir) as evidence:
+        entries = evidence.entries
+    for entry in entries:
+        path = os.path.join(log_dir, entry.path)
+        if layout.file_class(entry.kind) is FileClass.LOCK:
+            os.unlink(path)
+        elif entry.type == "file":
+            with open(path, "rb") as file:
+                digest = hashlib.file_digest(file, "sha256").digest()
+                os.fsync(file.fileno())
+            lines.append(checksum_list.encode_line(entry.path, digest))
+    for entry in entries:
+        if entry.type == "directory":
+            sync_folder(os.path.join(log_dir, entry.path))
+    write(os.path.join(log_dir, layout.CHECKSUM_LIST), b"".join(lines))
+
+
+def list_digest(log_dir: str) -> str:
+    """The SHA-256 of the checksum list, which stands for the whole directory."""
+    with open(os.path.join(log_dir, layout.CHECKSUM_LIST), "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def problem_of(log_dir: str) -> str | None:
+    """The reason why ``backup validate`` would fail, or ``None``."""
+    try:
+        with LogDirectory.at(log_dir) as evidence:
+            problem = validate_backup(evidence).problem
+    except (InventoryError, LogDirectoryError) as error:
+        return str(error)
+    return problem[1] if problem else None
+
+
+def counted_in(log_dir: str, sent: restore.Plan) -> tuple[tuple[Topic, ...], tuple[Group, ...]]:
+    """Read the directory as a broker will. Raises :class:`Failure` unless it is as planned."""
+    with LogDirectory.at(log_dir) as evidence:
+        found = startup.plan(evidence)
+    if problem := problem_of(log_dir) or next(_differences(found, sent), None):
+        raise Failure(f"the new directory is not valid: {problem}")
+    topics = []
+    for name, item in sorted(found.manifest.by_name.items()):
+        if name != layout.INTERNAL_TOPIC:
+            parts = [found.partitions[name, number] for number in range(item.partitions)]
+            records = tuple(part.log.record_count for part in parts)
+            snapshots = sum(len(part.aggregates.snapshots) for part in parts)
+            topics.append(Topic(name, sum(records), records, snapshots, item.policy.auth_policy))
+    groups = sorted(found.consumers.groups.items())
+    return tuple(topics), tuple(Group(name, item.topic) for name, item in groups)
+
+
+def _differences(found: Plan, sent: restore.Plan) -> Iterator[str]:
+    definitions = found.manifest.by_name
+    names = {topic.wanted.name for topic in sent.topics}
+    for name in sorted((definitions.keys() - {layout.INTERNAL_TOPIC}) ^ names):
+        yield f"the topic {name} is {'missing' if name in names else 'left over'}"
+    for topic in sent.topics:
+        name = topic.wanted.name
+        if settings_of(definitions[name]) != settings_of(topic.wanted):
+            yield f"{name} does not have its final settings"
+        counts = {item.log.partition: item.log.records for item in topic.partitions}
+        for number in range(topic.wanted.partitions):
+            if found.partitions[name, number].log.record_count != counts.get(number, 0):
+                yield f"{name} partition {number} does not have the records that were sent"
+    planned = {item.group for item in sent.groups}
+    for name in sorted(planned - found.consumers.groups.keys()):
+        yield f"the group {name} is missing"
+    for name, group in found.consumers.groups.items():
+        # The broker itself registers the default group for its first topic.
+        if name not in planned and group.topic not in names:
+            yield f"the group {name} is left over"
+        if any(any(offsets.values()) for offsets in group.offsets.values()):
+            yield f"the group {name} has offsets"
+
+
+def hand_over(log_dir: str, source: str) -> None:
+    """Let root give the directory to the owner of ``source``, so that its broker can use it."""
+    status = os.stat(source)
+    if os.geteuid() == 0 and status.st_uid:
+        with suppress(PermissionError):  # a share may not allow it
+            for folder, _, names in os.walk(log_dir, topdown=False):
+                for path in (*(os.path.join(folder, name) for name in names), folder):
+                    os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)

@@ -34,4 +34,5 @@ def add_commit(groups: dict[str, GroupCommits], state: Transaction, position: in
             group = groups[item.group] = GroupCommits(item.registration_epoch)
         if group.epoch == item.registration_epoch:
             key, group.position = (item.topic, item.partition), position
-            group.offsets[key] = max(item.offset, group.offsets.get(key, 0))
+            if item.offset > group.offsets.get(key, -1):
+                group.offsets[key] = item.offset

@@ -220,7 +220,7 @@ def _take(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) 
     if state is not None:
         scan.latest[state.id] = state
         scan.positions[state.id] = position
-        add_commit(scan.commits, state, position)
+        add_commit(scan.commits, envelope.transaction or state, position)  # not the packed form
         scan.next_epoch = max(scan.next_epoch, state.epoch + 1)
     scan.frames.append(_row(envelope, state, position, length, salvage=False))
 

@@ -53,7 +53,7 @@ def salvage(
 
 
 def salvage_with_report(
-    log_dir: str,
+    log_dir: str | sources.Source,
     output: str,
     topic: str | None = None,
     *,
@@ -71,7 +71,8 @@ def salvage_with_report(
         if not directory.wanted:
             cause = plan.first_cause
             raise Failure(
-                f"found no records of {topic or 'any application topic'} in {log_dir}"
+                f"found no records of {topic or 'any application topic'} in "
+                + (log_dir if isinstance(log_dir, str) else source.name)
                 + (f"; {cause.path}: {cause.message}" if cause else "")
             )
         for copy in copies:

@@ -2,7 +2,7 @@
 
 The JSON format is stable::
 
-    {"log_dir", "as_of", "verdict", "data_may_be_missing", "in_use", "release",
+    {"log_dir", "as_of", "verdict", "in_use", "release",
      "steps": [{"step", "name", "outcome", "findings": […]}],
      "actions": [{"step", "kind", "path", "position", "message",
                   "files": [{"path", "keeps", "written", "sha256", "size"}]}],
@@ -11,13 +11,15 @@ The JSON format is stable::
                    "action"}],
      "incidents": [{"kind", "text"}],
      "impact": [{"topic", "partition", "group", "aggregate", "measure", "records", "precision"}],
-     "way_out": [{"text", "command", "owner", "without"}]}
+     "way_out": [{"text", "command", "owner", "without"}],
+     "data_may_be_missing"}
 
 ``findings`` at the top level lists the findings of all steps, then the findings without a step.
 """
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -29,6 +31,7 @@ from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
+from cursus.formats.terminal import display_width, wrapped
 from cursus.replay import verdict_text
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.partial import is_incremental
@@ -48,6 +51,10 @@ EXIT_CODES: Final[Mapping[str, int]] = {
     "refuses": 5,
     "undetermined": 6,
 }
+#: The columns and rows of a small terminal. The last row has the prompt.
+_SCREEN: Final = 80, 24
+#: The advice of a finding is also shown elsewhere, so it sends its reader to this command.
+_REFERRAL: Final = re.compile(r"([Ff]ollow the) way out that `inspect-db verdict` prints[^.]*")
 UNEXPLAINED: Final = "the verdict has no explanation"
 
 
@@ -188,7 +195,6 @@ def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
         "log_dir": judged.log_dir,
         "as_of": timestamps.canonical(judged.as_of),
         "verdict": judged.verdict,
-        "data_may_be_missing": judged.data_may_be_missing,
         "in_use": judged.in_use,
         "release": Release.of(judged.findings).age,
         "steps": [
@@ -203,6 +209,7 @@ def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
         "actions": [action_json(action) for action in judged.actions],
         "findings": [finding_json(item) for item in judged.findings],
         **assessment_json(judged.assessment),
+        "data_may_be_missing": judged.data_may_be_missing,
     }
 
 
@@ -218,17 +225,34 @@ def assessment_json(found: Assessment | None) -> dict[str, Any]:
 
 
 def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
-    """The verdict as lines of text.
+    """The verdict as lines of text. If they do not fit a small terminal, they end with the answer.
 
     If the verdict comes from a database, the first line says when the database was built.
     """
+    lines, found = list(_lines(judged, everything=everything)), judged.assessment
+    yield from lines
+    columns, rows = _SCREEN
+    if sum(_height(line, columns) for line in lines) >= rows:
+        yield ""
+        yield verdict_text.answer(judged, has_impact=bool(found and found.impact))
+        if found and (cost := text.answer(found)):
+            yield cost
+
+
+def _height(line: str, columns: int) -> int:
+    """The terminal breaks a command, and a word that is too long, at its edge."""
+    parts = [line] if isinstance(line, text.Command) else wrapped(line, columns)
+    return sum(max(1, -(-display_width(part) // columns)) for part in parts)
+
+
+def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
     if judged.built_at is not None:
         log_dir = safe_text(judged.log_dir)
         yield f"From a database that was built at {judged.built_at} from {log_dir}."
         yield "The directory may be different now."
         yield ""
     found = judged.assessment
-    yield from verdict_text.opening(judged, has_impact=found is not None and bool(found.impact))
+    yield from verdict_text.opening(judged, has_impact=bool(found and found.impact))
     if found is None:
         yield from verdict_text.details(judged, everything=everything)
         if judged.built_at is not None and judged.verdict != "starts_clean":
@@ -236,6 +260,7 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
         return
     yield from text.lines(found, everything=everything)
     if everything or any(item.kind == "unknown" for item in found.incidents):
-        yield from verdict_text.details(judged, everything=everything)
+        for line in verdict_text.details(judged, everything=everything):
+            yield _REFERRAL.sub(r"\1 way out above", line) if found.way_out else line
     else:
         yield from verdict_text.briefly(judged)

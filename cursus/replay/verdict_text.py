@@ -145,19 +145,24 @@ def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
 
 def opening(judged: Judged, *, has_impact: bool = False) -> Iterator[str]:
     """Return the headline and the directory."""
-    release = Release.of(judged.findings)
-    if release.notice:
-        yield safe_text(release.notice)
+    if notice := Release.of(judged.findings).notice:
+        yield safe_text(notice)
         yield ""
+    yield answer(judged, has_impact=has_impact)
+    yield ""
+    yield f"  {safe_text(judged.log_dir)}"
+    second = judged.as_of - judged.as_of % timestamps.SECOND
+    yield f"  judged as of {timestamps.canonical(second)}; {_use(judged.in_use)}"
+
+
+def answer(judged: Judged, *, has_impact: bool = False) -> str:
+    """Return the headline with its sentence."""
     word, sentence = headline(judged.verdict, judged.findings, has_impact=has_impact)
     if judged.verdict == "starts_clean" and judged.holds_nothing and word != DOUBTFUL[0]:
         word, sentence = EMPTY
-    if release.notice:
+    if Release.of(judged.findings).notice:
         sentence = sentence.replace("a broker", "a broker of this release")
-    yield f"{word}: {sentence}"
-    yield ""
-    yield f"  {safe_text(judged.log_dir)}"
-    yield f"  judged as of {timestamps.canonical(judged.as_of)}; {_use(judged.in_use)}"
+    return f"{word}: {sentence}"
 
 
 def briefly(judged: Judged) -> Iterator[str]:

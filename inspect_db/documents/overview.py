@@ -118,11 +118,14 @@ def _assessment(found: Assessment | None) -> Object:
         shown = text.foremost(found.impact, text.ROWS)
         document["impact"] = [
             msgspec.structs.asdict(item)
-            | {"subject": text.subject(item), "what": text.MEASURES[item.measure]}
+            | {"subject": text.subject(item), "what": text.what(item)}
             | {"figure": text.figure(item)}
             for item in shown
         ]
-    return document | {"impact_total": None if found is None else len(found.impact)}
+    return document | {
+        "impact_total": None if found is None else len(found.impact),
+        "impact_summary": None if found is None else text.answer(found) or None,
+    }
 
 
 def _top(rows: Rows, listing: Listing) -> Object:

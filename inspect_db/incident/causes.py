@@ -197,7 +197,7 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
             "."
         )
         message = message if len(message) <= _QUOTED else f"{message[:_QUOTED]}…"
-        more = f" ({counted(len(items) - 1, 'more sign')})" if len(items) > 1 else ""
+        more = f" (and {counted(len(items) - 1, 'more finding')} like it)" * (len(items) > 1)
         opening = _OPENINGS[kind]
         if all(item.code == _PENDING for item in items):
             # The original broker also leaves a commit unfinished when it stops properly.

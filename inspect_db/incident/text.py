@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus.formats.display import safe_text
-from cursus.formats.terminal import display_width, padded
+from cursus.formats.terminal import counted, display_width, padded
 from inspect_db.incident.result import Assessment, Impact
 
 MEASURES: Final[Mapping[str, str]] = {
@@ -24,7 +24,19 @@ NOT_STORED: Final = (
 )
 #: The number of rows that are shown without ``--all``.
 ROWS: Final = 8
-_EVERY: Final = {"read_again": "group", "never_read": "group", "missing_versions": "aggregate"}
+_EVERY: Final = {
+    "read_again": "any group that is not listed",
+    "never_read": "any group",
+    "missing_versions": "any aggregate",
+}
+#: The measures whose figures add up, with the words for their total.
+_TOTALS: Final = {
+    "destroyed": "destroyed",
+    "left_out": "left out",
+    "possibly_missing": "possibly missing",
+    "recoverable": "recovered",
+}
+NO_IMPACT: Final = "No file shows a lost or repeated record."
 _NAME: Final = 60
 
 
@@ -41,7 +53,42 @@ def subject(item: Impact) -> str:
         return f"aggregate {item.aggregate} in {where}"
     if item.group is not None:
         return f"group {item.group} on {where}"
-    return where or f"any {_EVERY.get(item.measure, 'partition')}"
+    return where or _EVERY.get(item.measure, "any partition")
+
+
+def what(item: Impact) -> str:
+    """What a figure counts."""
+    if (item.measure, item.precision) == ("possibly_missing", "at_least"):
+        # The other file can also belong to an earlier log, so the records may never have existed.
+        return "records that only other files mention"
+    return MEASURES[item.measure]
+
+
+def totals(rows: Sequence[Impact]) -> str:
+    """One sentence with the records of all partitions. It is empty if no figure is about them."""
+    parts = []
+    for measure, words in _TOTALS.items():
+        if not (found := [item for item in rows if item.measure == measure]):
+            continue
+        bounded = all(item.precision in {"exact", "at_most"} for item in found)
+        high = sum(item.records or 0 for item in found)
+        low = sum(item.records or 0 for item in found if item.precision in {"exact", "at_least"})
+        if measure == "possibly_missing":
+            low = 0
+        if not bounded:
+            number = f"at least {counted(low, 'record')}" if low else "an unknown number of records"
+        elif low == high:
+            number = counted(high, "record")
+        else:
+            number = f"{f'{low:,} to' if low else 'at most'} {counted(high, 'record')}"
+        parts.append(f"{number} {words}")
+    return f"In total: {'; '.join(parts)}." if parts else ""
+
+
+def is_harmless(found: Assessment) -> bool:
+    """Has something happened that is known to cost nothing?"""
+    kinds = {item.kind for item in found.incidents}
+    return bool(kinds) and not found.impact and not kinds & {"unknown", "other_release"}
 
 
 def figure(item: Impact) -> str:
@@ -62,11 +109,13 @@ def lines(found: Assessment, *, everything: bool) -> Iterator[str]:
         yield from (f"  {safe_text(item.text)}" for item in told)
     if found.impact:
         yield from ("", "Impact, after the way out")
+        if sum(item.measure in _TOTALS for item in found.impact) > 1:
+            yield f"  {totals(found.impact)}"
         yield from _table(found.impact if everything else foremost(found.impact, ROWS))
         if not everything and len(found.impact) > ROWS:
             yield f"  … and {len(found.impact) - ROWS:,} more (--all shows them)"
-    elif all(item.kind not in {"unknown", "other_release"} for item in found.incidents):
-        yield from ("", "Impact, after the way out", "  No file shows a lost or repeated record.")
+    elif is_harmless(found):
+        yield from ("", "Impact, after the way out", f"  {NO_IMPACT}")
     if found.way_out:
         yield from ("", "Way out")
     for number, step in enumerate(found.way_out, 1):
@@ -74,6 +123,14 @@ def lines(found: Assessment, *, everything: bool) -> Iterator[str]:
         yield f"  {number}. {safe_text(text)}"
         if step.command is not None:
             yield Command(f"       {step.command}")
+
+
+def answer(found: Assessment) -> str:
+    """The cost in one line, for the end of a page whose beginning has left the screen."""
+    if is_harmless(found):
+        return NO_IMPACT
+    again = any(item.measure == "read_again" for item in found.impact)
+    return f"{totals(found.impact)}{' Groups may read records again.' * again}".strip()
 
 
 def foremost(rows: Sequence[Impact], count: int) -> list[Impact]:
@@ -85,7 +142,7 @@ def foremost(rows: Sequence[Impact], count: int) -> list[Impact]:
 
 
 def _table(rows: Sequence[Impact]) -> Iterator[str]:
-    cells = [(safe_text(subject(it), 2 * _NAME), MEASURES[it.measure], figure(it)) for it in rows]
+    cells = [(safe_text(subject(it), 2 * _NAME), what(it), figure(it)) for it in rows]
     left, middle, right = (max(display_width(row[at]) for row in cells) for at in range(3))
     for name, measure, number in cells:
         yield f"  {padded(name, min(left, _NAME))}  {measure:<{middle}}  {number:>{right}}"

@@ -82,7 +82,7 @@ class PrivateBroker:
         with theirs, open(self._workshop.broker_log, "wb") as log:
             self._child = subprocess.Popen(
                 children.command("cursus.server.private", "serve"),
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 stdout=log,
                 stderr=log,
                 pass_fds=[self._workshop.lock],  # the next run waits until this broker has ended

@@ -6,14 +6,15 @@ import hashlib
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from cursus import layout
+from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.expectations import Expectations
-from cursus.layout import FileClass, FileKind
+from cursus.layout import FileClass
+from cursus.replay.interfaces import Entry
 from cursus.settings.table import DEFAULTS
 from inspect_db import sources
 from inspect_db.failure import Failure
@@ -23,7 +24,6 @@ from inspect_db.recovery.route import Beside
 #: For the salvage and the new log together, in sizes of the old logs. Lines of JSON with binary
 #: values need a third more than the log, and so do the short records of older releases.
 _GROWTH: Final = 2.7
-_WITH_RECORDS: Final = {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +60,7 @@ class Request:
         found = hashlib.sha256(ascii((self.limits, self.expected)).encode())
         for named in (self.source, *self.fill_from):
             found.update(ascii(os.path.realpath(named)).encode())
-            for path, status in _files(sources.archive_on(named) or named):
-                facts = (path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+            for facts in _state(named):
                 found.update(ascii(facts).encode())
         return found.hexdigest()
 
@@ -87,28 +86,35 @@ def require_outside(path: str, evidence: str) -> None:
 
 def size_needed(source: sources.Source) -> int:
     """An estimate of the bytes that the salvage and the new directory need together."""
-    location, size = source.files(), 0
-    for path, status in _files(location.path):
-        parts = (*filter(None, [location.topic]), *path.split(os.sep))
-        kind = layout.classify(parts, directory=False).kind
-        kept = kind in _WITH_RECORDS or layout.file_class(kind) is FileClass.CLIENT_DATA
-        if (kept or path.endswith(".log")) and parts[0] != layout.INTERNAL_TOPIC:
-            size += status.st_size
-    return int(size * _GROWTH)
+    sizes = (
+        entry.size
+        for entry in _files(source)
+        if entry.path.endswith((".log", ".log.deleted"))
+        or layout.file_class(entry.kind) is FileClass.CLIENT_DATA
+        if entry.topic != layout.INTERNAL_TOPIC
+    )
+    return int(sum(sizes) * _GROWTH)
 
 
-def _files(top: str) -> Iterator[tuple[str, os.stat_result]]:
-    """A file, or the files below a directory, without the locks that a refusing broker touches."""
-    if os.path.isfile(top):
-        yield "", os.stat(top)
-    for folder, inner, names in os.walk(top):
-        inner.sort()
-        start = os.path.relpath(folder, top).split(os.sep) if folder != top else []
-        for name in sorted(names):
-            kind = layout.classify((*start, name), directory=False).kind
-            if layout.file_class(kind) is not FileClass.LOCK:
-                with suppress(OSError):  # the salvage reports what it cannot read
-                    yield os.path.join(*start, name), os.lstat(os.path.join(folder, name))
+def _state(named: str) -> Iterator[tuple[str, int, int, int]]:
+    """The name, size and times of an archive, or of each file of a directory."""
+    if (archive := sources.archive_on(named)) is None:
+        with sources.opened(named) as source:
+            if (archive := source.archive) is None:
+                yield from ((it.path, it.size, it.mtime_ns, it.ctime_ns) for it in _files(source))
+    if archive is not None:
+        status = os.stat(archive)
+        yield archive, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _files(source: sources.Source) -> list[Entry]:
+    """All but the locks, which even a broker that refuses to start creates."""
+    try:
+        with LogDirectory.at(source.files()) as evidence:
+            files = (entry for entry in evidence.entries if entry.type != "directory")
+            return [it for it in files if layout.file_class(it.kind) is not FileClass.LOCK]
+    except LogDirectoryError as error:
+        raise Failure.of(error) from None
 
 
 def _mib(size: int) -> str:

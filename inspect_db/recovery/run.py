@@ -7,7 +7,6 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from cursus import restore
@@ -88,7 +87,9 @@ def _build(
         source, shop.salvage, fill_from=request.fill_from, progress=partial(progress, "saving")
     )
     # Copies and the journal can add any amount, which the first estimate does not know.
-    request.require_room(sum(it.stat().st_size for it in Path(shop.salvage).glob("*.jsonl")))
+    files = (os.path.join(shop.salvage, item.file) for item in report.partitions if item.records)
+    size = sum(map(os.path.getsize, files))
+    request.require_room(size)
     os.mkdir(shop.log_dir, 0o700)
     try:
         salvage = restore.Salvage(shop.salvage)

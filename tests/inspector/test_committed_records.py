@@ -13,18 +13,19 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.fetch import fetch
 from cursus.formats.record import Record, decode
 
+#: Directories with transactions on which a broker starts.
 WITH_TRANSACTIONS = [
-    name
-    for name, fixture in help_.FIXTURES.items()
-    if "transaction" in name or "txn" in name or "commit" in name or name == "small-healthy"
+    "commit-lost-by-producers",
+    "open-transaction-without-journal",
+    "shop-healthy",
+    "small-healthy",
 ]
 
 
 def received(log_dir):
-    """What a broker sends from each partition, or ``None`` if it does not start."""
+    """What a broker sends from each partition."""
     with BlockingRuntime.start(str(log_dir)) as runtime:
-        if not runtime.ready:
-            return None
+        assert runtime.ready
         storage, found = runtime.storage, []
         for topic, number in storage.partitions:
             partition = storage._partition(topic, number)
@@ -52,8 +53,8 @@ def test_the_view_has_what_a_broker_sends(name, tmp_path):
     ends = "select topic, partition, log_end from partitions"
     end = {row[:2]: row[2] or 0 for row in help_.rows(tmp_path / "a.db", ends)}
     sent = received(log_dir)
-    if sent is not None:  # records that the broker appends at startup are not in the log yet
-        assert sorted(listed) == sorted(it for it in sent if it[2] < end.get(it[:2], 0))
+    # Records that the broker appends at startup are not in the log yet.
+    assert sorted(listed) == sorted(it for it in sent if it[2] < end.get(it[:2], 0))
 
 
 def test_a_payload_is_whole_text_or_bytes_or_null(tmp_path):

@@ -15,6 +15,8 @@ import os
 import stat
 from typing import TYPE_CHECKING, Final
 
+from cursus.evidence import progress
+
 if TYPE_CHECKING:
     from cursus.replay.interfaces import EntryType
 
@@ -35,7 +37,9 @@ class EvidenceFile:
 
     def pread(self, length: int, position: int) -> bytes:
         """Read at most ``length`` bytes at ``position``, or fewer at the end of the file."""
-        return os.pread(self._fd, length, position)
+        data = os.pread(self._fd, length, position)
+        progress.count(len(data))
+        return data
 
     def stat(self) -> os.stat_result:
         """Return the current ``fstat`` result of the file."""
@@ -43,7 +47,9 @@ class EvidenceFile:
 
     def pread_into(self, buffer: memoryview, position: int) -> int:
         """Read into ``buffer``, and return the number of bytes."""
-        return os.preadv(self._fd, [buffer], position)
+        size = os.preadv(self._fd, [buffer], position)
+        progress.count(size)
+        return size
 
     def data_from(self, position: int) -> int:
         """Return the first position from ``position`` onwards that is not in a hole.

@@ -27,6 +27,7 @@ from cursus import layout
 from cursus.evidence.forked_scan import plan
 from cursus.evidence.inventory import InventoryError
 from cursus.evidence.location import Archived, Location
+from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding, finding
 from cursus.layout import FileClass, FileKind
@@ -43,6 +44,7 @@ LOOKS: Final = 8
 APART: Final = 1.0
 
 _CHANGED: Final = "file_changed_while_reading"
+_CHECKING: Final = "checking"
 _GRAVE: Final = {"refuses", "data_missing", "repairs"}
 
 T = TypeVar("T")
@@ -103,11 +105,19 @@ class Looks:
 def until_certain(look: Callable[[Looks], T]) -> T:
     """Call ``look`` repeatedly until it no longer raises :class:`LookAgain`."""
     looks = Looks()
-    while True:
-        try:
-            return look(looks)
-        except LookAgain:
-            time.sleep(APART)
+    with stage(_CHECKING):
+        while True:
+            try:
+                return look(looks)
+            except LookAgain:
+                time.sleep(APART)
+
+
+def _bytes_to_check(evidence: LogDirectory) -> int:
+    """The bytes of all logs and of the journal. A backup is also read for its checksums."""
+    kinds = {FileKind.SEGMENT_LOG, FileKind.JOURNAL}
+    total = sum(entry.size for entry in evidence.entries if entry.kind in kinds)
+    return 2 * total if evidence.get(layout.CHECKSUM_LIST) else total
 
 
 # -- startup plan ------------------------------------------------------------------
@@ -125,7 +135,8 @@ def judged(
     def look(looks: Looks) -> tuple[LogDirectory, Plan]:
         evidence = LogDirectory.at(log_dir)
         try:
-            return evidence, settled(plan(evidence, config, as_of), evidence, looks)
+            with stage(_CHECKING, _bytes_to_check(evidence)):
+                return evidence, settled(plan(evidence, config, as_of), evidence, looks)
         except BaseException:
             evidence.close()
             raise
@@ -193,7 +204,8 @@ def reported(
         with LogDirectory.at(log_dir) as evidence:
             found: T | InventoryError
             try:
-                found = report(evidence)
+                with stage(_CHECKING, _bytes_to_check(evidence)):
+                    found = report(evidence)
                 against = list(concerns(found))
             except InventoryError as error:
                 found, against = error, [Concern("", str(error))]

@@ -15,7 +15,6 @@ from inspect_db.cli.options import (
     records_option,
 )
 from inspect_db.cli.output import say
-from inspect_db.cli.progress import byte_bar
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
@@ -75,15 +74,15 @@ def command(
       inspect-db build /var/lib/cursus -o DATABASE
     """
     from inspect_db.database import reading
-    from inspect_db.judging import stored_release
+    from inspect_db.judging import stored_headline, stored_release
     from inspect_db.load import BuildOptions, build
     from inspect_db.schema.coverage import coverage_of
 
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
-    with byte_bar("reading") as progress:
-        result = build(log_dir, output, options, progress)
-    if result.verdict in {"refuses", "undetermined"}:
-        with reading(output) as rows:
+    result = build(log_dir, output, options)
+    with reading(output) as rows:
+        say(": ".join(stored_headline(rows, result.verdict)))
+        if result.verdict in {"refuses", "undetermined"}:
             if notice := stored_release(rows).notice:
                 say(notice)
             if coverage := coverage_of(rows):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from cursus.evidence.progress import stage
 from inspect_db.cli.options import PATH, as_of_option
 from inspect_db.cli.output import show, write_json
 
@@ -31,7 +32,8 @@ def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
     from inspect_db.diff import compare
     from inspect_db.diff.result import EXIT_CODES
 
-    found = compare(a, b, as_of)
+    with stage("comparing"):
+        found = compare(a, b, as_of)
     if as_json:
         write_json(found.as_json())
     else:

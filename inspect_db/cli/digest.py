@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from cursus.evidence.progress import stage
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import write_rows
 
@@ -27,8 +28,9 @@ def command(database: str, tables: bool) -> None:
     from inspect_db.database import reading
 
     with reading(database) as connection:
-        if tables:
-            rows = digest.table_digests(connection)
-            write_rows(["table", "rows", "digest"], rows, "table", whole="a pipe")
+        with stage("reading"):
+            found = list(digest.table_digests(connection)) if tables else digest.digest(connection)
+        if isinstance(found, str):
+            click.echo(found)
         else:
-            click.echo(digest.digest(connection))
+            write_rows(["table", "rows", "digest"], found, "table", whole="a pipe")

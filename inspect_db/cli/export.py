@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from cursus.evidence.progress import stage
 from cursus.formats.terminal import counted
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import say
@@ -83,7 +84,7 @@ def command(
         raise click.UsageError("--broker needs a name")
     fleet.require("pyarrow")
     given = given_flags("records", "payload_bytes", "config", "as_of")
-    with sources.opened(source) as found:
+    with sources.opened(source) as found, stage("exporting"):
         if given and found.kind == "database":
             raise click.UsageError(f"a database is exported as it was built, without {given[0]}")
         options = BuildOptions(as_of, records, payload_bytes, config=config)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from cursus.evidence.progress import stage
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
 from inspect_db.cli.options import PATH, as_of_option, config_option
@@ -87,7 +88,7 @@ def new(
     if source is not ParameterSource.DEFAULT and not reduce:
         raise click.UsageError("--time-limit needs --reduce.")
     drafting.require_new(name, Path(into), log_dir)
-    with judging.examined(log_dir, config, as_of) as (evidence, plan):
+    with judging.examined(log_dir, config, as_of) as (evidence, plan), stage("drafting"):
         folder = drafting.draft(
             name,
             Path(into),

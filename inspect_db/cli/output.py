@@ -19,6 +19,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, Literal
 
 import click
 
+from cursus.cli.progress import make_room
 from cursus.formats.display import cell_text, safe_bytes, safe_text, strict_json
 from cursus.formats.terminal import display_width, padded, shortened, wrapped
 
@@ -41,6 +42,7 @@ _ZEROS: Final = re.compile(r"(?<=_segment_)0+(?=\d)")
 
 _COLOURS: Final = {
     "STARTS CLEAN": "green",
+    "STARTS, BUT DATA MAY BE MISSING": "yellow",
     "STARTS WITH REPAIRS": "yellow",
     "STARTS WITH DAMAGE": "red",
     "REFUSES": "red",
@@ -100,12 +102,14 @@ def _for_people(line: str, stream: IO[str] | None) -> str:
 
 def say(text: str) -> None:
     """Write a message to stderr."""
+    make_room()
     click.echo(_for_people(safe_text(text), sys.stderr), err=True)
 
 
 def show(lines: Iterable[str]) -> None:
     """Write lines to stdout. Unsafe characters from a log directory must already be escaped."""
     for line in lines:
+        make_room()
         click.echo(_for_people(line, sys.stdout))
 
 

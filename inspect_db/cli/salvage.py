@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cursus.evidence.progress import stage
 from cursus.formats.terminal import counted, spanned
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import Row, say, write_json, write_rows
-from inspect_db.cli.progress import byte_bar
 
 if TYPE_CHECKING:
     from inspect_db.salvage import Report, Salvaged
@@ -73,8 +73,8 @@ def command(
     from inspect_db.sources import PLAIN_TAR
 
     try:
-        with byte_bar("saving") as bar:
-            report = salvage_with_report(log_dir, output, topic, fill_from=fill_from, progress=bar)
+        with stage("saving"):
+            report = salvage_with_report(log_dir, output, topic, fill_from=fill_from)
     except (KeyboardInterrupt, OSError):
         if is_unfinished(output):
             say(f"the salvage is unfinished; remove {output} before you repeat the command")

@@ -13,6 +13,7 @@ from concurrent.futures import FIRST_EXCEPTION, wait
 from typing import Any, Final
 
 from cursus.evidence.forked_scan import MIN_SHARE, usable_processes
+from cursus.evidence.progress import stage
 from cursus.formats.salvage_report import Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.failure import Failure
@@ -29,25 +30,26 @@ def save_all(save: Save, sizes: Mapping[PartitionKey, int], progress: Progress) 
     """Save each partition of ``sizes``. The result has the same order."""
     total = sum(sizes.values())
     processes = min(usable_processes(), len(sizes), total // MIN_SHARE)
-    if processes > 1:
-        return _in_workers(save, sizes, progress, processes)
     done = 0
 
-    def advance(size: int) -> None:
+    def reached(size: int) -> None:
         nonlocal done
-        done += size
+        done = size
         progress(done, total)
 
-    return [save(key, advance) for key in sizes]
+    with stage("saving", total, lambda: done):
+        if processes > 1:
+            return _in_workers(save, sizes, reached, processes)
+        return [save(key, lambda size: reached(done + size)) for key in sizes]
 
 
 def _in_workers(
-    save: Save, sizes: Mapping[PartitionKey, int], progress: Progress, processes: int
+    save: Save, sizes: Mapping[PartitionKey, int], reached: Callable[[int], None], processes: int
 ) -> list[Salvaged]:
     import multiprocessing
     from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
 
-    context, total = multiprocessing.get_context("fork"), sum(sizes.values())
+    context = multiprocessing.get_context("fork")
     # A killed worker would keep a lock for ever, so each partition has a counter of its own.
     done, stop = context.RawArray("q", len(sizes)), context.RawValue("b")
     with ProcessPoolExecutor(processes, context, _begin, (save, done, stop)) as pool:
@@ -59,7 +61,7 @@ def _in_workers(
                 finished, waiting = wait(waiting, _LOOK_SECONDS, FIRST_EXCEPTION)
                 for job in finished:
                     job.result()
-                progress(sum(done), total)
+                reached(sum(done))
             return [jobs[key].result() for key in sizes]
         except BrokenProcessPool:
             raise Failure("a worker was killed, perhaps for lack of memory; save again") from None

@@ -18,11 +18,12 @@ import time
 import zipfile
 import zlib
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from decimal import Decimal
 from typing import IO, Any, Final, cast
 
 from cursus.evidence.files import open_untouched
+from cursus.evidence.progress import stage
 from inspect_db.failure import Failure
 from inspect_db.sources import decompressing, unpacking
 from inspect_db.sources.decompressing import OPENERS
@@ -66,11 +67,12 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
     try:
         ended = os.stat(path).st_mtime_ns
         if form == "zip":
-            with _ZipSource(path) as listed, zipfile.ZipFile(listed) as archive:
+            with _ZipSource(path) as listed, zipfile.ZipFile(listed) as archive, _shown(listed):
                 return unpacking.unpack(_zip_members(archive), root, ended)
         with (
             open(path, "rb", opener=open_untouched) as file,
             closing(OPENERS[form](file)) as stream,
+            _shown(file),
         ):
             return unpacking.unpack(_tar_members(_TarStream(stream)), root, ended)
     except Refused as error:
@@ -91,6 +93,12 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
         else:
             reason = f"cannot be unpacked: {error.strerror}"
     raise Failure(f"{name} {reason}")
+
+
+def _shown(file: IO[bytes]) -> AbstractContextManager[None]:
+    # ``tell`` needs the lock of the buffer, which the interrupted read may hold.
+    fd = file.fileno()
+    return stage("unpacking", os.fstat(fd).st_size, lambda: os.lseek(fd, 0, os.SEEK_CUR))
 
 
 # -- tar -------------------------------------------------------------------------------

@@ -160,19 +160,72 @@ def test_the_commands_of_the_shell() -> None:
     assert "no command .nonsense" in ask(".nonsense").stderr
 
 
-def test_a_build_shows_its_progress_on_a_terminal_only(tmp_path: Path) -> None:
-    words = [*INSPECT_DB, "build", str(database_help.log_dir("shop-healthy")), "-o"]
-    terminal = Terminal([*words, str(tmp_path / "a.db")])
+#: The program on a disk so slow that the first read of each stage lasts until the timer has rung.
+SLOW_DISK = """
+import os, signal
+os.environ["OPENBLAS_NUM_THREADS"] = "1"
+from cursus.cli import progress as line
+from cursus.evidence import progress
+from inspect_db.cli.program import main
+
+def count(size, count=progress.count, seen=set()):
+    count(size)
+    stages = progress._meter.stages if progress._meter else ()
+    if stages and (key := (stages[-1].activity, stages[-1].total)) not in seen:
+        seen.add(key)
+        assert len(os.listdir("/proc/self/task")) == 1  # a thread would forbid the fork of a scan
+        signal.pause()
+
+progress.count = count
+line.show_on_terminal(delay=0)
+main()
+"""
+
+
+@pytest.mark.parametrize(
+    ("words", "shown", "result"),
+    [
+        (["verdict"], r"checking \[[#-]{20}\] \d+\.\d of \d+\.\d MB", "STARTS CLEAN"),
+        (["salvage", "-o", "saved"], r"(?s)checking \[.*saving", "complete: all records"),
+        (["build", "-o", "a.db"], r"building.*reading", r"a\.db:\s+starts_clean"),
+    ],
+)
+def test_a_slow_command_shows_its_progress(words, shown, result, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    log_dir = str(database_help.log_dir("small-healthy"))
+    terminal = Terminal([sys.executable, "-c", SLOW_DISK, *words, log_dir])
     try:
-        assert terminal.end() == 0
-        assert "reading" in terminal.seen
-        assert re.search(r"\d/\d+\.\d [kM]B", terminal.seen), terminal.seen
-        assert re.search(r"a\.db:\s+starts_\w+,\s+[\d,]+\s+records", terminal.seen)
+        assert terminal.end() == 0, terminal.seen
+        assert re.search(f"{shown}.*{result}", terminal.seen, re.DOTALL), terminal.seen
     finally:
         terminal.close()
-    done = subprocess.run([*words, str(tmp_path / "b.db")], capture_output=True, check=True)
-    assert b"reading" not in done.stderr
-    assert done.stderr.count(b"\n") == 1
+
+
+def test_a_pipe_gets_the_headline_of_a_build_and_no_progress(tmp_path: Path) -> None:
+    log_dir = str(database_help.log_dir("commit-lost-by-producers"))
+    words = [sys.executable, "-c", SLOW_DISK, "build", log_dir, "-o", "a.db"]
+    done = subprocess.run(words, capture_output=True, check=True, cwd=tmp_path)
+    lines = rb"STARTS WITH DAMAGE: [a-z ,]+\.\na\.db: starts_with_damage, [\w ,]+\n"
+    assert re.fullmatch(lines, done.stderr)
+    assert not done.stdout
+
+
+def test_the_reads_of_a_forked_child_count() -> None:
+    program = """
+import os
+from cursus.evidence import files, progress
+stages = []
+progress.watch(stages.append)
+progress.count(1000)
+with progress.stage("checking"), files.open_file(os.__file__) as file:
+    child = os.fork()
+    file.pread(7 if child else 30, 0)
+    if not child:
+        os._exit(0)
+    os.waitpid(child, 0)
+    print(stages[0].done())
+"""
+    assert subprocess.check_output([sys.executable, "-c", program]) == b"37\n"
 
 
 def test_a_question_that_is_nearly_named_is_named() -> None:

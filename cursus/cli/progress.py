@@ -1,0 +1,105 @@
+"""Show the stages of ``cursus.evidence.progress`` in one line of a terminal.
+
+A timer signal draws the line. A thread would forbid the fork of a scan, and a forked child does not
+inherit the timer. The line is removed when the last stage ends, so it never meets a pager.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from typing import Final
+
+from cursus.evidence import progress
+
+#: Seconds before the line appears, so that a quick command does not flicker.
+DELAY: Final = 0.5
+_INTERVAL: Final = 0.2
+_BAR: Final = 20
+_ERASE: Final = "\r\x1b[K"
+
+
+def text(activity: str, done: int, total: int, seconds: float) -> str:
+    """The line for a stage that has taken ``seconds`` so far."""
+    if 0 < done < total:
+        filled = _BAR * done // total
+        left = f", {_clock(seconds * (total - done) / done + 1)} left" if seconds >= 1 else ""
+        bar = "#" * filled + "-" * (_BAR - filled)
+        return f"{activity} [{bar}] {done / 1e6:,.1f} of {total / 1e6:,.1f} MB{left}"
+    # A full bar that does not end would look like a hang.
+    read = f"{done / 1e6:,.1f} MB read, " if done else ""
+    return f"{activity}: {read}{_clock(seconds)}"
+
+
+def _clock(seconds: float) -> str:
+    return "{}:{:02}".format(*divmod(int(seconds), 60))
+
+
+class _Line:
+    def __init__(self) -> None:
+        self._stage: progress.Stage | None = None
+        self._from = 0.0
+        self._drawn = False
+
+    def changed(self, stage: progress.Stage | None) -> None:
+        self._stage = stage
+        interval = _INTERVAL if stage else 0
+        if not stage or not signal.getitimer(signal.ITIMER_REAL)[0]:
+            signal.setitimer(signal.ITIMER_REAL, interval, interval)
+        if not stage:
+            self.erase()
+
+    def show_from(self, moment: float) -> None:
+        self._from = moment
+
+    def draw(self, *_: object) -> None:
+        stage, now = self._stage, time.monotonic()
+        if stage is None or now < self._from or _in_background():
+            return
+        with suppress(OSError, ValueError):  # an error would appear in the interrupted code
+            line = text(stage.activity, stage.done(), stage.total, now - stage.begun)
+            width = os.get_terminal_size(2).columns or 80
+            self._drawn = True
+            os.write(2, f"\r{line[: width - 1]}\x1b[K".encode())
+
+    def erase(self) -> None:
+        if self._drawn:
+            self._drawn = False
+            with suppress(OSError):
+                os.write(2, _ERASE.encode())
+
+
+def _in_background() -> bool:
+    try:
+        return os.tcgetpgrp(2) != os.getpgrp()
+    except OSError:  # the terminal does not control this process
+        return False
+
+
+_line: Final = _Line()
+
+
+def show_on_terminal(delay: float = DELAY) -> None:
+    """Show all later stages if stderr is a terminal. Call it in the main thread of a program."""
+    if sys.stderr is None or not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+        return
+    import logging
+
+    def before_warning(_: logging.LogRecord) -> bool:
+        make_room()
+        return True
+
+    if logging.lastResort is not None:
+        logging.lastResort.addFilter(before_warning)
+    _line.show_from(time.monotonic() + delay)
+    signal.signal(signal.SIGALRM, _line.draw)
+    progress.watch(_line.changed)
+
+
+def make_room() -> None:
+    """Remove the line for a moment, because a message follows."""
+    _line.show_from(time.monotonic() + DELAY)
+    _line.erase()

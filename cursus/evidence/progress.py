@@ -1,0 +1,86 @@
+"""What a command is doing, and how many bytes it has read for that.
+
+Code that can take long opens a :func:`stage`. Every read of an ``EvidenceFile`` counts for the open
+stages, also in a forked child, so nobody passes a callback. Nothing is counted or shown unless the
+program has called :func:`watch`; see ``cursus/cli/progress.py``.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+#: Each process has a counter of its own, because a killed child would keep a lock for ever.
+_COUNTERS: Final = 64
+
+
+@dataclass(slots=True)
+class Stage:
+    """``done`` returns the bytes that are finished. ``total`` is 0 if it is unknown."""
+
+    activity: str
+    total: int
+    done: Callable[[], int]
+    begun: float = field(default_factory=time.monotonic)
+
+
+class _Meter:
+    def __init__(self, changed: Callable[[Stage | None], None]) -> None:
+        self.changed = changed
+        self.stages: list[Stage] = []
+        self.counters = memoryview(mmap.mmap(-1, 8 * _COUNTERS)).cast("q")
+        self.own = self.forks = 0
+
+    def before_fork(self) -> None:
+        self.forks += 1
+
+    def in_child(self) -> None:
+        self.own = 1 + self.forks % (_COUNTERS - 1)
+
+
+_meter: _Meter | None = None
+
+
+def watch(changed: Callable[[Stage | None], None]) -> None:
+    """Call ``changed`` whenever the main thread has another innermost stage, or none."""
+    global _meter  # noqa: PLW0603
+    _meter = _Meter(changed)
+    os.register_at_fork(before=_meter.before_fork, after_in_child=_meter.in_child)
+
+
+def count(size: int) -> None:
+    """Count bytes that were read."""
+    if _meter is not None:
+        _meter.counters[_meter.own] += size
+
+
+def _watched() -> _Meter | None:
+    if _meter is None or _meter.own or threading.current_thread() is not threading.main_thread():
+        return None
+    return _meter
+
+
+@contextmanager
+def stage(activity: str, total: int = 0, done: Callable[[], int] | None = None) -> Iterator[None]:
+    """Name what the program does in this block, which is expected to read ``total`` bytes.
+
+    Work that knows its progress better than the count of reads supplies ``done``.
+    """
+    meter = _watched()
+    if meter is None:
+        yield
+        return
+    before = sum(meter.counters)
+    meter.stages.append(Stage(activity, total, done or (lambda: sum(meter.counters) - before)))
+    try:
+        meter.changed(meter.stages[-1])
+        yield
+    finally:
+        meter.stages.pop()
+        meter.changed(meter.stages[-1] if meter.stages else None)

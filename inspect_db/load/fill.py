@@ -20,6 +20,7 @@ import apsw
 
 from cursus.evidence.location import Location
 from cursus.evidence.looking import Looks, settled
+from cursus.evidence.progress import stage
 from cursus.evidence.segment_scan import DEFAULT
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.checks.consumer_state import ConsumerResult
@@ -28,11 +29,12 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
 from cursus.replay.survey.survey import Survey, survey
 from inspect_db.database import APPLICATION_ID, SCHEMA_VERSION
+from inspect_db.load.assessed import assess
 from inspect_db.load.consumers import load_consumers, replay_all
 from inspect_db.load.deprecated import load_runs
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.files import Content, load_files, stamp
-from inspect_db.load.findings import load_assessment, load_build, load_changes, load_findings
+from inspect_db.load.findings import load_build, load_changes, load_findings
 from inspect_db.load.largest import load_largest
 from inspect_db.load.logs import judge_logs, load_partitions, load_topics
 from inspect_db.load.options import BuildOptions, BuildResult, Progress
@@ -56,7 +58,6 @@ from inspect_db.load.update import (
 )
 from inspect_db.load.writer import Writer, open_for_writing, prepare
 from inspect_db.schema import schema_scripts, script
-from inspect_db.verdict import assessment
 
 #: Errors that can occur if another program has changed the old database.
 _SPOILED: Final = (
@@ -94,7 +95,7 @@ def fill(
     """
     # Only the owner can read the file, because the database contains broker data.
     os.close(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-    with DigestingDirectory.at(log_dir) as evidence:
+    with stage("building"), DigestingDirectory.at(log_dir) as evidence:
         evidence.hashes = options.hashes
         _let_the_clock_tick(evidence.entries)
         full = ""
@@ -153,7 +154,10 @@ class _Fill:
         read_again: set[str] = set()
         snapshots = SnapshotLoader(connection)
         # Close the scan after any error, so that no worker continues after the build.
-        with closing(self._scan(connection, start)) as scans:
+        with (
+            stage("reading", self._to_scan, lambda: self._done),
+            closing(self._scan(connection, start)) as scans,
+        ):
             for scanned in scans:
                 item = scanned.item
                 _store_scan(writer, scanned)
@@ -173,7 +177,7 @@ class _Fill:
         consumers = replay_all(names, known, judged.consumers)
         load_plan(writer, evidence, judged, consumers, known.summaries)
         if evidence.location.topic is None:
-            load_assessment(writer, assessment(evidence, judged, options.config))
+            assess(writer, evidence, judged, options.config)
         document, refusal = inventory_to_store(evidence, known)
         changed, appeared = _changed(evidence.location, evidence.entries)
         _forget_scans(writer, read_again.intersection(changed))

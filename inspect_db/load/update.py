@@ -7,7 +7,8 @@ that have changed are scanned again.
 
 Only the results of scans are reused (``scan_cache``). For ``__consumer_offsets``, these are the
 rows of the snapshots, and the runs from which the replay continues. No snapshot is decoded again.
-The whole directory is checked again, so an update has the same result as a full build.
+The whole directory is checked again, so an update has the same result as a full build. The
+assessment is kept if nothing has changed for it (``assessed``).
 
 Source: docs/design.md, principle 9.
 """
@@ -34,6 +35,7 @@ from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import Survey
 from inspect_db.database import SCHEMA_VERSION, DatabaseFileError, database_version, open_database
+from inspect_db.load.assessed import TABLES as ASSESSED
 from inspect_db.load.digests import BlockDigester, digest_up_to, read_blocks
 from inspect_db.load.files import Content
 from inspect_db.load.options import BuildOptions, config_text
@@ -49,7 +51,7 @@ SCANNED: Final = (
 )
 #: If a segment has grown, its rows in these tables are replaced.
 _REPLACED: Final = ("_scans", "_file_blocks")
-_STAY: Final = {*SCANNED, "files", "_record_headers", "_histories"}
+_STAY: Final = {*SCANNED, "files", "_record_headers", "_histories", *ASSESSED}
 #: If more than this share of a database would be replaced, a new build is faster.
 _MOST: Final = 0.5
 _DIGEST_THREADS: Final = 2

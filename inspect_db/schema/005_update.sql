@@ -7,6 +7,10 @@ create table _file_blocks ( -- Digests of file blocks. `build --update` and `--e
     primary key (file_id, block)
 ) strict, without rowid;
 
+create table _assessed ( -- One row if `build --update` may keep the incidents, the impact and the way out.
+    basis blob not null -- A digest of what they depend on (inspect_db/load/assessed.py).
+) strict;
+
 create table _scans ( -- Results of the scan of each segment, for `build --update`.
     file_id integer primary key, -- ID of the file.
     scan blob not null -- A CachedScan, encoded by msgspec (inspect_db/load/scan_cache.py).

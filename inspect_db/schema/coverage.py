@@ -42,7 +42,7 @@ class _Part:
 
 
 _ALWAYS: Final = _Part(
-    "build files findings finding_codes recovery_steps _file_blocks _scans _batches",
+    "build files findings finding_codes recovery_steps _file_blocks _scans _batches _assessed",
     "findings_by_code recovery_steps",
 )
 _TOPIC_FILES: Final = _Part(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import fcntl
 import os
 import random
 import shutil
@@ -10,21 +11,23 @@ import sqlite3
 import time
 import zlib
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
+from support import database_help
 from support.growing_logs import AS_OF, NAME, Bench, append, following, frames, roll, tear
 
 from cursus import layout
+from cursus.evidence import looking
 from cursus.evidence.walk import LogDirectory
-from cursus.formats import compaction_marker
+from cursus.formats import compaction_marker, timestamps
 from cursus.formats import record as codec
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.replay_rows import ProducerRuns
 from cursus.replay.startup_config import StartupConfig
-from inspect_db import load
-from inspect_db.load import fill, scan_cache
+from inspect_db import load, verdict
+from inspect_db.load import assessed, fill, scan_cache
 
 
 def mend(path: Path) -> None:
@@ -478,3 +481,82 @@ def test_an_interrupted_update_leaves_the_old_database(tmp_path: Path) -> None:
         )
     assert bench.database.read_bytes() == before
     assert sorted(os.listdir(tmp_path)) == ["broker.db", "evidence"]
+
+
+# -- the assessment --------------------------------------------------------------------
+
+
+@pytest.fixture
+def assessments(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """One entry for each assessment of a build."""
+    calls: list[object] = []
+    real = assessed.assessment
+    monkeypatch.setattr(assessed, "assessment", lambda *it: calls.append(it) or real(*it))
+    return calls
+
+
+@pytest.fixture
+def damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
+    """Its way out is a salvage into the current folder."""
+    monkeypatch.chdir(tmp_path)
+    bench = Bench(tmp_path)
+    with max(bench.logs("[a-z]*"), key=lambda path: path.stat().st_size).open("r+b") as log:
+        log.write(bytes(40))
+    bench.build()
+    return bench
+
+
+def test_an_update_without_a_change_keeps_the_assessment(damaged, assessments) -> None:
+    Path("notes.txt").touch()
+    for seconds in (1, 2):
+        damaged.update(as_of=damaged.options["as_of"] + seconds * 10**9)
+    damaged.update()
+    assert not assessments
+    assert database_help.rows(damaged.database, "select kind from incidents") == [
+        ("damaged_bytes",)
+    ]
+    damaged.agrees()
+
+
+@pytest.mark.parametrize("change", ["log", "mode", "foreign", "salvage", "folder", "lock", "time"])
+def test_an_update_assesses_again_after_a_change(damaged, assessments, change, monkeypatch) -> None:
+    with ExitStack() as stack:
+        if change == "log":
+            edit(max(damaged.logs(), key=lambda path: path.stat().st_size))
+        elif change == "mode":
+            damaged.logs()[0].chmod(0o400)
+        elif change == "foreign":
+            (damaged.log_dir / "thesis.txt").write_text("mine")
+        elif change == "salvage":  # the stored command would write into it
+            Path(f"{damaged.log_dir.name}-saved").mkdir()
+        elif change == "folder":
+            Path("elsewhere").mkdir()
+            monkeypatch.chdir("elsewhere")
+        elif change == "lock":
+            path = damaged.log_dir / layout.LOG_DIR_LOCK
+            path.touch()
+            damaged.build()
+            assessments.clear()
+            monkeypatch.setattr(looking, "APART", 0.01)
+            fcntl.flock(stack.enter_context(path.open()), fcntl.LOCK_EX)
+        else:  # the transactions are now in the future
+            damaged.options["as_of"] = timestamps.parse("2001-01-01T00:00:00Z")
+        damaged.update()
+        assert len(assessments) == 1
+        damaged.agrees()
+
+
+def test_an_assessment_that_failed_is_repeated(damaged, monkeypatch) -> None:
+    with monkeypatch.context() as broken:
+        broken.setattr(verdict, "_assessment", lambda *_: 1 // 0)
+        with pytest.warns(RuntimeWarning, match=verdict.UNEXPLAINED):
+            damaged.build()
+    damaged.update()
+    damaged.agrees()
+
+
+def test_an_archive_keeps_its_assessment(damaged, assessments) -> None:
+    archive = shutil.make_archive("copy", "gztar", damaged.log_dir)
+    for _ in range(2):
+        load.build(archive, "copy.db", load.BuildOptions(AS_OF, update=True))
+    assert len(assessments) == 1

@@ -8,7 +8,6 @@ import click
 
 from inspect_db.cli.options import PATH, settings_of
 from inspect_db.cli.output import show, write_json
-from inspect_db.cli.progress import byte_bar
 from inspect_db.failure import Failure
 
 MISSING = 3
@@ -85,10 +84,7 @@ def command(
         expect and _absolute(expect),
         expected,
     )
-    with byte_bar("recovering") as bar:
-        result = recover(
-            request, lambda _, done, total: bar(done, total) if bar and total else None
-        )
+    result = recover(request)
     if as_json:
         write_json(msgspec.to_builtins(result))
     else:

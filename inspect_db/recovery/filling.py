@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 import msgspec
 
 from cursus import restore
 from cursus.client import Client, CursusError
+from cursus.evidence.progress import stage
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.restore.topics import accessible, admitting, settings_of
@@ -17,19 +18,15 @@ from inspect_db.failure import Failure
 from inspect_db.recovery import checks
 from inspect_db.recovery.private import PrivateBroker
 
-#: Receives the name of a stage, the amount that is done, and the total, which is 0 if unknown.
-Progress = Callable[[str, int, int], None]
-
 
 async def fill(
     broker: PrivateBroker,
     salvage: restore.Salvage,
     expected: Expectations | None,
-    progress: Progress,
 ) -> restore.Plan:
     """Return the finished plan, after the broker has stopped. Raises :class:`Failure`."""
     client = broker.client()
-    work = asyncio.ensure_future(_fill(broker, client, salvage, expected, progress))
+    work = asyncio.ensure_future(_fill(broker, client, salvage, expected))
     died = asyncio.ensure_future(broker.died.wait())
     try:
         await asyncio.wait([work, died], return_when=asyncio.FIRST_COMPLETED)
@@ -59,19 +56,28 @@ async def _fill(
     client: Client,
     salvage: restore.Salvage,
     expected: Expectations | None,
-    progress: Progress,
 ) -> restore.Plan:
-    await broker.start()
-    advance = _counting(salvage, progress)
-    plan = await restore.plan(client, salvage, expected=expected, progress=advance)
+    with _shown("checking the salvage", salvage, 1) as advance:
+        await broker.start()
+        plan = await restore.plan(client, salvage, expected=expected, progress=advance)
     # Access for this login, which nobody else has, is not worth a note.
     plan.notes = [text for text in plan.notes if broker.principal not in text]
     final = [topic.wanted for topic in plan.topics]
     for topic in plan.topics:
         topic.wanted = admitting(topic.wanted, broker.principal)
-    await restore.execute(client, plan, advance)
+    with _shown("restoring", salvage, 2) as advance:
+        await restore.execute(client, plan, advance)
+    with stage("checking the new broker"):
+        await _check(broker, client, plan, final)
+        await client.close()
+        await broker.stop()
+    return plan
 
-    progress("restarting", 0, 0)
+
+async def _check(
+    broker: PrivateBroker, client: Client, plan: restore.Plan, final: list[TopicDefinition]
+) -> None:
+    """Check while the client has access, and give the topics their ``final`` definitions."""
     found = checks.Checks()
     groups = tuple(ExpectedGroup(item.group, item.topic) for item in plan.groups)
     meanwhile = Expectations(expected_topics(topic.wanted for topic in plan.topics), groups)
@@ -96,9 +102,6 @@ async def _fill(
     for name, result, detail in found.found:
         if result != "ok":
             raise Failure(broker.without_token(f'the check "{name}" did not pass: {detail}'))
-    await client.close()
-    await broker.stop()
-    return plan
 
 
 def expected_topics(definitions: Iterable[TopicDefinition]) -> tuple[ExpectedTopic, ...]:
@@ -111,17 +114,19 @@ def expected_topics(definitions: Iterable[TopicDefinition]) -> tuple[ExpectedTop
     )
 
 
-def _counting(salvage: restore.Salvage, progress: Progress) -> restore.Progress:
-    """Sending and comparing alternate, so they are one stage."""
-    assert salvage.report is not None
-    records = sum(item.records for item in salvage.report.partitions)
-    snapshots = sum(item.snapshots for item in salvage.report.partitions)
-    totals = {"checking": records, "restoring": 2 * records + snapshots}
-    done: Counter[str] = Counter()
+@contextmanager
+def _shown(activity: str, salvage: restore.Salvage, passes: int) -> Iterator[restore.Progress]:
+    """A stage that handles each record ``passes`` times. Stages count bytes, a restore lines."""
+    files = [file for log in salvage.logs for file in (log.file, log.snapshot_file) if file.count]
+    size = sum(file.path.stat().st_size for file in files)
+    lines = sum(
+        passes * (log.file.count or 0) + (log.snapshot_file.count or 0) for log in salvage.logs
+    )
+    done = 0
 
-    def advance(stage: str, count: int) -> None:
-        stage = stage if stage in totals else "restoring"
-        done[stage] += count
-        progress(stage, done[stage], totals[stage])
+    def advance(_stage: str, count: int) -> None:
+        nonlocal done
+        done += count
 
-    return advance
+    with stage(activity, size, lambda: size * done // max(lines, 1)):
+        yield advance

@@ -6,20 +6,21 @@ import asyncio
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from cursus import restore
 from cursus.evidence.in_use import is_path_in_use
+from cursus.evidence.progress import stage
 from cursus.formats import expectations, positions
 from cursus.formats.salvage_report import Report
 from cursus.formats.terminal import counted, spanned
+from cursus.replay.limited import listed
 from cursus.user_files import read_limited
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.incident.result import Step
 from inspect_db.recovery import result, route, sealing
-from inspect_db.recovery.filling import Progress, expected_topics, fill
+from inspect_db.recovery.filling import expected_topics, fill
 from inspect_db.recovery.missing import missing
 from inspect_db.recovery.private import PrivateBroker
 from inspect_db.recovery.request import Request, require_outside, size_needed
@@ -32,13 +33,13 @@ from inspect_db.salvage import salvage_with_report
 _SAID: Final = ("the salvage may lack", "committed offsets are not saved", "groups may be missing")
 
 
-def recover(request: Request, progress: Progress = lambda *_: None) -> Result:
+def recover(request: Request) -> Result:
     """Build the new directory, unless the same request already has. Raises :class:`Failure`."""
     request.require_separate_places()
     digest, beside = request.digest(), request.beside
     if os.path.lexists(beside.new_dir):
-        progress("validating", 0, 0)
-        found = _earlier(beside, digest)
+        with stage("validating the new directory"):
+            found = _earlier(beside, digest)
         if os.path.lexists(beside.unfinished):
             with workshop(beside):
                 pass  # the earlier run was killed before it had removed the folder
@@ -49,7 +50,7 @@ def recover(request: Request, progress: Progress = lambda *_: None) -> Result:
         with workshop(beside) as shop:
             shop.require_free_names()
             request.require_room(size)
-            found = _build(request, source, shop, digest, progress)
+            found = _build(request, source, shop, digest)
             write(shop.screen, "".join(f"{line}\n" for line in screen(found)).encode())
             write(shop.report, result.encode(found))
             shop.give_names()
@@ -78,14 +79,9 @@ def _earlier(beside: route.Beside, digest: str) -> Result:
     return found
 
 
-def _build(
-    request: Request, source: sources.Source, shop: Workshop, digest: str, progress: Progress
-) -> Result:
+def _build(request: Request, source: sources.Source, shop: Workshop, digest: str) -> Result:
     beside, in_use = request.beside, _is_in_use(source)
-    progress("reading", 0, 0)
-    report = salvage_with_report(
-        source, shop.salvage, fill_from=request.fill_from, progress=partial(progress, "saving")
-    )
+    report = salvage_with_report(source, shop.salvage, fill_from=request.fill_from)
     # Copies and the journal can add any amount, which the first estimate does not know.
     files = (os.path.join(shop.salvage, item.file) for item in report.partitions if item.records)
     size = sum(map(os.path.getsize, files))
@@ -95,13 +91,11 @@ def _build(
         salvage = restore.Salvage(shop.salvage)
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
-    sent = asyncio.run(
-        fill(PrivateBroker(shop, request.limits), salvage, request.expected, progress)
-    )
+    sent = asyncio.run(fill(PrivateBroker(shop, request.limits), salvage, request.expected))
 
-    progress("validating", 0, 0)
-    sealing.seal(shop.log_dir)
-    topics, groups = sealing.counted_in(shop.log_dir, sent)
+    with stage("validating the new directory"):
+        sealing.seal(shop.log_dir)
+        topics, groups = sealing.counted_in(shop.log_dir, sent)
     if source.archive is None:
         sealing.hand_over(shop.log_dir, source.name)
 
@@ -120,7 +114,7 @@ def _build(
         write(inside(expected), expectations.encode(draft))
         repeat = _again(request, expected)
     lacks = tuple(missing(report, sent, topics, unknown))
-    notes = (text.replace(shop.salvage, beside.salvage) for text in _notes(report, sent))
+    notes = (text.replace(shop.salvage, beside.salvage) for text in _notes(report, sent, given))
     return Result(
         complete=report.complete and not (lacks or source.plain_tar or source.kind == "topic"),
         source=source.name,
@@ -153,8 +147,14 @@ def _again(request: Request, expect: str | None) -> str:
     )
 
 
-def _notes(report: Report, sent: restore.Plan) -> Iterator[str]:
+def _notes(
+    report: Report, sent: restore.Plan, expected: expectations.Expectations
+) -> Iterator[str]:
     """The warnings of the salvage come first, because the screen shows only a few notes."""
+    saved = {item.topic for item in report.topics if item.definition}
+    given = (it for it in expected.topics if it.topic not in saved)
+    if names := sorted(item.topic for item in given if item.auth_policy == "open"):
+        yield f"the file of expectations leaves {listed(names)} open to everyone"
     yield from (text for text in reversed(report.notes) if not text.startswith(_SAID))
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"

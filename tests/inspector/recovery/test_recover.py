@@ -1,0 +1,445 @@
+"""``inspect-db recover`` with its real broker. The expected values are what the tests wrote."""
+
+import asyncio
+import json
+import os
+import shlex
+import shutil
+import signal
+import socket
+import stat
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+from server.running import RunningBroker
+from support.directory_entries import entries
+from support.older_storage import NAMES, OLDER, truth
+from support.saved_records import value_of
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.client import CursusError, sync
+from cursus.formats.record import Record
+from inspect_db.cli.program import run
+from inspect_db.failure import Failure
+from inspect_db.recovery import filling, workshop
+from inspect_db.recovery.route import Beside
+
+ORDERS = [(b"k%d" % (n % 3), b"order %03d " % n + b"x" * 200) for n in range(40)]
+MADE = ["new", "new-report.json", "new-report.txt", "new-salvage"]
+DOOR = {"auth_policy": "acl", "read_acl": ["eve"], "write_acl": ["ann"]}
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    log_dir = tmp_path_factory.mktemp("old") / "logs"
+    with RunningBroker(log_dir) as old, sync.Client(f"127.0.0.1:{old.port}") as client:
+        client.create_topic("orders", 2, cleanup_policy="delete,compact", retention_bytes=1)
+        client.create_topic("carts", 1, event_sourcing=True)
+        client.create_topic("audit", 1)
+        client.register_group("mail", "orders")
+        client.register_group("auditor", "audit")
+        client.register_group("watch", "*", partition_count=1)
+        client.create_topic("audit", **DOOR)
+        client.create_topic("sealed", 1, auth_policy="deny_read")
+    with BlockingRuntime.start(str(log_dir)) as runtime:
+        storage = runtime.storage
+        storage.publish("orders", 0, [Record(key=key, payload=value) for key, value in ORDERS])
+        for topic in ("audit", "sealed"):
+            storage.publish(topic, 0, [Record(payload=b"secret")])
+        events = [Record(key=b"x", payload=b"e", aggregate_version=n) for n in (1, 2)]
+        storage.publish("carts", 0, events)
+        storage.aggregates("carts", 0).save_snapshot(b"x", 2, b"state")
+        storage.commit_offsets("mail", "orders", {0: 30})
+    return log_dir
+
+
+@pytest.fixture
+def source(original, tmp_path):
+    subprocess.run(["cp", "-a", original, tmp_path / "logs"], check=True)
+    return tmp_path / "logs"
+
+
+@pytest.fixture
+def out(tmp_path):
+    (tmp_path / "out").mkdir()
+    return tmp_path / "out"
+
+
+@pytest.fixture
+def recover(source, out, capsys):
+    def call(*words, of=source, to=out / "new"):
+        status = run(["recover", str(of), "-o", str(to), *map(str, words)])
+        return status, *capsys.readouterr()
+
+    return call
+
+
+def destroy(log_dir, first, last):
+    """Zero whole records of ``orders``, which all have one size."""
+    path = log_dir / "orders" / layout.segment_log(0, 0)
+    size = path.stat().st_size // len(ORDERS)
+    with path.open("r+b") as file:
+        file.seek(first * size)
+        file.write(bytes((last + 1 - first) * size))
+
+
+@contextmanager
+def client_of(log_dir):
+    """A broker on a copy, so that the new directory stays as it is."""
+    copy = log_dir.parent.parent / "served"
+    subprocess.run(["cp", "-a", log_dir, copy], check=True)
+    with RunningBroker(copy) as broker, sync.Client(f"127.0.0.1:{broker.port}") as client:
+        yield client
+    shutil.rmtree(copy)
+
+
+def read(client, topic):
+    with sync.Consumer(client, topic, until="end") as consumer:
+        return [(record.key, record.value) for record in consumer]
+
+
+def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
+    recover, source, out, tmp_path, monkeypatch
+):
+    destroy(source, 10, 12)
+    before = entries(source)
+    trap = tmp_path / "trap"
+    config = tmp_path / "broker.yaml"
+    config.write_text(
+        f"log_dir: {trap}\nhost: 127.0.0.1\nbroker_port: 7001\nlog_segment_bytes: 2048\n"
+        "log_retention_check_interval_ms: 1\nlog_compaction_check_interval_ms: 1\n"
+        "min_insync_replicas: 2\nmax_topics: 5\nenable_sasl: true\n"
+        "sasl_users: [{principal: ann, token: t, permissions: [admin]}]\n"
+        "static_consumer_groups: [{name: static, topics: [orders]}]\n"
+    )
+    (tmp_path / "cursus").mkdir()
+    (tmp_path / "cursus" / "profiles.toml").write_text("not a [ profile")
+    with socket.create_server(("127.0.0.1", 0)) as decoy, monkeypatch.context() as patch:
+        address = f"127.0.0.1:{decoy.getsockname()[1]}"
+        variables = {
+            **dict.fromkeys(("LOG_DIR", "CONFIG_PATH", "CURSUS_CA", "TLS_CERT_PATH"), trap),
+            **dict.fromkeys(("CURSUS_PROFILE", "CURSUS_PRINCIPAL", "CURSUS_TOKEN"), "eve"),
+            **dict.fromkeys(("USE_TLS", "CURSUS_TLS", "MAX_TOPICS"), "1"),
+            "XDG_CONFIG_HOME": tmp_path,
+            "CURSUS_BROKER": address,
+            "BROKER_PORT": address.partition(":")[2],
+            "http_proxy": f"http://{address}",
+        }
+        for name, value in variables.items():
+            patch.setenv(name, str(value))
+        status, said, errors = recover("--config", config)
+        decoy.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            decoy.accept()
+
+    assert (status, errors) == (3, "")
+    assert said.splitlines()[:3] == [
+        f"RECOVERED, BUT SOMETHING IS MISSING: {out}/new",
+        "It has 41 records, 1 snapshot, 4 topics and 4 groups.",
+        "It lacks the records of 3 offsets: orders partition 0, offsets 10 to 12.",
+    ]
+    assert "Producer IDs and transactional IDs begin anew" in said
+    assert f"cursus replace --log-dir {source} --with {out}/new --archive" in said
+    assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said
+    assert (out / "new-report.txt").read_text() == said
+    assert (sorted(os.listdir(out)), trap.exists(), entries(source)) == (MADE, False, before)
+    assert not any(stat.S_IMODE((out / name).stat().st_mode) & 0o077 for name in MADE)
+    saved = json.loads((out / "new-salvage" / "positions.json").read_bytes())["positions"]
+    assert [(it["group"], it["offset"], it["old_offset"]) for it in saved] == [("mail", 27, 30)]
+
+    subprocess.run(
+        ["sha256sum", "-c", "--quiet", layout.CHECKSUM_LIST], cwd=out / "new", check=True
+    )
+    validate = [sys.executable, "-m", "cursus.cli", "backup", "validate", "--log-dir", out / "new"]
+    subprocess.run(validate, check=True, capture_output=True)
+    assert len(list((out / "new" / "orders").glob("partition_0_*.log"))) > 3
+    with client_of(out / "new") as client:
+        assert read(client, "orders") == ORDERS[:10] + ORDERS[13:]
+        assert {*client.topics()} == {layout.INTERNAL_TOPIC, "orders", "carts"}
+        assert sorted(client.groups()) == ["auditor", "default-group", "mail", "watch"]
+        assert client.committed("mail", "orders", 0) == 0
+        audit, sealed = (client.describe(name).definition.policy for name in ("audit", "sealed"))
+        assert (audit.auth_policy, audit.read_acl, audit.write_acl) == ("acl", ("eve",), ("ann",))
+        assert (sealed.auth_policy, sealed.read_acl, sealed.write_acl) == ("deny_read", (), ())
+
+    # The same request gives the same result. Nothing else does, and nothing is overwritten.
+    made = entries(out)
+    assert recover("--config", config, "--allow-missing") == (0, said, "")
+    report = json.loads(recover("--config", config, "--json")[1])
+    assert report == json.loads((out / "new-report.json").read_bytes())
+    assert (report["version"], report["complete"]) == (1, False)
+    assert [(it["kind"], it["count"]) for it in report["missing"]] == [("lost", 3)]
+    assert [it["partitions"] for it in report["topics"]] == [[1], [2], [37, 0], [1]]
+    assert "the source or the options have changed" in recover()[2]
+    assert entries(out) == made
+    destroy(out / "new", 0, 0)
+    assert "has changed since its recovery" in recover("--config", config)[2]
+    destroy(source, 20, 20)
+    assert "the source or the options have changed" in recover("--config", config)[2]
+
+
+@pytest.mark.full_size
+def test_an_archive_is_filled_from_a_copy(recover, source, original, out, tmp_path):
+    destroy(source, 10, 12)
+    subprocess.run(["tar", "-czSf", "logs.tgz", "logs"], cwd=tmp_path, check=True)
+    for _ in range(2):
+        status, said, _ = recover("--fill-from", original, of=tmp_path / "logs.tgz")
+        assert (status, said.partition(":")[0]) == (0, "RECOVERED COMPLETELY")
+        assert "offsets 10 to 12 came from" in (out / "new-report.json").read_text()
+        assert "cursus replace --log-dir DIR --with" in said
+    with client_of(out / "new") as client:
+        assert read(client, "orders") == ORDERS
+
+
+def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, out, capsys):
+    (source / layout.MANIFEST).write_text("{")
+    status, said, _ = recover()
+    warning, command = said.splitlines()[:2]
+    assert status == 3
+    assert warning.startswith('OPEN TO EVERYONE: "audit", "carts", "orders", "sealed"')
+    file = out / "new-salvage" / "expected.json"
+    draft = json.loads(file.read_bytes())
+    next(item for item in draft["topics"] if item["topic"] == "audit").update(DOOR)
+    file.write_text(json.dumps(draft))
+
+    assert run([*shlex.split(command)[1:], "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert report["open_topics"] == []
+    assert 'leaves "carts", "orders", "sealed" open to everyone' in report["notes"][0]
+    with client_of(Path(report["new_dir"])) as client:
+        assert client.describe("audit").definition.policy.read_acl == ("eve",)
+        assert client.describe("carts").definition.event_sourcing
+        assert read(client, "orders") == ORDERS
+
+
+@pytest.mark.sample(every=len(NAMES))
+@pytest.mark.parametrize("name", NAMES)
+def test_storage_of_an_older_release(name, recover, out):
+    status, said, _ = recover("--json", "--allow-missing", of=OLDER / name / "logs.tar.xz")
+    report = json.loads(said)
+    expired = {"rolled": 289, "prices": 361} if name == "aug18-roll" else {}
+    counts = {item["topic"]: item["records"] for item in report["topics"]}
+    assert status == 0
+    with client_of(out / "new") as client:
+        for topic, items in truth(name)["written"].items():
+            sent = Counter(map(value_of, items[expired.get(topic, 0) :]))
+            assert counts[topic] == sent.total()
+            if client.describe(topic).definition.policy.auth_policy in {"open", "deny_write"}:
+                assert Counter(value for _, value in read(client, topic)) == sent
+
+
+@pytest.mark.full_size
+def test_what_must_not_replace_a_directory_gets_no_such_step(recover, source, out):
+    said = recover(of=source / "orders", to=out / "one")[1]
+    assert ("It has 40 records" in said, "cursus replace" in said) == (True, False)
+    with RunningBroker(source):
+        status, said, _ = recover()
+    assert (status, "only a rehearsal" in said, "cursus replace" in said) == (3, True, False)
+
+
+@pytest.mark.full_size
+def test_the_limits_of_the_configuration_apply(recover, out, tmp_path):
+    (tmp_path / "broker.yaml").write_text("max_topics: 2\n")
+    status, _, errors = recover("--config", tmp_path / "broker.yaml")
+    assert (status, "--config" in errors, os.listdir(out)) == (1, True, [])
+
+
+@pytest.mark.parametrize("name", [*MADE, "new-unfinished"])
+@pytest.mark.parametrize("kind", ["folder", "file", "link"])
+def test_nothing_is_overwritten(name, kind, recover, out):
+    if kind == "link":
+        (out / name).symlink_to("nowhere")
+    elif kind == "file":
+        (out / name).write_text("mine")
+    else:
+        (out / name / "log").mkdir(parents=True)
+    before = entries(out)
+    status, _, errors = recover()
+    assert (status, f"{out / name} exists" in errors, entries(out)) == (1, True, before)
+
+
+def test_nothing_is_written_in_the_evidence_or_on_a_full_disk(recover, source, out, tmp_path):
+    before = entries(source)
+    (tmp_path / "link").symlink_to(source)
+    (tmp_path / "full.yaml").write_text(f"storage_min_free_bytes: {1 << 60}\n")
+    for (status, _, errors), text in (
+        (recover(to=source / "new"), "nothing may be written"),
+        (recover(to=tmp_path / "link" / "new"), "nothing may be written"),
+        (recover(of=source / "orders", to=source / "new"), "nothing may be written"),
+        (recover("--fill-from", out), "nothing may be written"),
+        (recover(of=out / "new-unfinished" / "log"), "is inside"),
+        (recover(to=out / "absent" / "new"), "cannot write in"),
+        (recover(to=""), "a path is empty"),
+        (recover("--expect", source / layout.MANIFEST), "not a file of expectations"),
+        (recover("--config", tmp_path / "full.yaml"), "but the recovery needs about 1 MiB"),
+    ):
+        assert (status, text in errors) == (1, True), errors
+    assert (entries(source), os.listdir(out)) == (before, [])
+
+
+def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
+    recover, out, monkeypatch
+):
+    seen = {}
+
+    def look(broker):
+        port, _, metrics = broker._ports
+        seen["words"] = broker._child.args
+        seen["token"] = broker._token
+        with pytest.raises(HTTPError, match="404") as refused:
+            build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{metrics}/metrics")
+        refused.value.close()
+        with pytest.raises(CursusError, match=r"(?i)authenticat|log ?in"):
+            with sync.Client(f"127.0.0.1:{port}") as client:
+                client.topics()
+        broker._child.kill()
+
+    async def check(broker, client, *_):
+        await asyncio.to_thread(look, broker)
+        await client.topics()
+
+    monkeypatch.setattr(filling, "_check", check)
+    status, _, errors = recover()
+    assert (status, "the private broker has ended" in errors, os.listdir(out)) == (1, True, [])
+    assert seen["token"] not in " ".join(seen["words"])
+
+
+#: Runs the command, and sends it a signal before the n-th call of a function.
+KILLER = """
+import os, pkgutil, sys
+from inspect_db.cli import program
+from inspect_db.recovery import private
+place, name, nth, number = sys.argv[1:5]
+owner, calls, popen = pkgutil.resolve_name(place), [], private.subprocess.Popen
+real = getattr(owner, name)
+def call(*args, **options):
+    calls.append(1)
+    if len(calls) == int(nth):
+        os.kill(os.getpid(), int(number))
+    return real(*args, **options)
+def start(*args, **options):
+    child = popen(*args, **options)
+    print(child.pid, flush=True)
+    return child
+setattr(owner, name, call)
+private.subprocess.Popen = start
+del sys.argv[1:5]
+program.main()
+"""
+SENDING = ("cursus.restore.records", "send", 2)
+MOMENTS = [
+    ("inspect_db.salvage.directory", "finish", 1),
+    ("asyncio.selector_events:BaseSelectorEventLoop", "sock_sendall", 1),
+    ("asyncio.selector_events:BaseSelectorEventLoop", "sock_recv", 2),
+    ("inspect_db.recovery.private:PrivateBroker", "stop", 1),
+    ("inspect_db.recovery.sealing", "counted_in", 1),
+    ("inspect_db.recovery.workshop:Workshop", "give_names", 1),
+    ("inspect_db.recovery.workshop:Workshop", "empty", 2),
+]
+
+
+def is_running(process):
+    state = subprocess.run(["ps", "-o", "stat=", "-p", process], capture_output=True, check=False)
+    return state.stdout.strip()[:1] not in {b"", b"Z"}
+
+
+@pytest.mark.parametrize(
+    ("moment", "how"),
+    [
+        (SENDING, signal.SIGKILL),
+        *(pytest.param(it, signal.SIGKILL, marks=pytest.mark.full_size) for it in MOMENTS),
+        pytest.param(SENDING, signal.SIGTERM, marks=pytest.mark.full_size),
+        pytest.param(SENDING, signal.SIGINT, marks=pytest.mark.full_size),
+    ],
+    ids=str,
+)
+def test_an_interrupted_run_leaves_no_broker_and_is_repeated(moment, how, recover, source, out):
+    words = map(str, [*moment, int(how), "recover", source, "-o", out / "new"])
+    ended = subprocess.run(
+        [sys.executable, "-c", KILLER, *words], capture_output=True, text=True, check=False
+    )
+    assert ended.returncode == (-how if how == signal.SIGKILL else 128 + how)
+    assert "Traceback" not in ended.stderr
+    assert (out / "new").exists() == (moment[1] == "empty")
+    assert how == signal.SIGKILL or not os.listdir(out)
+    until = time.monotonic() + 120
+    while any(map(is_running, ended.stdout.split())):
+        assert time.monotonic() < until, "the broker has outlived the command"
+        time.sleep(0.05)
+
+    status, said, _ = recover()
+    assert (status, said.partition(":")[0]) == (0, "RECOVERED COMPLETELY")
+    assert sorted(os.listdir(out)) == MADE
+    with client_of(out / "new") as client:
+        assert read(client, "orders") == ORDERS
+
+
+class Killed(BaseException):
+    pass
+
+
+def build(beside, mark):
+    with workshop.workshop(beside) as shop:
+        if not os.path.exists(beside.new_dir):
+            shop.require_free_names()
+            for part in (shop.salvage, shop.log_dir):
+                os.mkdir(part)
+            for path in (shop.screen, shop.report, f"{shop.salvage}/a", f"{shop.log_dir}/a"):
+                workshop.write(path, mark)
+            shop.give_names()
+
+
+def killed_at(step, monkeypatch, *arguments):
+    """After ``step`` changes of names, no other one happens. Return whether it came to that."""
+    left = [step]
+
+    def counting(real):
+        def call(*args, **options):
+            left[0] -= 1
+            if left[0] < 0:
+                raise Killed
+            return real(*args, **options)
+
+        return call
+
+    with monkeypatch.context() as patch:
+        for name in ("rename", "unlink", "rmdir", "mkdir"):
+            patch.setattr(os, name, counting(getattr(os, name)))
+        try:
+            build(*arguments)
+        except Killed:
+            return True
+    return False
+
+
+def test_two_kills_at_any_steps_never_mix_the_parts_of_two_runs(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda _: None)  # no power cut, and 200 cases
+    for first in range(11):
+        for second in range(22):
+            folder = tmp_path / f"{first}-{second}"
+            folder.mkdir()
+            beside = Beside(str(folder / "new"))
+            assert killed_at(first, monkeypatch, beside, b"1") == (first < 10)
+            killed_at(second, monkeypatch, beside, b"2")
+            build(beside, b"3")
+            assert sorted(os.listdir(folder)) == MADE
+            marks = [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
+            assert marks == marks[:1] * 4
+
+
+def test_a_second_recovery_leaves_the_first_one_alone(out, monkeypatch):
+    monkeypatch.setattr(workshop, "_LOCK_SECONDS", 0)
+    beside = Beside(str(out / "new"))
+    with workshop.workshop(beside) as shop:
+        os.mkdir(shop.log_dir)
+        with pytest.raises(Failure, match="another recovery"):
+            build(beside, b"2")
+        assert os.path.isdir(shop.log_dir)

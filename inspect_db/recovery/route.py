@@ -14,6 +14,8 @@ from inspect_db.bootstrap.steps import addresses, quote
 from inspect_db.incident.result import Step
 
 STOP: Final = Step("Stop the applications and the broker.", "systemctl stop cursus")
+#: In the text of a step, this precedes a command that a person must complete.
+RUN: Final = ", run: "
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +104,9 @@ def remaining_steps(
     """
     rest = f"--with {quote(beside.new_dir)} --archive {quote(beside.archive)} --execute"
     if log_dir is None:
-        yield Step(f"With the broker's log directory as DIR: cursus replace --log-dir DIR {rest}")
+        yield Step(
+            f"With the broker's log directory as DIR{RUN}cursus replace --log-dir DIR {rest}"
+        )
     else:
         yield Step(
             "Archive the old directory, and put the new one in its place.",

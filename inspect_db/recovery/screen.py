@@ -10,7 +10,7 @@ from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted, display_width, wrapped
 from cursus.replay.limited import listed
 from inspect_db.recovery.result import Missing, Result
-from inspect_db.recovery.route import Beside
+from inspect_db.recovery.route import RUN, Beside
 
 #: One row of the terminal is left for the prompt.
 _WIDTH, _ROWS = 80, 23
@@ -76,9 +76,10 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
     report = near(Beside(result.new_dir).report)
     yield f"Details{more}: {report}. Salvage: {near(result.salvage)}."
     for number, step in enumerate(result.steps, 1):
-        yield f"{number}. {' '.join(filter(None, (step.text, step.without)))}"
-        if step.command:
-            yield Command(f"   {step.command}")
+        text, run, pattern = step.text.partition(RUN)
+        yield f"{number}. {' '.join(filter(None, (text + run.rstrip(), step.without)))}"
+        if command := step.command or pattern:
+            yield Command(f"   {command}")
 
 
 def _sentence(item: Missing, details: int) -> str:

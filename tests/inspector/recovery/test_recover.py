@@ -13,6 +13,7 @@ import sys
 import time
 from collections import Counter
 from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
@@ -32,7 +33,8 @@ from inspect_db.failure import Failure
 from inspect_db.recovery import filling, workshop
 from inspect_db.recovery.route import Beside
 
-ORDERS = [(b"k%d" % (n % 3), b"order %03d " % n + b"x" * 200) for n in range(40)]
+#: More than one batch of a restore, so that the new broker can close a segment.
+ORDERS = [(b"k%d" % (n % 3), b"order %03d " % n + b"x" * 30_000) for n in range(40)]
 MADE = ["new", "new-report.json", "new-report.txt", "new-salvage"]
 DOOR = {"auth_policy": "acl", "read_acl": ["eve"], "write_acl": ["ann"]}
 
@@ -120,15 +122,14 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
         "sasl_users: [{principal: ann, token: t, permissions: [admin]}]\n"
         "static_consumer_groups: [{name: static, topics: [orders]}]\n"
     )
-    (tmp_path / "cursus").mkdir()
-    (tmp_path / "cursus" / "profiles.toml").write_text("not a [ profile")
     with socket.create_server(("127.0.0.1", 0)) as decoy, monkeypatch.context() as patch:
         address = f"127.0.0.1:{decoy.getsockname()[1]}"
+        (tmp_path / "profiles.yaml").write_text(f"eve: {{broker: '{address}'}}")
         variables = {
             **dict.fromkeys(("LOG_DIR", "CONFIG_PATH", "CURSUS_CA", "TLS_CERT_PATH"), trap),
             **dict.fromkeys(("CURSUS_PROFILE", "CURSUS_PRINCIPAL", "CURSUS_TOKEN"), "eve"),
             **dict.fromkeys(("USE_TLS", "CURSUS_TLS", "MAX_TOPICS"), "1"),
-            "XDG_CONFIG_HOME": tmp_path,
+            "CURSUS_CONFIG": tmp_path / "profiles.yaml",
             "CURSUS_BROKER": address,
             "BROKER_PORT": address.partition(":")[2],
             "http_proxy": f"http://{address}",
@@ -160,7 +161,7 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
     )
     validate = [sys.executable, "-m", "cursus.cli", "backup", "validate", "--log-dir", out / "new"]
     subprocess.run(validate, check=True, capture_output=True)
-    assert len(list((out / "new" / "orders").glob("partition_0_*.log"))) > 3
+    assert len(list((out / "new" / "orders").glob("partition_0_*.log"))) > 1
     with client_of(out / "new") as client:
         assert read(client, "orders") == ORDERS[:10] + ORDERS[13:]
         assert {*client.topics()} == {layout.INTERNAL_TOPIC, "orders", "carts"}
@@ -194,7 +195,7 @@ def test_an_archive_is_filled_from_a_copy(recover, source, original, out, tmp_pa
         status, said, _ = recover("--fill-from", original, of=tmp_path / "logs.tgz")
         assert (status, said.partition(":")[0]) == (0, "RECOVERED COMPLETELY")
         assert "offsets 10 to 12 came from" in (out / "new-report.json").read_text()
-        assert "cursus replace --log-dir DIR --with" in said
+        assert "cursus replace --log-dir DIR --with" in said.partition(", run:\n")[2]
     with client_of(out / "new") as client:
         assert read(client, "orders") == ORDERS
 
@@ -220,7 +221,7 @@ def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, 
         assert read(client, "orders") == ORDERS
 
 
-@pytest.mark.sample(every=len(NAMES))
+@pytest.mark.full_size
 @pytest.mark.parametrize("name", NAMES)
 def test_storage_of_an_older_release(name, recover, out):
     status, said, _ = recover("--json", "--allow-missing", of=OLDER / name / "logs.tar.xz")
@@ -279,7 +280,7 @@ def test_nothing_is_written_in_the_evidence_or_on_a_full_disk(recover, source, o
         (recover(to=out / "absent" / "new"), "cannot write in"),
         (recover(to=""), "a path is empty"),
         (recover("--expect", source / layout.MANIFEST), "not a file of expectations"),
-        (recover("--config", tmp_path / "full.yaml"), "but the recovery needs about 1 MiB"),
+        (recover("--config", tmp_path / "full.yaml"), "but the recovery needs about 4 MiB"),
     ):
         assert (status, text in errors) == (1, True), errors
     assert (entries(source), os.listdir(out)) == (before, [])
@@ -297,9 +298,9 @@ def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
         with pytest.raises(HTTPError, match="404") as refused:
             build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{metrics}/metrics")
         refused.value.close()
-        with pytest.raises(CursusError, match=r"(?i)authenticat|log ?in"):
-            with sync.Client(f"127.0.0.1:{port}") as client:
-                client.topics()
+        no_login = pytest.raises(CursusError, match=r"(?i)authenticat|log ?in")
+        with no_login, sync.Client(f"127.0.0.1:{port}") as client:
+            client.topics()
         broker._child.kill()
 
     async def check(broker, client, *_):
@@ -347,8 +348,10 @@ MOMENTS = [
 
 
 def is_running(process):
-    state = subprocess.run(["ps", "-o", "stat=", "-p", process], capture_output=True, check=False)
-    return state.stdout.strip()[:1] not in {b"", b"Z"}
+    try:
+        return Path(f"/proc/{process}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 @pytest.mark.parametrize(
@@ -421,18 +424,25 @@ def killed_at(step, monkeypatch, *arguments):
 
 
 def test_two_kills_at_any_steps_never_mix_the_parts_of_two_runs(tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "fsync", lambda _: None)  # no power cut, and 200 cases
-    for first in range(11):
-        for second in range(22):
+    monkeypatch.setattr(os, "fsync", lambda _: None)  # there is no power cut, but many cases
+    for first in count():
+        for second in count():
             folder = tmp_path / f"{first}-{second}"
             folder.mkdir()
             beside = Beside(str(folder / "new"))
-            assert killed_at(first, monkeypatch, beside, b"1") == (first < 10)
-            killed_at(second, monkeypatch, beside, b"2")
+            killed = [
+                killed_at(n, monkeypatch, beside, mark)
+                for n, mark in ((first, b"1"), (second, b"2"))
+            ]
             build(beside, b"3")
             assert sorted(os.listdir(folder)) == MADE
             marks = [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
             assert marks == marks[:1] * 4
+            if not killed[1]:
+                break
+        if not killed[0]:
+            break
+    assert first > len(MADE)
 
 
 def test_a_second_recovery_leaves_the_first_one_alone(out, monkeypatch):

@@ -28,6 +28,16 @@ CHECKSUM_LIST: Final = "SHA256SUMS+backup"
 RAFT: Final = "raft"
 LIFECYCLE_EPOCH: Final = ".cursus_lifecycle_epoch"
 LIFECYCLE_EPOCH_TEMP: Final = ".cursus_lifecycle_epoch.tmp"
+#: The folder that keeps brokers out during ``cursus replace``, and the names in it.
+GUARD: Final = "__replace_in_progress"
+GUARD_SEGMENT: Final = f"partition_0_segment_{0:020d}.log"
+GUARD_RECORD: Final = "arguments.json"
+GUARD_OLD_FILES: Final = "old-files"
+GUARD_COPYING: Final = "copying"
+GUARD_NEW: Final = "new"
+IN_GUARD: Final = frozenset(
+    {GUARD_SEGMENT, GUARD_RECORD, f"{GUARD_RECORD}.tmp", GUARD_OLD_FILES, GUARD_COPYING, GUARD_NEW}
+)
 
 MAX_PARTITION: Final = 2**31 - 1
 MAX_OFFSET: Final = 2**64 - 1
@@ -351,6 +361,12 @@ def numbered_segment(path: str) -> tuple[int, int] | None:
     return (int(match[1]), int(match[2])) if match and int(match[1]) <= MAX_PARTITION else None
 
 
+def former_name(name: str) -> str | None:
+    """Return the manifest, journal or segment log with whose name ``name`` begins, or ``None``."""
+    match = re.match(rf"{re.escape(MANIFEST)}|{re.escape(JOURNAL)}|{_SEGMENT}\.log", name)
+    return match[0] if match else None
+
+
 def is_earliest_log(path: str) -> bool:
     """Check whether a log has a name from before 12 November 2025. Such logs are not decoded."""
     return _EARLIEST_LOG.fullmatch(path.rpartition("/")[2]) is not None
@@ -387,6 +403,12 @@ def is_litter(name: str, *, directory: bool) -> bool:
     if directory:
         return _LITTER_DIRECTORY.fullmatch(name) is not None
     return any(fnmatchcase(name, pattern) for pattern in LITTER_FILES)
+
+
+def is_litter_path(path: str, *, directory: bool) -> bool:
+    """Like :func:`is_litter`, below ``log_dir``. Such folders belong to the root of a volume."""
+    above, _, name = path.rpartition("/")
+    return not (directory and above) and is_litter(name, directory=directory)
 
 
 #: Paths below ``log_dir`` that only later releases create. A directory ends with a slash.

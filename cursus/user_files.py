@@ -14,7 +14,7 @@ DOCUMENT_BYTES: Final = 1 << 30
 SETTINGS_BYTES: Final = 1 << 20
 _CHUNK_BYTES: Final = 1 << 20
 #: How SMB shares and FUSE file systems say that they cannot sync a directory.
-_UNSUPPORTED: Final = frozenset({errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EBADF})
+NO_FOLDER_SYNC: Final = frozenset({errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EBADF})
 
 
 def read_limited(path: str | os.PathLike[str], limit: int = DOCUMENT_BYTES) -> bytes:
@@ -50,7 +50,7 @@ def sync_folder(folder: int | str | os.PathLike[str]) -> None:
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno not in _UNSUPPORTED:
+        if error.errno not in NO_FOLDER_SYNC:
             raise
     finally:
         if not isinstance(folder, int):

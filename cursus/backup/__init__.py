@@ -2,4 +2,7 @@
 
 ``sources`` gets a cut (``cursus.storage.cut``), from the broker through ``channel`` or from the
 locked directory. ``copying`` copies its files, and ``aside`` gives the finished copy its name.
+
+``replacing`` puts such a copy into service. It keeps the old files with ``archiving``, and keeps
+brokers out with ``guarding``. ``moving`` has their file operations, and ``replace_plan`` the text.
 """

@@ -27,6 +27,7 @@ COMMANDS: Final = {
     "group": "List, describe and register consumer groups.",
     "offset": "Print or change the committed offsets of a group.",
     "backup": "Copy a log directory, even while its broker runs.",
+    "replace": "Put a recovery or a backup in place of a log directory.",
     "restore": "Send a salvage to a new broker.",
     "aggregate": "Append and read events and snapshots of aggregates.",
     "txn": "Show and abort transactions.",

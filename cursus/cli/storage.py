@@ -37,6 +37,7 @@ from cursus.formats.canonical_json import Writable, pretty
 from cursus.formats.display import safe_text
 from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError
+from cursus.replay.survey import guard
 from cursus.storage.orphan_archive import ArchiveError, ArchiveResult, ProblemView, archive_orphan
 
 USAGE: Final = """\
@@ -56,7 +57,10 @@ _ARCHIVE: Final = {
     "archive-dir": "where to move it; must not lie in the log directory",
     "topic": "name of the topic directory that nobody declares",
 }
-_SWITCHES: Final = {"dry-run": "check everything, move nothing"}
+_SWITCHES: Final = {
+    "dry-run": "check everything, move nothing",
+    "copy": "copy, compare and then delete, so that the archive can be on another file system",
+}
 
 _TRUE: Final = {"1", "t", "T", "TRUE", "true", "True"}
 _FALSE: Final = {"0", "f", "F", "FALSE", "false", "False"}
@@ -194,7 +198,24 @@ def _inventory(log_dir: str, *, held: bool = False) -> Inventory:
     ``orphan archive`` takes the inventory twice. The second time, it holds the broker's lock.
     """
     with LogDirectory.at(log_dir, held=held) as evidence:
+        if unfinished := guard.interrupted_replace(evidence):
+            raise ArchiveError("log_dir_being_replaced", guard.refusal(unfinished))
         return take_inventory(evidence)
+
+
+def _copy(source: str, destination: str, dry_run: bool) -> None:
+    from cursus.backup.archiving import ArchiveTakenError, move_by_copy
+    from cursus.backup.moving import ReplaceError
+
+    try:
+        move_by_copy(source, destination, dry_run=dry_run)
+    except ArchiveTakenError as error:
+        raise ArchiveError("archive_destination_exists", str(error)) from None
+    except ReplaceError as error:
+        raise ArchiveError("archive_copy_failed", str(error)) from None
+    except OSError as error:
+        text = f"{error.filename or source}: {error.strerror or error}"
+        raise ArchiveError("archive_copy_failed", f"{text}; repeat the command") from None
 
 
 def _orphan_archive(given: Arguments) -> int:
@@ -212,6 +233,7 @@ def _orphan_archive(given: Arguments) -> int:
             take_inventory=_inventory,
             take_held=lambda log_dir: _inventory(log_dir, held=True),
             result=result,
+            copy=_copy if "copy" in given.switches else None,
         )
     finally:
         found: dict[str, Writable] = {

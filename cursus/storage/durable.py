@@ -43,6 +43,7 @@ Kind = Literal[
     "mkdir",
     "rmdir",
     "chmod",
+    "chown",
     "utime",
     "sync_directory",
 ]
@@ -397,6 +398,20 @@ class Durable:
         """Set the permission bits."""
         self._observer(Operation("chmod", path, position=mode))
         os.chmod(path, mode)
+
+    def change_owner(self, path: str, user: int, group: int) -> None:
+        """Give a file or directory to another account. Only tools that run as root do this."""
+        self._observer(Operation("chown", path, position=user))
+        os.chown(path, user, group, follow_symlinks=False)
+
+    def sync_file(self, path: str) -> None:
+        """Make a file durable that another process has written. It may be read-only."""
+        self._observer(Operation("fsync", path))
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
 
     def set_modified(self, path: str, mtime_ns: int) -> None:
         """Set the modification time in nanoseconds since 1970. The access time does not change."""

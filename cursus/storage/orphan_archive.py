@@ -3,7 +3,7 @@
 The move is one call to ``renameat2`` with the no-replace flag, between two open directories. It
 therefore never replaces or copies anything, and fails if the archive is on another device. It does
 not edit the manifest or delete anything. The archive directory must be outside the log directory,
-even after all links are resolved.
+even after all links are resolved. With ``--copy``, the caller supplies another way to move.
 
 :func:`archive_orphan` takes the inventory twice. If the results differ, another program is writing
 to the directory, and the function moves nothing. It also moves nothing if a broker holds
@@ -103,10 +103,13 @@ def archive_orphan(
     take_inventory: Callable[[str], InventoryView],
     result: ArchiveResult,
     take_held: Callable[[str], InventoryView] | None = None,
+    copy: Callable[[str, str, bool], None] | None = None,
 ) -> None:
     """Move ``log_dir/topic`` to ``archive_dir/topic``, and update ``result`` after each step.
 
     ``take_held`` takes the second inventory, and must not mistake our own lock for a broker.
+    ``copy`` replaces the rename. It gets the source, the destination and ``dry_run``, and decides
+    whether an existing destination is its own.
 
     Raises :class:`ArchiveError`, ``FormatError`` for the topic name, and the errors of
     ``take_inventory``.
@@ -119,7 +122,7 @@ def archive_orphan(
     log_dir, archive_dir = _absolute(log_dir), _absolute(archive_dir)
     with ExitStack() as stack:
         if not dry_run:
-            stack.enter_context(_broker_lock(log_dir))
+            stack.enter_context(broker_lock(log_dir))
         elif first.in_use:
             raise ArchiveError("log_dir_in_use", f"a broker is using {log_dir}")
         _check_archive_dir(archive_dir, must_exist=False)
@@ -133,7 +136,9 @@ def archive_orphan(
             for item in first.problems
             if item.path == topic or item.path.startswith(f"{topic}/")
         ]
-        if _exists(result.destination):
+        if copy is not None and dry_run:
+            copy(result.source, result.destination, True)
+        elif copy is None and _exists(result.destination):
             raise ArchiveError("archive_destination_exists", f"{result.destination} exists")
         if dry_run:
             return
@@ -148,6 +153,12 @@ def archive_orphan(
                 "storage_changed_during_validation",
                 f"{log_dir} changed while it was being examined; stop every writer first",
             )
+        if copy is not None:
+            # The originals are deleted, so the path to their copies must be durable too.
+            _sync_parents(archive_dir)
+            copy(result.source, result.destination, False)
+            result.changed = result.committed = True
+            return
         with _uninterrupted():
             _move(source_fd, target_fd, topic, result)
             _sync(source_fd, log_dir)
@@ -259,11 +270,12 @@ def _identity(found: os.stat_result) -> tuple[int, int]:
 
 
 @contextmanager
-def _broker_lock(log_dir: str) -> Iterator[None]:
+def broker_lock(log_dir: str, *, shared: bool = False) -> Iterator[None]:
     """Hold the directory's lock if the lock file exists. Never create the lock file."""
     path = os.path.join(log_dir, layout.LOG_DIR_LOCK)
     # NFS gives an exclusive lock only to a file that is open for writing. Nothing is written.
-    access = os.O_RDWR if os.access(path, os.W_OK, effective_ids=True) else os.O_RDONLY
+    writable = not shared and os.access(path, os.W_OK, effective_ids=True)
+    access = os.O_RDWR if writable else os.O_RDONLY
     flags = access | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     try:
         if not stat.S_ISREG(os.lstat(path).st_mode):
@@ -278,7 +290,7 @@ def _broker_lock(log_dir: str) -> Iterator[None]:
         ) from None
     try:
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except OSError as error:
             busy = error.errno in {errno.EWOULDBLOCK, errno.EACCES}
             reason = "a broker holds it" if busy else _reason(error)
@@ -319,6 +331,15 @@ def _make_directories(path: str) -> None:
             raise ArchiveError(
                 "archive_dir_create_failed", f"{directory}: {_reason(error)}"
             ) from None
+
+
+def _sync_parents(path: str) -> None:
+    """An interrupted run may have created any of them, but none that this account cannot write."""
+    while path != (path := os.path.dirname(path)) and os.access(path, os.R_OK | os.W_OK):
+        try:
+            sync_folder(path)
+        except OSError as error:
+            raise ArchiveError("archive_dir_create_failed", f"{path}: {_reason(error)}") from None
 
 
 def _open_directory(stack: ExitStack, path: str, code: str) -> int:

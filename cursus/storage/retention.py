@@ -77,7 +77,7 @@ def retain(
             size = status.size if status is not None else 0
             age_ns = now_ns - status.mtime_ns if status is not None else 0
             stays = below is not None and base >= below
-            if stays or not _has_to_go(settings, age_ns, total):
+            if stays or not has_to_go(settings, age_ns, total):
                 # The other closed segments remain, and become read-only.
                 for other in bases[bases.index(base) + 1 : -1]:
                     _close_mode(fs, paths, other)
@@ -89,7 +89,8 @@ def retain(
     return RetentionResult(tuple(gone))
 
 
-def _has_to_go(settings: LogSettings, age_ns: int, total: int) -> bool:
+def has_to_go(settings: LogSettings, age_ns: int, total: int) -> bool:
+    """Is the oldest closed segment too old, or its log of ``total`` bytes too large?"""
     hours, limit = settings.log_retention_hours, settings.log_retention_bytes
     return (hours > 0 and age_ns > hours * _HOUR_NS) or (limit > 0 and total > limit)
 

@@ -11,35 +11,30 @@ Source: docs/spec/runbook.md, "Clean bootstrap".
 from __future__ import annotations
 
 import os
-import pwd
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from cursus import layout
-from cursus.evidence import folder
+from cursus.evidence import folder, ownership
+from cursus.evidence.ownership import Ownership
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.expectations import Expectations
 from cursus.layout import FileKind
 from cursus.replay import startup
-from cursus.replay.interfaces import Evidence, UnreadableError
-from cursus.replay.plan import Plan
+from cursus.replay.interfaces import Evidence
 from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
-from inspect_db.bootstrap.ownership import Ownership, ownership
 from inspect_db.bootstrap.steps import Step, Target, owner_step, route, steps
 from inspect_db.failure import Failure
 from inspect_db.renames import Rename, undone
 from inspect_db.salvage import Directory, opened_copies
 
 _UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")
-#: Maximum number of entries that are named as reasons not to empty the directory.
-_NAMED: Final = 20
 
 
 class Part(msgspec.Struct, frozen=True):
@@ -152,15 +147,7 @@ def plan_of(
     resolved, judged = os.path.realpath(evidence.log_dir), salvage.plan
     _refuse_places(resolved)
     backup_dir = _backup_dir(resolved, backup_dir)
-    older = judged.release.age == "older"
-    declared = {*judged.manifest.by_name, *judged.manifest.names_as_evidence}
-    owners = ownership(salvage.evidence, declared, _numbered(judged) if older else ())
-    owners.ours.update(
-        item.found + path.removeprefix(item.original)
-        for item in renames
-        for path in tuple(owners.ours)
-        if f"{path}/".startswith(f"{item.original}/")
-    )
+    owners = ownership.ownership(evidence, startup.plan(evidence) if renames else judged)
     parts = tuple(_parts(evidence, owners))
     dangers = [*_dangers(evidence, owners), *_other_directory(resolved, settings or {})]
     dangers += [
@@ -171,22 +158,16 @@ def plan_of(
     doubts: list[str] = []
     expectations = expectations_of(salvage.evidence, doubts)
     groups = salvage.positions.groups
-    if later := judged.release.formats if judged.release.age == "later" else owners.later:
+    if later := ownership.later_formats(judged, owners):
         doubts.append("a later release wrote the directory, so groups and settings may be missing")
         if not delete_later_release:
-            dangers.append(
-                f"a later release of Cursus wrote this directory ({', '.join(later[:3])}). This is "
-                "not damage: start that release. This release may be unable to save the records. "
-                "If you no longer need the data, add --delete-later-release"
-            )
+            dangers.append(ownership.later_danger(later))
     target = Target(
         resolved,
         backup_dir,
         expect,
         settings or {},
-        owners.litter,
         has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in judged.partitions),
-        has_lock=layout.LOG_DIR_LOCK in owners.ours,
         later_release=bool(later),
         fill_from=[copy.source.name for copy in salvage.copies],
         has_positions=any(any(group.offsets.values()) for group in groups),
@@ -209,12 +190,6 @@ def plan_of(
     )
 
 
-def _numbered(judged: Plan) -> set[str]:
-    """The segments of the first releases whose records a salvage can read."""
-    logs = (item.log for item in judged.partitions.values())
-    return {it.segment.path for log in logs for it in log.segments if it.segment.number is not None}
-
-
 def _outside(log_dir: str, path: str) -> str:
     """Resolve a path that is going to be written."""
     resolved = os.path.realpath(path)
@@ -233,14 +208,8 @@ def _backup_dir(log_dir: str, given: str | None) -> str:
 
 
 def _refuse_places(path: str) -> None:
-    """Refuse directories that cannot be a log directory, such as ``/``."""
-    homes = {os.path.realpath(user.pw_dir) for user in pwd.getpwall()}
-    homes.add(os.path.realpath(Path.home()))
-    if path == "/":
-        raise Failure("this is the root of the file system")
-    for home in homes - {"/", "/nonexistent"}:
-        if home == path or home.startswith(f"{path}/"):
-            raise Failure(f"{path} is, or contains, the home directory {home}")
+    if why := ownership.forbidden_place(path):
+        raise Failure(why)
 
 
 def _parts(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
@@ -262,38 +231,9 @@ def _dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
         yield "a broker is using the directory; stop it first"
     elif evidence.in_use is None:
         yield "it is unknown whether a broker is using the directory"
-    if mistake := folder.recognise(evidence.log_dir).mistake:
-        yield mistake
-    elif not owners.ours:
-        yield "there is nothing of a broker in it"
-    unproven = owners.foreign | dict(_unreadable(evidence, owners))
-    unproven |= dict.fromkeys(_locked(evidence, owners), "is not writable, so it would remain")
-    for path, reason in islice(unproven.items(), _NAMED):
-        yield f"{path} {reason}"
-    if len(unproven) > _NAMED:
-        yield f"and {len(unproven) - _NAMED:,} more of this kind"
-
-
-def _unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str, str]]:
-    """An unreadable folder can hide foreign files, and an unreadable file cannot be archived."""
-    for item in evidence.walk_findings:
-        hidden = item.code in {"file_unreadable", "file_changed_while_reading"}
-        if hidden and item.path.partition("/")[0] not in owners.litter:
-            yield item.path, item.message
-    for entry in evidence.entries:
-        if entry.type == "file" and entry.path in owners.ours:
-            try:
-                with evidence.open(entry.path):
-                    pass
-            except UnreadableError as error:
-                yield entry.path, error.finding.message
-
-
-def _locked(evidence: Evidence, owners: Ownership) -> list[str]:
-    """The folders that would make a deletion partial. A wholly read-only copy has none."""
-    folders = [".", *(path for path in sorted(owners.ours) if evidence.children(path))]
-    locked = [path for path in folders if not os.access(f"{evidence.log_dir}/{path}", os.W_OK)]
-    return locked if locked != folders else []
+    yield from ownership.dangers(evidence, owners)
+    if not owners.ours and not owners.foreign:
+        yield folder.recognise(evidence.log_dir).mistake or "there is nothing of a broker in it"
 
 
 def _other_directory(log_dir: str, settings: Mapping[str, Any]) -> Iterator[str]:

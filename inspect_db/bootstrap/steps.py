@@ -1,15 +1,13 @@
-"""The eight steps of a clean bootstrap, as commands for a POSIX shell with GNU tools.
+"""The eight steps of a clean bootstrap, as commands for a POSIX shell.
 
 People paste commands one by one, or all at once, and a shell continues after an error. So the
-deletion is one line that proves its own conditions, and the archive gets its final name only after
-every part of the backup has succeeded.
+archive is begun only after the salvage has succeeded, and the deletion requires the archive.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
@@ -17,17 +15,17 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from cursus import layout
 from cursus.formats import positions
 from cursus.formats.display import safe_text
+from cursus.formats.shell import quote as quote
 
-_ENDINGS: Final = ("saved", "partial", "archive", "expected.json")
+_ENDINGS: Final = ("saved", "archive", "expected.json")
 Steps = tuple[tuple[str, tuple[str, ...]], ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What the commands depend on. All paths are absolute, except those in ``litter``.
+    """What the commands depend on. All paths are absolute.
 
     ``expect`` is the file of expectations, or ``None`` if the commands have to write one.
     """
@@ -36,9 +34,7 @@ class Target:
     backup_dir: str
     expect: str | None
     settings: Mapping[str, Any]
-    litter: Sequence[str]
     has_records: bool
-    has_lock: bool
     later_release: bool
     fill_from: Sequence[str] = ()
     has_positions: bool = False
@@ -65,29 +61,19 @@ class _Lines(NamedTuple):
 def _lines(target: Target) -> _Lines:
     here = quote(target.log_dir)
     paths = new_paths(target.log_dir, target.backup_dir, _ENDINGS, target.expect)
-    saved, partial, archive, written = map(quote, paths)
+    saved, archive, written = map(quote, paths)
     expect = quote(target.expect) if target.expect else written
-    check = f"inspect-db bootstrap-plan {here}" + " --delete-later-release" * target.later_release
+    later = " --delete-later-release" * target.later_release
+    check = f"inspect-db bootstrap-plan {here}{later}"
     copies = "".join(f" --fill-from {quote(path)}" for path in target.fill_from)
 
     save = [] if target.expect else [f"{check}{copies} --expect {expect} >/dev/null"]
     if target.has_records:
         # Exit code 3 is usual for damaged storage. The archive keeps what salvage cannot read.
         save.append(f"{{ inspect-db salvage {here}{copies} -o {saved} || [ $? -eq 3 ]; }}")
-    save += [
-        f"mkdir -m 700 {partial}",
-        # find would replace {} in a path that follows -exec.
-        f"(cd {partial} && {_find_unit(target)} -exec cp -a -t . {{}} +)",
-        f"chmod -R a-w {partial}",
-        f"mv -T {partial} {archive}",
-    ]
-    excluded = "".join(f" -x {pattern}" for pattern in _top_litter(target))
-    remove = [
-        f"{check} >/dev/null",
-        f"diff -rq --no-dereference{excluded} {here} {archive}",
-        f"sync -f {archive}",
-        _delete(target),
-    ]
+    replace = f"cursus replace --log-dir {here} --archive {archive}{later}"
+    save.append(f"{replace} --archive-only --execute")
+    remove = [f"test -d {archive}", f"{replace} --execute"]
     broker, pages = addresses(target.settings)
     fill = [f"cursus {noun}{broker} --from {expect}" for noun in ("topic create", "group register")]
     if target.has_records:
@@ -132,7 +118,6 @@ def steps(target: Target, *, safe: bool) -> Steps:
     """Return the text and the commands of each step."""
     here, lines = quote(target.log_dir), _lines(target)
     withheld = ("# this command is shown only if all checks pass",)
-    rest = "Only the litter may remain." if target.litter else "Nothing may remain."
     return (
         ("Stop the broker and every application that can write here.", ("systemctl stop cursus",)),
         (
@@ -147,7 +132,8 @@ def steps(target: Target, *, safe: bool) -> Steps:
         ),
         (
             "Remove everything together. All data in the directory will be gone. The command "
-            f"deletes only if the checks still pass and the archive is identical. {rest}",
+            "deletes only if the checks still pass and the archive is identical. Only the lock "
+            "file and litter remain.",
             (" && ".join(lines.remove), f"ls -A {here}") if safe else withheld,
         ),
         (_about_new_broker(target), ("systemctl start cursus", *lines.fill)),
@@ -207,39 +193,3 @@ def new_paths(
     return next(
         paths for paths in choices if not any(map(os.path.lexists, paths)) and taken not in paths
     )
-
-
-def _top_litter(target: Target) -> list[str]:
-    """Quoted patterns, each of which matches one name of litter at the top level."""
-    names = (path for path in target.litter if "/" not in path)
-    return [quote(re.sub(r"[\\*?\[]", r"\\\g<0>", name)) for name in names]
-
-
-def _find_unit(target: Target) -> str:
-    """Select the top level without entering litter. Usually only root can read ``lost+found``."""
-    others = "".join(f" ! -name {pattern}" for pattern in _top_litter(target))
-    return f"find {quote(target.log_dir)} -mindepth 1 -maxdepth 1{others}"
-
-
-def _delete(target: Target) -> str:
-    if not target.litter:
-        command = f"find {quote(target.log_dir)} -xdev -mindepth 1 -delete"
-    elif all("/" not in path for path in target.litter):
-        command = f"{_find_unit(target)} -exec rm -rf --one-file-system {{}} +"
-    else:
-        kept = "".join(f' ! -name "{pattern}"' for pattern in layout.LITTER_FILES)
-        inner = rf'find "$@" -xdev \( -type d -empty -o -type f{kept} \) -delete'
-        command = f"{_find_unit(target)} -exec sh -c {quote(inner)} sh {{}} +"
-    # A supervisor may have started the broker again during the comparison.
-    lock = quote(os.path.join(target.log_dir, layout.LOG_DIR_LOCK))
-    return f"flock -n {lock} {command}" if target.has_lock else command
-
-
-def quote(word: str) -> str:
-    """Quote a word for a shell, so that it also survives a terminal and the clipboard."""
-    body = word.rstrip("\n")  # command substitution would drop these
-    if body.isprintable():
-        return shlex.quote(word)
-    escaped = re.sub(rb"[^A-Za-z0-9/._]", lambda at: b"\\%03o" % at[0][0], os.fsencode(body))
-    tail = shlex.quote(word[len(body) :]) if body != word else ""
-    return f"\"$(printf '{escaped.decode()}')\"{tail}"

@@ -6,10 +6,11 @@ Source: docs/spec/manifest.md, sections 3 and 4; docs/spec/README.md, decisions 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from cursus import layout
 from cursus.replay.interfaces import Evidence
+from cursus.replay.survey.guard import interrupted_replace
 from cursus.replay.survey.manifest import ManifestReplay, replay_manifest
 from cursus.replay.survey.partition_files import SegmentFiles, SurveyedPartition, survey_partition
 from cursus.replay.survey.topics import TopicsReplay, TopicStorage, judge_topics
@@ -38,6 +39,11 @@ def survey(evidence: Evidence) -> Survey:
     """Read the manifest, and compare it with the names in the log directory."""
     manifest = replay_manifest(evidence)
     topics = judge_topics(evidence, manifest)
+    if (guard := interrupted_replace(evidence)) and layout.GUARD not in manifest.by_name:
+        # The guard explains whatever else is wrong, so it is the first cause.
+        manifest = replace(manifest, findings=(guard, *manifest.findings))
+        others = (it for it in topics.findings if it.path.partition("/")[0] != layout.GUARD)
+        topics = replace(topics, findings=tuple(others))
     ordered = sorted(topics.topics.values(), key=lambda item: item.name == layout.INTERNAL_TOPIC)
     found = [item for topic in ordered for item in _partitions(evidence, topic)]
     return Survey(manifest, topics, tuple(found))

@@ -20,7 +20,7 @@ from inspect_db.bootstrap import plan
 from inspect_db.bootstrap.steps import quote
 from inspect_db.cli.program import run
 
-SEGMENT = layout.segment_log(0, 0)
+SEGMENT, LOCK = layout.segment_log(0, 0), layout.LOG_DIR_LOCK
 
 
 @pytest.fixture
@@ -75,8 +75,8 @@ def test_the_plan_removes_the_storage_and_nothing_else(logs, tmp_path, capsys, n
     backups = tmp_path / "my {} 'backups'"
     backups.mkdir()
     paste(*printed(capsys, logs, "--backup-dir", backups, "--expect=-my topics.json"))
-    assert files(logs.parent) == dict.fromkeys(foreign, b"foreign")
-    assert set(os.listdir(logs)) == {path.partition("/")[0] for path in litter}
+    assert files(logs.parent) == dict.fromkeys(foreign, b"foreign") | {f"{name}/{LOCK}": b""}
+    assert set(os.listdir(logs)) == {LOCK, *(path.partition("/")[0] for path in litter)}
     (archive,) = backups.glob("*-archive")
     assert {path: data for path, data in files(archive).items() if path not in litter} == storage
     assert list(backups.glob("*-saved/visits*.jsonl"))
@@ -89,7 +89,7 @@ def test_the_backup_is_outside_and_replaces_no_earlier_one(logs, capsys, monkeyp
     put(logs.parent, "logs-archive/earlier")
     storage = files(logs)
     paste(*printed(capsys, "."))
-    assert os.listdir(logs) == []
+    assert os.listdir(logs) == [LOCK]
     assert files(logs.parent / "logs-2-archive") == storage
     assert files(logs.parent / "logs-archive") == {"earlier": b"foreign"}
     assert "visits" in (logs.parent / "logs-2-expected.json").read_text()
@@ -97,15 +97,14 @@ def test_the_backup_is_outside_and_replaces_no_earlier_one(logs, capsys, monkeyp
     assert "inside the log directory" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("failing", ["salvage", "cp"])
-def test_nothing_is_deleted_after_a_failed_backup(logs, tmp_path, capsys, failing):
+@pytest.mark.parametrize("failing", ["salvage", "archive"])
+def test_nothing_is_deleted_after_a_failed_backup(logs, capsys, failing):
     storage = files(logs)
     commands = printed(capsys, logs, "--expect", "expected.json")
     if failing == "salvage":
         put(Path(), "logs-saved/taken")
     else:
-        put(tmp_path, "bin/cp", f'#!/bin/sh\n{shutil.which("cp")} "$@"\nexit 1'.encode())
-        (tmp_path / "bin/cp").chmod(0o755)
+        put(Path(), "logs-archive/taken")
     paste(*commands)
     assert files(logs) == storage
 
@@ -125,7 +124,7 @@ def test_nothing_is_deleted_if_the_directory_changed_after_the_plan(logs, capsys
         paste(remove)
     assert files(logs) == storage
     paste(remove)
-    assert os.listdir(logs) == []
+    assert os.listdir(logs) == [LOCK]
 
 
 @pytest.mark.parametrize(
@@ -153,7 +152,7 @@ def test_one_foreign_file_at_any_depth_withholds_the_command(logs, capsys, name)
     put(logs, name)
     assert run(["bootstrap-plan", str(logs)]) == 1
     out, err = capsys.readouterr()
-    assert "find " not in out
+    assert "cursus replace" not in out
     assert name.startswith(err.removeprefix("not safe: ").partition(" is not recognised")[0])
 
 

@@ -13,10 +13,11 @@ from support import database_help as help_
 from support.sent_evidence import EACH_CAPTURE, INNER, private, said, tarred, zipped
 
 import inspect_db
+from cursus.evidence import decompressing
 from cursus.formats import timestamps
 from inspect_db import judging, sources
 from inspect_db.failure import Failure
-from inspect_db.sources import decompressing, unpacking
+from inspect_db.sources import unpacking
 
 __all__ = ["private"]
 SMALL = "damaged-cut-at-4096"

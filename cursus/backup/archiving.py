@@ -1,0 +1,232 @@
+"""Move files into an archive, so that each of them is durable in one place at every moment.
+
+The archive has a guard until it is whole. A file appears in it by a rename, either of the original
+or of a copy that is synced and compared. An original is deleted only after that.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from cursus import layout
+from cursus.backup import moving
+from cursus.backup.copying import Owner
+from cursus.backup.guarding import Guard
+from cursus.backup.moving import Advance, Listing, ReplaceError
+from cursus.formats.replace_record import ReplaceRecord, Role
+from cursus.storage.durable import Durable
+
+_PRIVATE: Final = 0o700
+_SEALED_FOLDER: Final = 0o500
+_SEALED_FILE: Final = 0o400
+
+
+class ArchiveTakenError(ReplaceError):
+    """The archive exists, and is not one of these files."""
+
+
+class Archive:
+    """The way of the entries ``unit`` from ``origin`` to ``path``.
+
+    ``known`` says which paths belong to the unit, including those that have left ``origin``.
+    ``resumed`` means that some may have left it. The lock file is copied, and never leaves.
+    """
+
+    def __init__(
+        self,
+        disk: Durable,
+        origin: str,
+        path: str,
+        unit: Listing,
+        known: Callable[[str], bool],
+        *,
+        resumed: bool,
+    ) -> None:
+        self.path, self.unit = path, unit
+        self._disk, self._origin, self._known, self._resumed = disk, origin, known, resumed
+        self._guard = Guard(disk, path)
+        self._leaving = {name: it for name, it in unit.items() if name != layout.LOG_DIR_LOCK}
+        #: Has an earlier run finished the archive?
+        self.whole = False
+        #: The entries that are not in the archive yet.
+        self.missing = unit
+        #: An unfinished copy of an earlier run. A broker may have changed the originals since.
+        self.outdated: Listing = {}
+
+    def examine(self, *, exact: bool) -> None:
+        """Compare what exists with the unit, and change nothing.
+
+        With ``exact``, a finished archive must have nothing else. Raises
+        :class:`ArchiveTakenError`.
+        """
+        if not os.path.lexists(self.path):
+            return
+        if not moving.is_folder(os.lstat(self.path)):
+            raise ArchiveTakenError(f"{self.path} exists, and is not a directory")
+        there, unfinished = moving.listing(self.path, self._known), self._guard.armed
+        if unfinished and there and not self._resumed:
+            record = self._guard.record()
+            if record is None or (record.role, record.log_dir) != ("copy", self._origin):
+                raise ArchiveTakenError(f"{self.path} is the unfinished archive of another run")
+            self.outdated = there
+            return
+        sealed = stat.S_IMODE(os.lstat(self.path).st_mode) == _SEALED_FOLDER
+        self.whole = not unfinished and bool(there or sealed)
+        self.missing = (
+            {} if self.whole else {n: it for n, it in self.unit.items() if n not in there}
+        )
+        for name in there.keys() - {layout.LOG_DIR_LOCK}:
+            if not (name in self.unit if exact else self._known(name)):
+                raise self._taken(f"{name} is only in the archive")
+        for name, status in self._leaving.items():
+            if name in there:
+                self._compare(name, status, there[name])
+            elif self.whole:
+                raise self._taken(f"{name} is not in the archive")
+
+    def _compare(self, name: str, status: os.stat_result, other: os.stat_result) -> None:
+        if os.path.samestat(status, other):
+            raise self._taken(f"{name} is the same file in both, and not a copy")
+        paths = os.path.join(self._origin, name), os.path.join(self.path, name)
+        if moving.is_folder(status):
+            same = moving.is_folder(other)
+        else:
+            same = moving.same_bytes(paths[0], status, paths[1])
+        if not same:
+            raise self._taken(f"{name} differs")
+
+    def _taken(self, why: str) -> ArchiveTakenError:
+        return ArchiveTakenError(f"{self.path} exists, and is no copy of {self._origin}: {why}")
+
+    def copied(self, *, rename: bool) -> Listing:
+        """The missing entries that need space in the archive."""
+        return {n: it for n, it in self.missing.items() if not (rename and _may_rename(n, it))}
+
+    def begin(self, owner: Owner, *, rename: bool) -> None:
+        """Create the archive and its guard, unless it is whole. ``origin`` does not change."""
+        if self.whole:
+            return
+        if not os.path.lexists(self.path):
+            self._disk.make_directory(self.path)
+        moving.set_mode(self._disk, self.path, _PRIVATE)
+        owner = self._possible(owner)
+        moving.sync_folders(self._disk, os.path.dirname(self.path))
+        if self._resumed and self._guard.armed:
+            self._guard.sync()
+            return
+        for name in self.outdated:
+            moving.discard(self._disk, os.path.join(self.path, name))
+        moving.sync_folders(self._disk, self.path)
+        role: Role = "archive" if rename or self._resumed else "copy"
+        self._guard.arm(ReplaceRecord(role, self._origin, self.path), owner)
+
+    def _possible(self, owner: Owner) -> Owner:
+        """A share may not let root give files away. That is no reason to have no archive."""
+        with suppress(OSError):
+            moving.give(self._disk, self.path, owner)
+            return owner
+        return None
+
+    def fill(self, owner: Owner, advance: Advance, *, rename: bool, seal: bool) -> None:
+        """Make the archive whole and durable. With ``seal``, it becomes private and read-only."""
+        if not self.whole:
+            owner = self._possible(owner)
+            moving.make_folders(self._disk, self.path, moving.folders_of(self.unit), owner)
+        for name in moving.files_of(self.missing):
+            if not (rename and self._rename(name)):
+                self._copy(name, owner, advance)
+        there = moving.listing(self.path, self._known)
+        # An earlier run, or whoever made the archive, may have synced nothing.
+        for name, status in reversed(there.items()):
+            path = os.path.join(self.path, name)
+            if moving.is_folder(status) or stat.S_ISREG(status.st_mode):
+                mode = _SEALED_FOLDER if moving.is_folder(status) else _SEALED_FILE
+                moving.set_mode(self._disk, path, mode if seal else self._mode_of(name, status))
+            if stat.S_ISREG(status.st_mode):
+                self._disk.sync_file(path)
+        moving.sync_folders(self._disk, self.path, moving.folders_of(there))
+        self._guard.remove()
+        if seal:
+            moving.set_mode(self._disk, self.path, _SEALED_FOLDER)
+        moving.sync_folders(self._disk, os.path.dirname(self.path), [os.path.basename(self.path)])
+
+    def _mode_of(self, name: str, archived: os.stat_result) -> int:
+        return self.unit.get(name, archived).st_mode & 0o777
+
+    def _rename(self, name: str) -> bool:
+        if not _may_rename(name, self.unit[name]):
+            return False
+        try:
+            self._disk.rename(os.path.join(self._origin, name), os.path.join(self.path, name))
+        except OSError as error:
+            if error.errno != errno.EXDEV:  # quotas can divide one mount
+                raise
+            return False
+        del self._leaving[name]
+        return True
+
+    def _copy(self, name: str, owner: Owner, advance: Advance) -> None:
+        original, temporary = os.path.join(self._origin, name), self._guard.copying
+        moving.discard(self._disk, temporary)
+        moving.copy_file(self._disk, original, self.unit[name], temporary, owner, advance)
+        self._disk.rename(temporary, os.path.join(self.path, name))
+
+    def remove_originals(self) -> None:
+        """Delete durably what :meth:`fill` has copied. Logs go last, so a topic stays visible."""
+        files, folders = moving.files_of(self._leaving), moving.folders_of(self._leaving)
+        for name in sorted(files, key=layout.is_log_name):
+            path = os.path.join(self._origin, name)
+            moving.require_unchanged(path, self.unit[name], os.lstat(path))
+            self._disk.unlink(path)
+        moving.sync_folders(self._disk, self._origin, folders)
+        for name in reversed(folders):
+            moving.remove_folder(self._disk, os.path.join(self._origin, name))
+        left = [name for name in folders if os.path.lexists(os.path.join(self._origin, name))]
+        moving.sync_folders(self._disk, self._origin, left)
+
+
+def _may_rename(name: str, status: os.stat_result) -> bool:
+    """Archived files get another mode. Only an owner can set it, and other links would get it."""
+    own = os.geteuid() in {0, status.st_uid} and status.st_nlink == 1
+    return own and name != layout.LOG_DIR_LOCK and not moving.is_folder(status)
+
+
+def require_space(disk: Durable, folder: str, needed: int, purpose: str, gain: int = 0) -> None:
+    """Raise :class:`ReplaceError` unless ``needed`` bytes fit, after ``gain`` are set free."""
+    if needed and needed > (free := disk.free_bytes(folder) + gain):
+        raise ReplaceError(
+            f"{purpose} needs {needed:,} bytes, but the disk of {folder} has room for "
+            f"{max(free, 0):,}. Make room first"
+        )
+
+
+def move_by_copy(origin: str, target: str, *, dry_run: bool, disk: Durable | None = None) -> None:
+    """Move the folder of an orphan to another file system. A repeated call finishes the job.
+
+    Raises :class:`ReplaceError` and ``OSError``.
+    """
+    disk = disk or Durable()
+    unit, top = moving.listing(origin), os.lstat(origin)
+    for name, status in unit.items():
+        if not (moving.is_folder(status) or stat.S_ISREG(status.st_mode)):
+            raise ReplaceError(f"{origin}/{name} is a link or a special file, and cannot be copied")
+    archive = Archive(disk, origin, target, unit, lambda _: True, resumed=False)
+    archive.examine(exact=False)
+    above = os.path.dirname(target)
+    while not os.path.lexists(above):
+        above = os.path.dirname(above)
+    needed, gain = (moving.space_of(it.values()) for it in (archive.missing, archive.outdated))
+    require_space(disk, above, needed, "the archive", gain)
+    if dry_run:
+        return
+    owner = (top.st_uid, top.st_gid) if os.geteuid() == 0 else None
+    archive.begin(owner, rename=False)
+    archive.fill(owner, lambda _: None, rename=False, seal=False)
+    archive.remove_originals()
+    disk.remove_directory(origin)
+    moving.sync_folders(disk, os.path.dirname(origin))

@@ -1,0 +1,207 @@
+"""List, copy, compare and sync trees of files, for commands that delete the originals afterwards.
+
+Every change goes through ``cursus.storage.durable``, so that tests can crash between any two.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from cursus import layout
+from cursus.backup.copying import Owner
+from cursus.evidence.files import EvidenceFile, names_in, open_file
+from cursus.storage.durable import Durable
+from cursus.user_files import NO_FOLDER_SYNC
+
+_PIECE: Final = 1 << 20
+_BLOCK: Final = 4096
+
+#: The ``lstat`` results by relative path. A folder comes before its content.
+Listing = dict[str, os.stat_result]
+#: Called with the number of bytes that were just copied or compared.
+Advance = Callable[[int], None]
+
+
+class ReplaceError(Exception):
+    """The command refuses or has failed. The message says why, and what to do."""
+
+
+def is_folder(found: os.stat_result) -> bool:
+    """Is this a directory, and not a link to one?"""
+    return stat.S_ISDIR(found.st_mode)
+
+
+def listing(root: str, keep: Callable[[str], bool] = lambda _: True, below: str = "") -> Listing:
+    """List a tree without its guard, and without litter unless ``keep`` is true for its path."""
+    found: Listing = {}
+    for name in names_in(os.path.join(root, below)):
+        path = os.path.join(below, name)
+        status = os.lstat(os.path.join(root, path))
+        if path == layout.GUARD:
+            continue
+        if not keep(path) and layout.is_litter_path(path, directory=is_folder(status)):
+            continue
+        inner = listing(root, keep, path) if is_folder(status) else {}
+        if inner or keep(path) or not is_folder(status) or not names_in(os.path.join(root, path)):
+            found[path] = status
+            found.update(inner)
+    return found
+
+
+def folders_of(found: Listing) -> list[str]:
+    """The folders of a listing, the outer ones first."""
+    return [path for path, status in found.items() if is_folder(status)]
+
+
+def files_of(found: Listing) -> list[str]:
+    """The other entries of a listing."""
+    return [path for path, status in found.items() if not is_folder(status)]
+
+
+def space_of(entries: Iterable[os.stat_result]) -> int:
+    """The bytes that copies of these entries need. Holes need none."""
+    return sum(-(-min(it.st_size, it.st_blocks * 512) // _BLOCK) * _BLOCK for it in entries)
+
+
+def require_unchanged(path: str, listed: os.stat_result, now: os.stat_result) -> None:
+    """Raise :class:`ReplaceError` if a file is not as it was when it was listed."""
+    if len({(it.st_dev, it.st_ino, it.st_size, it.st_mtime_ns) for it in (listed, now)}) > 1:
+        raise ReplaceError(f"{path} has changed meanwhile. Stop every program that writes there")
+
+
+@contextmanager
+def _reading(path: str, listed: os.stat_result) -> Iterator[EvidenceFile]:
+    with open_file(path) as file:
+        require_unchanged(path, listed, file.stat())
+        yield file
+        require_unchanged(path, listed, file.stat())
+
+
+@contextmanager
+def _naming(path: str) -> Iterator[None]:
+    """Errors of open files have no name."""
+    try:
+        yield
+    except OSError as error:
+        error.filename = error.filename or path
+        raise
+
+
+def same_bytes(path: str, listed: os.stat_result, other: str) -> bool:
+    """Is ``other`` a regular file with the same content?"""
+    status = os.lstat(other)
+    if not stat.S_ISREG(status.st_mode) or status.st_size != listed.st_size:
+        return False
+    with _naming(path), _reading(path, listed) as one, _reading(other, status) as two:
+        at = 0
+        while (at := min(one.data_from(at), two.data_from(at))) < one.size:
+            data = one.pread(_PIECE, at)
+            if not data or data != two.pread(_PIECE, at):
+                return False
+            at += len(data)
+    return True
+
+
+def copy_file(
+    disk: Durable, path: str, listed: os.stat_result, target: str, owner: Owner, advance: Advance
+) -> None:
+    """Copy a file with its holes and its time, sync the copy, and compare it with the original."""
+    with _reading(path, listed) as original, _naming(target), disk.create(target) as copy:
+        at = 0
+        while (at := original.data_from(at)) < original.size:
+            with _naming(path):
+                data = original.pread(_PIECE, at)
+            if not data:
+                break  # the file has become shorter, which ``_reading`` reports
+            # An index is mostly one hole, which begins inside its first piece.
+            if used := len(data.rstrip(b"\0")):
+                if copy.size < at:
+                    copy.truncate(at)
+                copy.append(data[:used])
+            at += len(data)
+            advance(used)
+        if copy.size < original.size:
+            copy.truncate(original.size)
+        give(disk, target, owner)
+        disk.set_modified(target, listed.st_mtime_ns)  # retention computes the age from it
+        copy.fsync()
+    if not same_bytes(path, listed, target):
+        raise ReplaceError(f"{target} differs from {path} after it was copied. Check both disks")
+
+
+def give(disk: Durable, path: str, owner: Owner) -> None:
+    """Give a file or folder to ``owner``, if there is one."""
+    if owner is not None:
+        disk.change_owner(path, *owner)
+
+
+def set_mode(disk: Durable, path: str, mode: int) -> None:
+    """Set the permission bits, unless the file system has fixed modes or is read-only."""
+    if stat.S_IMODE(os.lstat(path).st_mode) != mode:
+        with _ignoring(errno.EPERM, errno.EROFS, errno.ENOTSUP):
+            disk.change_mode(path, mode)
+
+
+def make_folders(disk: Durable, root: str, paths: list[str], owner: Owner) -> None:
+    """Create the missing folders durably, so that no file is ever renamed into a lost one."""
+    for path in paths:
+        folder = os.path.join(root, path)
+        if not os.path.lexists(folder):
+            disk.make_directory(folder)
+        elif not is_folder(os.lstat(folder)):
+            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), folder)
+        set_mode(disk, folder, stat.S_IMODE(os.lstat(folder).st_mode) | stat.S_IRWXU)
+        give(disk, folder, owner)
+    sync_folders(disk, root, paths)
+
+
+def sync_folders(disk: Durable, root: str, paths: Iterable[str] = ()) -> None:
+    """Make the names in ``root`` and in these folders below it durable."""
+    for folder in (*(os.path.join(root, path) for path in paths), root):
+        with _naming(folder), _ignoring(*NO_FOLDER_SYNC):
+            disk.sync_directory(folder)
+
+
+def remove_folder(disk: Durable, path: str) -> None:
+    """Remove a folder, unless it has litter or is a mount point."""
+    with _ignoring(errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY):
+        disk.remove_directory(path)
+
+
+def discard(disk: Durable, path: str) -> None:
+    """Remove a file or a tree that the command itself has written. It need not exist."""
+    with suppress(FileNotFoundError):
+        if not is_folder(os.lstat(path)):
+            disk.unlink(path)
+            return
+        set_mode(disk, path, stat.S_IRWXU)
+        for name in names_in(path):
+            discard(disk, os.path.join(path, name))
+        disk.remove_directory(path)
+
+
+def can_rename(folder: str, other: str) -> bool:
+    """Are two folders on the same mount? Two mounts of one file system have the same device."""
+    if os.stat(folder).st_dev != os.stat(other).st_dev:
+        return False
+    # Linux compares the mounts before it looks for the file, so this changes nothing.
+    absent = os.urandom(16).hex()
+    try:
+        os.rename(os.path.join(folder, absent), os.path.join(other, absent))
+    except OSError as error:
+        return error.errno != errno.EXDEV
+    return True
+
+
+@contextmanager
+def _ignoring(*numbers: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in numbers:
+            raise

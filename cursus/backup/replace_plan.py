@@ -1,0 +1,129 @@
+"""What a replacement would do, give up and expose to retention, as lines for people."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from cursus import layout
+from cursus.backup import moving
+from cursus.backup.replacing import Replacement
+from cursus.formats.shell import quote
+from cursus.formats.terminal import counted
+from cursus.replay.limited import listed
+from cursus.replay.losses import signs_of_loss
+from cursus.replay.plan import Plan
+from cursus.storage.log_settings import DELETE, LogSettings
+from cursus.storage.retention import has_to_go
+
+#: The number of topics that get a line of their own.
+_SHOWN: Final = 5
+
+
+def steps(found: Replacement) -> Iterator[str]:
+    """What is left to do."""
+    paths, archive = found.paths, found.archive
+    if found.stage != "beginning":
+        yield "An earlier run was interrupted. This one finishes it."
+    if archive is not None and archive.whole:
+        rest = "" if found.archive_only else f" Delete them in {paths.log_dir}."
+        yield f"{paths.archive} already has identical copies of all old files.{rest}"
+    elif archive is not None:
+        files = counted(len(moving.files_of(archive.unit)), "file")
+        verb = "Copy" if found.archive_only else "Move"
+        yield f"{verb} {files} from {paths.log_dir} to {paths.archive}."
+    if found.archive_only:
+        return
+    if paths.source is None:
+        yield f"Leave {paths.log_dir} empty."
+    else:
+        yield f"Copy {paths.source} into {paths.log_dir}."
+    if found.litter:
+        yield f"Litter stays: {listed(found.litter)}."
+    if found.left_out:
+        yield f"Not copied, because no broker reads it: {listed(found.left_out)}."
+
+
+def consequences(found: Replacement, now_ns: int) -> Iterator[str]:
+    """What the broker will no longer serve. ``now_ns`` is in nanoseconds since 1970."""
+    if found.old is not None and not found.archive_only:
+        yield from _given_up(found.old, found.new)
+    if (new := found.new) is not None:
+        if new.verdict == "starts_with_damage" or signs_of_loss(new.findings):
+            yield f"Data is missing in the source. See `inspect-db verdict {quote(new.log_dir)}`."
+        yield from _expiring(new, found.incoming, now_ns)
+
+
+def _records(plan: Plan | None) -> Counter[str]:
+    counts: Counter[str] = Counter(dict.fromkeys(plan.manifest.by_name, 0) if plan else {})
+    for (topic, _), partition in plan.partitions.items() if plan else ():
+        after_damage = (run for scan in partition.log.segments for run in scan.unreachable)
+        counts[topic] += partition.log.record_count + sum(run.records for run in after_damage)
+    del counts[layout.INTERNAL_TOPIC]
+    return counts
+
+
+def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
+    before, after = _records(old), _records(new)
+    yield (
+        f"Now: {counted(before.total(), 'readable record')} in {counted(len(before), 'topic')}. "
+        f"Afterwards: {after.total():,} in {counted(len(after), 'topic')}."
+    )
+    shrinking = [name for name in before if name not in after or after[name] < before[name]]
+    shrinking.sort(key=lambda name: (after[name] - before[name], name))
+    yield from _table(
+        [
+            f"{name}: {before[name]:,} now, "
+            + (f"{after[name]:,} afterwards" if name in after else "the topic is gone afterwards")
+            for name in shrinking
+        ],
+        [before[name] - after[name] for name in shrinking],
+    )
+    groups = new.consumers.groups if new else {}
+    if gone := sorted(old.consumers.groups.keys() - groups.keys()):
+        yield f"Groups that are gone afterwards: {listed(gone)}."
+    if moved := sorted(
+        name
+        for name, group in old.consumers.groups.items()
+        if name in groups and groups[name].offsets != group.offsets
+    ):
+        yield f"Groups that lose their committed offsets, or get others: {listed(moved)}."
+    if new is not None and before:
+        yield "Whatever was written after the source was made remains only in the archive."
+
+
+def _expiring(new: Plan, files: moving.Listing, now_ns: int) -> Iterator[str]:
+    expiring: Counter[str] = Counter()
+    declared = new.manifest.by_name
+    for (topic, _), partition in new.partitions.items():
+        if topic == layout.INTERNAL_TOPIC or not partition.live:
+            continue
+        policy = declared[topic].policy
+        settings = LogSettings().for_topic(
+            retention_hours=policy.retention_hours,
+            retention_bytes=policy.retention_bytes,
+            policy=policy.cleanup_policy,
+            event_sourcing=declared[topic].event_sourcing,
+        )
+        segments = partition.log.segments
+        total = sum(scan.segment.size for scan in segments)
+        for scan in segments[:-1] if DELETE in settings.policies else ():
+            if not has_to_go(settings, now_ns - files[scan.segment.path].st_mtime_ns, total):
+                break
+            expiring[topic] += scan.record_count
+            total -= scan.segment.size
+    assumed = "if the broker has the default retention settings"
+    if not expiring.total():
+        yield f"Retention deletes nothing right after the start, {assumed}."
+        return
+    records = counted(expiring.total(), "record")
+    yield f"Retention deletes {records} right after the start, {assumed}:"
+    rows = (+expiring).most_common()
+    yield from _table([f"{name}: {count:,}" for name, count in rows], [it for _, it in rows])
+
+
+def _table(lines: Sequence[str], records: Sequence[int]) -> Iterator[str]:
+    yield from (f"  {line}" for line in lines[:_SHOWN])
+    if rest := records[_SHOWN:]:
+        yield f"  and {counted(sum(rest), 'record')} of {counted(len(rest), 'other topic')}"

@@ -1,0 +1,111 @@
+"""``cursus replace``: archive a log directory, and put a recovery or a backup in its place."""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+import time
+from collections.abc import Iterable
+from typing import Final
+
+import click
+
+from cursus.backup import replace_plan
+from cursus.backup.moving import ReplaceError
+from cursus.backup.replacing import Replacement, replacement
+from cursus.cli.backup import copy_progress
+from cursus.cli.output import say
+from cursus.formats.display import safe_line
+
+_FAILED: Final = 1
+
+
+@click.command()
+@click.option("--log-dir", required=True, metavar="DIR", help="The broker's log directory.")
+@click.option(
+    "--with",
+    "source",
+    metavar="SOURCE",
+    help="The recovery or backup to copy into DIR. Without it, DIR is left empty.",
+)
+@click.option(
+    "--archive", required=True, metavar="ARCHIVE", help="The new directory for the old files."
+)
+@click.option("--archive-only", is_flag=True, help="Make the archive, and change nothing in DIR.")
+@click.option(
+    "--delete-later-release", is_flag=True, help="Continue even if a later release wrote DIR."
+)
+@click.option("--execute", is_flag=True, help="Do it. Without this option, only print the plan.")
+def replace(
+    log_dir: str,
+    source: str | None,
+    archive: str,
+    archive_only: bool,
+    delete_later_release: bool,
+    execute: bool,
+) -> None:
+    """Archive a log directory, and put a recovery or a backup in its place.
+
+    Stop the broker first. The command deletes nothing that is not in ARCHIVE, and does not change
+    SOURCE. If it is interrupted, no broker starts on a mixture, and the same command finishes the
+    job. Run it as the broker's account or as root. Example:
+
+    \b
+        cursus replace --log-dir /var/lib/cursus --with /var/backups/cursus/monday \\
+            --archive /var/backups/cursus/damaged --execute
+    """
+    if archive_only and source is not None:
+        raise click.UsageError("--archive-only changes nothing in DIR, so it takes no --with")
+    begun = None
+    try:
+        with replacement(
+            log_dir,
+            source,
+            archive,
+            archive_only=archive_only,
+            delete_later_release=delete_later_release,
+        ) as found:
+            if repeated := found.stage == "done":
+                state = f"is identical to {found.paths.source}" if source else "is empty"
+                _show([f"Nothing is left to do: {found.paths.log_dir} already {state}."])
+            else:
+                _show(replace_plan.steps(found))
+                _show(replace_plan.consequences(found, time.time_ns()))
+            if execute:
+                begun = found
+                with copy_progress() as progress:
+                    found.execute(progress)
+    except ReplaceError as error:
+        say(f"error: {error}")
+        _say_state(begun)
+        sys.exit(_FAILED)
+    except KeyboardInterrupt:
+        _say_state(begun)
+        raise
+    if not repeated:
+        _show([_result(found) if execute else "Nothing was changed. To do this, add --execute."])
+
+
+def _show(lines: Iterable[str]) -> None:
+    for line in lines:
+        click.echo(safe_line(line))
+
+
+def _result(found: Replacement) -> str:
+    paths = found.paths
+    if os.path.isdir(paths.archive) and os.stat(paths.archive).st_mode & ~stat.S_IRWXU & 0o777:
+        say(f"warning: {paths.archive} could not be made private and read-only")
+    if found.archive_only:
+        return f"Done. The archive is complete, and {paths.log_dir} is unchanged."
+    return "Done. The old files are in the archive, and you can start the broker."
+
+
+def _say_state(begun: Replacement | None) -> None:
+    if begun is None:
+        say("Nothing was changed.")
+    elif begun.unfinished:
+        say("No data is lost, but no broker starts until this command has finished the job:")
+        click.echo(f"  {begun.paths.command(begun.paths.log_dir)}", err=True)
+    else:
+        say("No data is lost. Repeat the command to finish the job.")

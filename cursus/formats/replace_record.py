@@ -1,0 +1,55 @@
+"""The arguments of an unfinished ``cursus replace``, as its guard stores them.
+
+The record is one JSON object in ASCII, with the fields of :class:`ReplaceRecord`. Bytes of a path
+that are not UTF-8 are stored as lone surrogates. Whoever can write the directory can write the
+record, so it is only printed and compared. No path in it is ever opened.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass
+from typing import Final, Literal
+
+from cursus.formats.shell import quote
+
+MAX_BYTES: Final = 1 << 17
+#: Where the guard is. ``copy`` is an archive of which every file is still in the log directory.
+Role = Literal["log_dir", "archive", "copy"]
+
+
+@dataclass(frozen=True, slots=True)
+class ReplaceRecord:
+    """All paths are absolute. ``source`` is ``None`` if the log directory is left empty."""
+
+    role: Role
+    log_dir: str
+    archive: str
+    source: str | None = None
+
+    def command(self, log_dir: str) -> str:
+        """The command that finishes the job. The guard may be seen under another path by now."""
+        source = f" --with {quote(self.source)}" if self.source else ""
+        archive = quote(self.archive)
+        return f"cursus replace --log-dir {quote(log_dir)}{source} --archive {archive} --execute"
+
+
+def encode(record: ReplaceRecord) -> bytes:
+    """Return the content of the file."""
+    return json.dumps(asdict(record)).encode() + b"\n"
+
+
+def decode(data: bytes) -> ReplaceRecord | None:
+    """Return the record, or ``None`` if it is damaged."""
+    try:
+        found = ReplaceRecord(**json.loads(data))
+        paths = [found.log_dir, found.archive, *[found.source] * (found.source is not None)]
+        valid = all(isinstance(path, str) and _is_path(path) for path in paths)
+    except (ValueError, TypeError, RecursionError):
+        return None
+    return found if valid and found.role in ("log_dir", "archive", "copy") else None
+
+
+def _is_path(text: str) -> bool:
+    return text.startswith("/") and b"\0" not in os.fsencode(text)

@@ -1,0 +1,52 @@
+"""Recognise the guard of an unfinished ``cursus replace`` (``cursus/backup/guarding.py``)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from cursus import layout
+from cursus.findings import Finding, finding
+from cursus.formats import replace_record
+from cursus.replay.interfaces import Evidence, UnreadableError
+
+CODE: Final = "replace_interrupted"
+
+
+def interrupted_replace(evidence: Evidence) -> Finding | None:
+    """The finding for a directory with a guard. Such a directory may hold any part of its files.
+
+    The details are ``role`` (``log_dir`` or ``archive``), ``log_dir``, ``source``, ``archive`` and
+    ``command``, which is quoted for a shell. The last four can be ``None``.
+    """
+    segment = evidence.get(layout.topic_file(layout.GUARD, layout.GUARD_SEGMENT))
+    # A topic of this name would have an index.
+    index = evidence.get(layout.topic_file(layout.GUARD, layout.segment_index(0, 0)))
+    if segment is None or segment.type != "file" or segment.size or index is not None:
+        return None
+    record = None
+    with suppress(UnreadableError):
+        path = layout.topic_file(layout.GUARD, layout.GUARD_RECORD)
+        record = replace_record.decode(evidence.read(path, replace_record.MAX_BYTES))
+    in_archive = record is not None and record.role != "log_dir"
+    command = None if record is None or in_archive else record.command(evidence.log_dir)
+    text = "`cursus replace` has not finished, so this directory may hold only a part of the data"
+    if record is not None and in_archive:
+        text = f"this archive of {record.log_dir} is unfinished, so files may be missing"
+    found = finding(
+        CODE,
+        layout.GUARD,
+        message=text,
+        role="archive" if in_archive else "log_dir",
+        log_dir=record and record.log_dir,
+        source=record and record.source,
+        archive=record and record.archive,
+        command=command,
+    )
+    return replace(found, action=f"Finish it with: {command}") if command else found
+
+
+def refusal(found: Finding) -> str:
+    """What a command says if it does not read a directory because of this finding."""
+    return f"{found.message}. {found.action}"

@@ -18,6 +18,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
+from cursus.replay.survey import guard
 from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
 from inspect_db import sources
 from inspect_db.failure import Failure
@@ -67,6 +68,7 @@ def salvage_with_report(
         undone(*found) as (evidence, plan, renames),
         opened_copies(fill_from) as copies,
     ):
+        _require_whole(source.name, plan)
         directory = Directory(evidence, plan, copies, topic)
         if not directory.wanted:
             cause = plan.first_cause
@@ -91,6 +93,13 @@ def salvage_with_report(
     return report
 
 
+def _require_whole(name: str, plan: Plan) -> None:
+    """The remains of an interrupted replacement would pass for all that is left of the data."""
+    for item in plan.manifest.findings:
+        if item.code == guard.CODE:
+            raise Failure(f"{name}: {guard.refusal(item)}")
+
+
 class Directory:
     """The salvage of an open log directory, one partition at a time.
 
@@ -101,6 +110,8 @@ class Directory:
         self, evidence: Evidence, plan: Plan, copies: Sequence[Copy] = (), only: str | None = None
     ) -> None:
         self.evidence, self.plan, self.copies, self._only = evidence, plan, copies, only
+        for copy in copies:
+            _require_whole(copy.source.name, copy.plan)
         declared = definitions.declared_topics(evidence, plan)
         self._declared = declared or {}
         self._journal = Journal(evidence, plan.journal)

@@ -82,9 +82,9 @@ def test_no_answer_deletes_it(logs, tmp_path, capsys, write, value, sign, code):
     for row in json.loads(capsys.readouterr().out):
         assert row["action"].startswith("Keep the directory as it is")
     assert run(["bootstrap-plan", str(logs)]) == 1
-    assert "find " not in capsys.readouterr().out
+    assert "cursus replace" not in capsys.readouterr().out
     assert run(["bootstrap-plan", str(logs), "--delete-later-release"]) == 0
-    assert "-mindepth 1 -delete" in capsys.readouterr().out
+    assert "--delete-later-release --execute" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("write", "value"), [(records, "CDM5"), (manifest, {"version": 4})])
@@ -137,4 +137,4 @@ def test_later_records_after_damage_are_recognised(logs, capsys, magic, current,
     assert said.startswith(f"A later release of Cursus wrote this directory ({magic} records)")
     assert "empty the log directory" not in said
     assert run(["bootstrap-plan", str(logs)]) == 1
-    assert "find " not in capsys.readouterr().out
+    assert "cursus replace" not in capsys.readouterr().out

@@ -92,7 +92,7 @@ def test_the_eight_steps(
     subprocess.run(["chmod", "-R", "u+w", "logs-archive"], check=True)  # so that it can be removed
     assert contents(old) == contents(Path("logs-archive")) == before
     follow(5)
-    assert not os.listdir(old)
+    assert os.listdir(old) == [".cursus.lock"]
     broker.start()
     follow(6)
 

@@ -80,7 +80,7 @@ def test_the_whole_runbook(name, tmp_path, monkeypatch, request):
 
     assert follow(steps, 2) == [5]
     assert follow(steps, 4) + follow(steps, 5) == [0, 0, 0]
-    assert not os.listdir(logs)
+    assert os.listdir(logs) == [".cursus.lock"]
     broker.start()
     # The snapshot of April has no events with a version, so it is left out.
     assert follow(steps, 6) == [3 * (name == "apr-clean")]

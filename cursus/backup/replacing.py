@@ -28,10 +28,10 @@ from typing import Literal
 from cursus import layout
 from cursus.backup import moving
 from cursus.backup.archiving import Archive, ArchiveTakenError, require_space
-from cursus.backup.copying import Owner, Progress
+from cursus.backup.copying import Owner
 from cursus.backup.guarding import Guard
 from cursus.backup.moving import Listing, ReplaceError
-from cursus.evidence import ownership
+from cursus.evidence import ownership, progress
 from cursus.evidence.checksums import first_mismatch
 from cursus.evidence.folder import recognise
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
@@ -64,10 +64,13 @@ def replacement(
 
     Raises :class:`ReplaceError`, also for errors inside the block.
     """
+    disk = disk or Durable()
     try:
         with ExitStack() as locks:
             paths = _resolved(log_dir, source, archive)
-            yield Replacement(disk or Durable(), locks, paths, archive_only, delete_later_release)
+            with progress.stage("checking"):
+                found = Replacement(disk, locks, paths, archive_only, delete_later_release)
+            yield found
     except OSError as error:
         denied = isinstance(error, PermissionError) and os.geteuid() != 0
         advice = ". Run the command as the broker's account or as root" * denied
@@ -295,7 +298,7 @@ class Replacement:
             return self._guard.armed
         return True
 
-    def execute(self, progress: Progress = lambda _done, _all: None) -> None:
+    def execute(self) -> None:
         """Do what is left to do. Raises :class:`ReplaceError` and ``OSError``."""
         archive, done = self.archive, 0
         copied = archive.copied(rename=self.rename) if archive else {}
@@ -303,8 +306,12 @@ class Replacement:
 
         def advance(count: int) -> None:
             nonlocal done
-            progress(done := done + count, total)
+            done += count
 
+        with progress.stage("copying", total, lambda: done):
+            self._switch(archive, advance)
+
+    def _switch(self, archive: Archive | None, advance: moving.Advance) -> None:
         if self.stage == "done":
             self._guard.remove()
             return

@@ -38,7 +38,7 @@ def backup(log_dir: str, output: str) -> None:
         cursus backup --log-dir /var/lib/cursus -o /var/backups/cursus/monday
     """
     try:
-        with _cleaning_up(), copy_progress() as progress:
+        with _cleaning_up(), _progress() as progress:
             made = back_up(log_dir, output, progress)
     except BackupError as error:
         say(f"error: no backup was made: {error}")
@@ -70,8 +70,7 @@ def _cleaning_up() -> Iterator[None]:
 
 
 @contextmanager
-def copy_progress() -> Iterator[Progress]:
-    """Show a progress bar if stderr is a terminal."""
+def _progress() -> Iterator[Progress]:
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield lambda _done, _size: None
         return

@@ -14,8 +14,8 @@ import click
 from cursus.backup import replace_plan
 from cursus.backup.moving import ReplaceError
 from cursus.backup.replacing import Replacement, replacement
-from cursus.cli.backup import copy_progress
 from cursus.cli.output import say
+from cursus.cli.progress import show_on_terminal
 from cursus.formats.display import safe_line
 
 _FAILED: Final = 1
@@ -57,6 +57,7 @@ def replace(
     """
     if archive_only and source is not None:
         raise click.UsageError("--archive-only changes nothing in DIR, so it takes no --with")
+    show_on_terminal()
     begun = None
     try:
         with replacement(
@@ -74,8 +75,7 @@ def replace(
                 _show(replace_plan.consequences(found, time.time_ns()))
             if execute:
                 begun = found
-                with copy_progress() as progress:
-                    found.execute(progress)
+                found.execute()
     except ReplaceError as error:
         say(f"error: {error}")
         _say_state(begun)

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from cursus import __version__
+from cursus.cli.progress import show_on_terminal
 from cursus.evidence.backup import BackupReport, backup_document, validate_backup
 from cursus.evidence.collector import collect_rarely
 from cursus.evidence.folder import require_log_directory
@@ -330,6 +331,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
     if argv is None:
         collect_rarely()
+        show_on_terminal()
     try:
         return _run(words)
     except KeyboardInterrupt:

@@ -22,6 +22,7 @@ import msgspec
 from cursus import layout
 from cursus.evidence import folder, ownership
 from cursus.evidence.ownership import Ownership
+from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.expectations import Expectations
 from cursus.layout import FileKind
@@ -114,6 +115,7 @@ def plan(
         raise Failure.of(error) from None
     with (
         evidence,
+        stage("checking"),
         undone(evidence, startup.plan(evidence)) as (view, judged, renames),
         opened_copies(fill_from) as copies,
     ):
@@ -139,10 +141,12 @@ def plan_of(
     expect: str | None = None,
     backup_dir: str | None = None,
     delete_later_release: bool = False,
+    with_groups: bool = True,
 ) -> BootstrapPlan:
     """Like :func:`plan`, for a directory on disk that is open.
 
-    ``salvage`` reads the directory as it would be without the ``renames``.
+    ``salvage`` reads the directory as it would be without the ``renames``. ``with_groups`` adds the
+    groups to the expectations, which decodes every commit again. The steps do not depend on it.
     """
     resolved, judged = os.path.realpath(evidence.log_dir), salvage.plan
     _refuse_places(resolved)
@@ -156,7 +160,7 @@ def plan_of(
         if Path(copy.source.name).resolve().is_relative_to(resolved)
     ]
     doubts: list[str] = []
-    expectations = expectations_of(salvage.evidence, doubts)
+    expectations = expectations_of(salvage.evidence, doubts, with_groups=with_groups)
     groups = salvage.positions.groups
     if later := ownership.later_formats(judged, owners):
         doubts.append("a later release wrote the directory, so groups and settings may be missing")

@@ -13,19 +13,23 @@ Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, deci
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
+
+import numpy as np
 
 from cursus.evidence.older_records import OlderRecords
 from cursus.evidence.window import Window
 from cursus.findings import FormatError
 from cursus.formats import later_records
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES, Record, decode
+from cursus.formats.record_columns import RecordColumns
 from cursus.formats.record_generations import decode_any
 from cursus.formats.record_older import MIN_OLDER_BYTES, A, OlderLayout
 from cursus.layout import MAX_OFFSET
-from cursus.replay.interfaces import UnreachableRun
+from cursus.replay.batches import Batch, ColumnBatch
+from cursus.replay.interfaces import SegmentRef, UnreachableRun, Visit
 from cursus.replay.replay_rows import ScannedRecord
 
 #: A batch ends at this many records or bytes, whichever comes first.
@@ -35,6 +39,10 @@ BATCH_BYTES: Final = 4 << 20
 MAX_RUNS: Final = 10_000
 
 _U32 = struct.Struct(">I")
+
+#: A fast path. It gets a frame, its layout or magic, and the highest length of a record. It returns
+#: any number of the valid records that follow this frame directly and have the same format.
+Following = Callable[[ScannedRecord, OlderLayout | bytes, int], Iterable[RecordColumns]]
 
 
 class LaterFrame(NamedTuple):
@@ -51,16 +59,13 @@ class LaterFrame(NamedTuple):
 class FramesAfterDamage:
     """Finds frames, delivers them in batches, and groups them into consecutive runs.
 
-    ``record_prefix`` contains the first bytes of every record of the partition. ``deliver``
-    receives each batch of records, and whether its offsets are estimated. It can be ``None``.
+    ``record_prefix`` contains the first bytes of every record of the partition.
     """
 
     def __init__(
-        self,
-        window: Window,
-        record_prefix: bytes,
-        deliver: Callable[[Sequence[ScannedRecord], bool], None] | None,
+        self, window: Window, record_prefix: bytes, ref: SegmentRef, visit: Visit | None
     ) -> None:
+        self.following: Following | None = None
         self.runs: list[UnreachableRun] = []
         #: The first frame of each later format that was found, by its magic and layout.
         self.later: dict[tuple[str, bool], LaterFrame] = {}
@@ -72,7 +77,7 @@ class FramesAfterDamage:
         # Frames whose fields fit their length have their own budget, because they are likely.
         self._budgets = dict.fromkeys((False, True), 2 * window.size)
         self._record_prefix = record_prefix
-        self._send = deliver
+        self._ref, self._visit = ref, visit
         self._batch: list[ScannedRecord] = []
         self._bytes = 0
         # The run as [start, end, number of records, first offset, highest offset].
@@ -93,7 +98,7 @@ class FramesAfterDamage:
                 position = found - before
                 continue
             self._take(position, frame.length, frame.record)
-            position += frame.length
+            position, _, _ = self._take_following(frame, None)
         self._close()
 
     def search_older(
@@ -121,7 +126,7 @@ class FramesAfterDamage:
                 position = found - before
                 continue
             if (layout == A) != self._estimated:
-                self._deliver()
+                self.deliver()
                 self._estimated = layout == A
             if layout is not None:
                 layouts.setdefault(layout, frame.position)
@@ -130,7 +135,9 @@ class FramesAfterDamage:
                 offset == counted or (offset > counted and not self._run)
             )
             self._take(frame.position, frame.length, frame.record)
-            start = position = frame.position + frame.length
+            position, offset, in_order = self._take_following(frame, layout)
+            self.ordered &= in_order
+            start = position
             counted = min(offset + 1, MAX_OFFSET - 1)
         self._close()
         return layouts
@@ -214,14 +221,41 @@ class FramesAfterDamage:
         """Add the next frame to the current run, or begin a new one."""
         self._batch.append(ScannedRecord(position, length, record))
         self._bytes += length
-        run, offset = self._run, record.offset
-        if run is None:
-            run = self._run = [position, 0, 0, offset, offset]
-        run[1] = position + length
-        run[2] += 1
-        run[4] = max(run[4], offset)
+        if self._run is None:
+            self._run = [position, 0, 0, record.offset, record.offset]
+        self._extend_run(position + length, 1, record.offset)
         if len(self._batch) >= BATCH_RECORDS or self._bytes >= BATCH_BYTES:
-            self._deliver()
+            self.deliver()
+
+    def _take_following(
+        self, frame: ScannedRecord, layout: OlderLayout | None
+    ) -> tuple[int, int, bool]:
+        """Add the frames that the fast path reads after ``frame``.
+
+        Returns the end and the offset of the last frame, and whether the offsets were consecutive.
+        """
+        end, last, in_order = frame.position + frame.length, frame.record.offset, True
+        if self.following is None:
+            return end, last, in_order
+        form = layout or self._window.probe(frame.position + 4, len(MAGIC))
+        longest = MAX_RECORD_BYTES if form == MAGIC else self._budgets[layout is None]
+        for columns in self.following(frame, form, longest):
+            self.deliver()
+            offsets = columns.offset
+            before = np.minimum(np.append(np.uint64(last), offsets[:-1]), np.uint64(MAX_OFFSET - 2))
+            in_order &= np.array_equal(offsets, before + np.uint64(1))
+            end, last = int(columns.position[-1] + columns.length[-1]), int(offsets[-1])
+            self._extend_run(end, len(columns), int(offsets.max()))
+            if self._visit is not None:
+                estimated = self._estimated
+                self._visit(ColumnBatch(self._ref, columns, reachable=False, estimated=estimated))
+            del columns  # so that its buffer can be reused
+        return end, last, in_order
+
+    def _extend_run(self, end: int, records: int, highest: int) -> None:
+        run = self._run
+        assert run is not None
+        run[1], run[2], run[4] = end, run[2] + records, max(run[4], highest)
 
     def _end_run(self) -> None:
         """End the current run, because the next frame is not consecutive."""
@@ -240,9 +274,10 @@ class FramesAfterDamage:
     def _close(self) -> None:
         """End the last run, and deliver the last batch."""
         self._end_run()
-        self._deliver()
+        self.deliver()
 
-    def _deliver(self) -> None:
-        if self._batch and self._send is not None:
-            self._send(self._batch, self._estimated)
-        self._batch, self._bytes = [], 0
+    def deliver(self) -> None:
+        """Pass the waiting records to the visitor."""
+        batch, self._batch, self._bytes = self._batch, [], 0
+        if batch and self._visit is not None:
+            self._visit(Batch(self._ref, batch, reachable=False, estimated=self._estimated))

@@ -38,6 +38,22 @@ _U32 = struct.Struct(">I")
 
 
 @dataclass(frozen=True, slots=True)
+class Tuning:
+    """Sizes that affect only the speed of a scan.
+
+    ``window`` is the number of bytes in one read, unless a single record is larger. ``records`` is
+    the maximum number of records in a batch. ``lanes`` is the number of chains of frames that are
+    followed at once. Files with fewer than ``plain_below`` bytes use the plain scan, because array
+    operations on a few records are slower.
+    """
+
+    window: int = 4 << 20
+    records: int = 32_768
+    lanes: int = LANES
+    plain_below: int = 32 << 10
+
+
+@dataclass(frozen=True, slots=True)
 class Walked:
     """Complete consecutive frames in a buffer.
 

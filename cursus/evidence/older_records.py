@@ -62,8 +62,12 @@ class OlderRecords:
         if self._ref.gaps_allowed:
             self._first, self._last = first.min(keepdims=True), last.max(keepdims=True)
         else:
-            order = np.argsort(first, kind="stable")
-            self._first, self._last = _joined(first[order], last[order])
+            # Each end cancels a start that continues it. So even if offsets are repeated, the
+            # result does not depend on the sizes of the batches.
+            first, last = np.sort(first), np.sort(last)
+            before = first[first > 0] - _ONE
+            self._first = np.append(first[first == 0], _without(before, last) + _ONE)
+            self._last = _without(last, before)
 
     @property
     def ranges(self) -> tuple[tuple[int, int], ...]:
@@ -74,6 +78,14 @@ class OlderRecords:
     def bounds(self) -> tuple[int, int]:
         """The lowest and the highest offset."""
         return int(self._first[0]), int(self._last.max())
+
+
+def _without(values: UInt64s, others: UInt64s) -> UInt64s:
+    """Remove a value once for each time that it is in ``others``. Both arrays are sorted."""
+    earlier = np.arange(len(values)) - np.searchsorted(values, values)
+    times = np.searchsorted(others, values, "right") - np.searchsorted(others, values)
+    kept: UInt64s = values[earlier >= times]
+    return kept
 
 
 def _joined(first: UInt64s, last: UInt64s) -> tuple[UInt64s, UInt64s]:

@@ -1,9 +1,9 @@
 """Scan one segment frame by frame. This module defines the correct result of a scan.
 
-``segment_scan`` is faster, but uses this scan from the first frame with a problem onwards. This
-scan trusts neither the index, nor a length field, nor the file name. It finds out which records
-exist, where the valid frames end, and whether a torn tail or damage follows. A crash during an
-append causes a torn tail.
+``segment_scan`` is faster, but uses this scan for each frame with a problem. This scan trusts
+neither the index, nor a length field, nor the file name. It finds out which records exist, where
+the valid frames end, and whether a torn tail or damage follows. A crash during an append causes a
+torn tail.
 
 A tail counts as torn only if both of these rules apply:
 
@@ -27,7 +27,7 @@ Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, deci
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final, Literal
 
 import numpy as np
@@ -80,10 +80,6 @@ def _guarded(visit: Visit) -> Visit:
     return call
 
 
-def _evidence_for(visit: Visit, ref: SegmentRef) -> Callable[[Sequence[ScannedRecord], bool], None]:
-    return lambda items, estimated: visit(Batch(ref, items, reachable=False, estimated=estimated))
-
-
 def _own_length(data: bytes) -> int | None:
     return later_records.record_length(lambda at, size: data[at : at + size], 0, len(data))
 
@@ -115,8 +111,7 @@ class Scan:
         self.last: int | None = None
         self._later_formats: set[tuple[str, bool]] = set()
         self.older = OlderRecords(ref, self.topic)
-        deliver = _evidence_for(visit, ref) if visit is not None else None
-        self.after_damage = FramesAfterDamage(self.window, self.record_prefix, deliver)
+        self.after_damage = FramesAfterDamage(self.window, self.record_prefix, ref, visit)
         if resume_from is not None:
             self._resume(resume_from)
 
@@ -135,7 +130,10 @@ class Scan:
         end: End
         try:
             self.walk()
-            end = "clean" if self.position == self.ref.size else self._judge_end()
+            try:
+                end = "clean" if self.position == self.ref.size else self._judge_end()
+            finally:
+                self.after_damage.deliver()  # the records before an unreadable byte
         except VisitError as error:
             raise error.error from None
         except ShortReadError as error:

@@ -6,20 +6,21 @@ partition and offsets are then checked on whole arrays.
 
 At the first frame with a problem, the plain scan (``plain_scan``) takes over. Only that module
 creates the findings about damage, so the result is the same as that of a plain scan, but with
-larger batches.
+larger batches. After the damage, ``after_damage_columns`` returns to the columns.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principles 6 and 10.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.evidence.frame_walk import LANES, Walked, walk, walk_by_address
+from cursus.evidence.after_damage_columns import COUNTABLE, RunReader
+from cursus.evidence.frame_walk import Tuning, Walked, walk, walk_by_address
 from cursus.evidence.plain_scan import KEPT_TOPIC, Scan, VisitError
 from cursus.evidence.window import FrameWindow, OnBytes, OnHole
 from cursus.formats.compaction_marker import follows
@@ -30,23 +31,6 @@ from cursus.formats.record_older import MIN_OLDER_BYTES, A, OlderLayout
 from cursus.formats.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
-
-
-@dataclass(frozen=True, slots=True)
-class Tuning:
-    """Sizes that affect only the speed of a scan.
-
-    ``window`` is the number of bytes in one read, unless a single record is larger. ``records`` is
-    the maximum number of records in a batch. ``lanes`` is the number of chains of frames that are
-    followed at once. Files with fewer than ``plain_below`` bytes use the plain scan, because array
-    operations on a few records are slower.
-    """
-
-    window: int = 4 << 20
-    records: int = 32_768
-    lanes: int = LANES
-    plain_below: int = 32 << 10
-
 
 DEFAULT: Final = Tuning()
 
@@ -84,6 +68,29 @@ def scan_segment(
     return _ColumnScan(source, ref, visit, index, on_bytes, on_hole, tuning, resume_from).run()
 
 
+def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
+    """Pass the records that ``scan`` has found to ``visit`` again, without another search.
+
+    Each run is read like an intact segment, so all batches are ``reachable``. Returns False if that
+    does not give the same runs. The caller must then discard the batches and scan the segment.
+    """
+    ref, highest = scan.segment, max((run.last_offset for run in scan.unreachable), default=0)
+    if A in scan.layouts and (len(scan.layouts) > 1 or highest >= COUNTABLE):
+        return False  # only the search knows from where it has counted these offsets
+    head = scan_segment(source, replace(ref, size=scan.end_position), visit)
+    if (head.end, head.record_count) != ("clean", scan.record_count):
+        return False
+    for run in scan.unreachable:
+        # After a loss, the offsets of layout A are estimated. They continue from ``last``.
+        part = replace(ref, size=run.position + run.length, estimated=True)
+        last = run.first_offset - 1 if run.first_offset else None
+        before = replace(head, end_position=run.position, record_count=0, last_offset=last)
+        found = scan_segment(source, part, visit, resume_from=before)
+        if (found.end, found.record_count) != ("clean", run.records):
+            return False
+    return True
+
+
 class _ColumnScan(Scan):
     def __init__(
         self,
@@ -101,10 +108,12 @@ class _ColumnScan(Scan):
         self.on_hole = on_hole
         self.tuning = tuning
         self.layout: OlderLayout | None = None  # of the next records, if they are older ones
+        self.after_damage.following = RunReader(source, ref, self.record_prefix, tuning)
+        self.small = ref.size - self.position < tuning.plain_below
         self.frame_bytes = 0  # approximate frame length in the last window
 
     def run(self) -> SegmentScan:
-        if self.ref.size < self.tuning.plain_below and self.on_bytes is None:
+        if self.small and self.on_bytes is None:
             return super().run()
         self.frames = FrameWindow(
             self.source,
@@ -133,7 +142,7 @@ class _ColumnScan(Scan):
 
     def walk(self) -> None:
         """Read as many valid frames as possible by columns, and the rest with the plain scan."""
-        if self.ref.size >= self.tuning.plain_below:
+        if not self.small:
             self._by_columns()
         if self.position < self.ref.size:
             super().walk()

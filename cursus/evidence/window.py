@@ -218,6 +218,11 @@ class FrameWindow:
             self.filled += got
         return self.filled > rest
 
+    def jump(self, position: int, window: int) -> None:
+        """Drop all bytes, and fill a window of this size at ``position``."""
+        self.start, self.filled, self.window = position, 0, window
+        self.advance(0)
+
     def drain(self, on_hole: OnHole | None) -> None:
         """Deliver all remaining bytes without storing them."""
         while self.advance(self.filled):

@@ -4,19 +4,18 @@ import base64
 import json
 import random
 import sqlite3
-import struct
 from collections import Counter, defaultdict
 from contextlib import closing
 
 import pytest
 from support import older_storage
+from support.damaged_logs import frame
 from support.segment_scans import TUNINGS, Source, ref, scan_plain
 
 import inspect_db
 from cursus import layout
 from cursus.evidence.segment_scan import scan_segment
 from cursus.evidence.walk import LogDirectory
-from cursus.formats.record import Record, encode_frame
 from cursus.replay.startup import plan
 from inspect_db.dump import Row, dump
 from inspect_db.reading import EvidenceReader
@@ -24,25 +23,6 @@ from inspect_db.sql.functions import register
 
 #: Findings about logs that say only which release wrote them.
 HARMLESS = {"unsupported_record_format", "segment_name_not_canonical", "deleted_segment_leftover"}
-
-
-def text(value):
-    return struct.pack(">H", len(value)) + value
-
-
-def frame(form, offset, value=b"v", key=b"k", topic=b"orders", producer=b"app"):
-    """``form`` is ``A``, ``CDM2``, or the number of optional groups of an unversioned record."""
-    if form == "CDM2":
-        return encode_frame(Record(topic, 0, offset, payload=value, key=key))
-    body, value = text(topic) + bytes(4), struct.pack(">I", len(value)) + value
-    if form == "A":
-        rest = text(producer) + struct.pack(">Q", offset + 1) + value + text(key) + bytes(8)
-        body += struct.pack(">QI", 77, len(rest)) + rest
-    else:
-        body += struct.pack(">Q", offset) + text(producer) + struct.pack(">QQ", 1, 2) + value
-        groups = [bytes(16), text(key), bytes(6), bytes(12), bytes(4), text(b"id") + bytes(2)]
-        body += b"".join(groups[:form])
-    return struct.pack(">I", len(body)) + body
 
 
 def frames(form, offsets):

@@ -231,8 +231,8 @@ class KnownSegments:
     ) -> Callable[[SegmentRef, Callable[[RecordBatch], None] | None], SegmentScan]:
         """Return the function that scans segments for the inventory.
 
-        The function uses the stored results of clean segments. These results include only the
-        records of ``__consumer_offsets``, because the inventory lists no other records.
+        The function uses the stored results of clean and of damaged segments. These results include
+        only the records of ``__consumer_offsets``, because the inventory lists no other records.
         """
 
         def scan(ref: SegmentRef, visit: Callable[[RecordBatch], None] | None) -> SegmentScan:
@@ -242,7 +242,8 @@ class KnownSegments:
             file_id, files, report = known
             clean = report.scan.end == "clean" and not report.scan.findings
             alike = (ref.size, ref.deleted) == (files.ref.size, files.ref.deleted)
-            if not (clean and alike) or (files.ref.gaps_allowed and not ref.gaps_allowed):
+            clean &= ref.gaps_allowed or not files.ref.gaps_allowed
+            if not (alike and (clean or _has_same_damage(report.scan, ref))):
                 return evidence.scan(ref, visit)
             if visit is not None:
                 for batch in self.rows(file_id, ref):
@@ -250,3 +251,14 @@ class KnownSegments:
             return replace(report.scan, segment=ref)
 
         return scan
+
+
+def _has_same_damage(scan: SegmentScan, ref: SegmentRef) -> bool:
+    """Would a scan of ``ref``, which ends at the records of other releases, find the same?"""
+    own = scan.segment
+    foreign = any("decoded" in item.detail for item in scan.findings)  # of each other format
+    same_role = all(
+        getattr(own, name) == getattr(ref, name)
+        for name in ("base", "active", "in_use", "gaps_allowed", "number")
+    )
+    return scan.end == "damaged" and same_role and not foreign

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from cursus.evidence.frame_walk import walk
 from cursus.formats import record_lines, record_older
-from cursus.formats.record import MAGIC, MIN_RECORD_BYTES
+from cursus.formats.record import MAGIC, MIN_RECORD_BYTES, Record
 from cursus.formats.record_columns import (
     SLACK,
     RecordColumns,
@@ -25,17 +25,14 @@ from cursus.formats.record_columns import (
     record_prefix,
 )
 from cursus.formats.text_column import TextColumn
-from inspect_db.salvage.frames import Segment
-from inspect_db.salvage.stretches import Stretch
+from inspect_db.salvage.frames import OF_TRANSACTIONS, Segment
+from inspect_db.salvage.log import Log
+from inspect_db.salvage.stretches import Stretch, Stretches
 
 #: Below this number of records, columns are slower than single records.
 FEWEST: Final = 64
-_OF_TRANSACTIONS: Final = (
-    "transactional_id",
-    "transaction_state",
-    "transaction_marker",
-    "control_type",
-)
+#: Number of short stretches between two reports of progress.
+_PART: Final = 1000
 
 
 def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
@@ -61,12 +58,40 @@ def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
         columns, alike = decode_frames(*place, prefix)
     else:
         columns, alike = decode_older(*place, prefix, layout, row.offset), True
-    if not alike or not all(getattr(columns, name).all_empty for name in _OF_TRANSACTIONS):
+    if not alike or not all(getattr(columns, name).all_empty for name in OF_TRANSACTIONS):
         return None
     wanted = np.arange(row.size, dtype=np.uint64) + np.uint64(row.offset)
     if not np.array_equal(columns.offset, wanted):
         columns = columns.rows(np.argsort(columns.offset))
     return columns if np.array_equal(columns.offset, wanted) else None
+
+
+def parts(rows: Stretches) -> Iterator[tuple[Stretches, Stretch | None]]:
+    """Divide the good stretches of a log. A long one is a whole part, and also the second item.
+
+    A long stretch shares no offset with another one.
+    """
+    long = np.flatnonzero(rows["size"] >= FEWEST)
+    # Copies of one offset must stay in one part. The other cuts only serve the progress bar.
+    new = np.flatnonzero(rows["offset"][1:] != rows["offset"][:-1]) + 1
+    for part in np.split(rows, np.unique(np.r_[long, long + 1, new[_PART::_PART]])):
+        is_long = len(part) == 1 and part["size"][0] >= FEWEST
+        yield part, Stretch._make(part[0].tolist()) if is_long else None
+
+
+def last_of_keys(log: Log) -> Iterator[tuple[Record, int]]:
+    """The good records, each with the number of records of its key that it stands for.
+
+    A long stretch gives only the last record of each key, in the order in which the keys appear.
+    """
+    for rows, row in parts(log.good):
+        if not (row and (columns := columns_of(log.segments[row.segment], row))):
+            yield from ((record, 1) for _, record in log.records(rows))
+            continue
+        _, codes = columns.key.distinct()
+        _, from_end, counts = np.unique(codes[::-1], return_index=True, return_counts=True)
+        last = columns.rows(len(codes) - 1 - from_end)
+        yield from zip(last.records(), counts.tolist(), strict=True)
 
 
 def lines(columns: RecordColumns, topic: str, partition: int, *, offsets: bool) -> bytes:

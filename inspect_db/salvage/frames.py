@@ -19,7 +19,7 @@ Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, deci
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from cursus.evidence.segment_scan import revisit
 from cursus.evidence.window import ShortReadError, Window
 from cursus.findings import FormatError
 from cursus.formats import record_older
@@ -43,7 +44,7 @@ from cursus.formats.record_generations import decode_any
 from cursus.layout import MAX_OFFSET
 from cursus.replay import release
 from cursus.replay.batches import Batch
-from cursus.replay.interfaces import ByteSource, Evidence, RecordBatch, SegmentRef
+from cursus.replay.interfaces import ByteSource, Evidence, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.replay_rows import ScannedRecord
 from inspect_db.failure import Failure
 from inspect_db.salvage import stretches
@@ -52,6 +53,12 @@ from inspect_db.salvage.stretches import NO_STRETCHES, STRETCH, Stretch, Stretch
 _KNOWN: Final = frozenset({MAGIC, *LAYOUTS})
 _ROWS_AT_ONCE: Final = 1 << 12
 _OFFSET: Final = attrgetter("offset")
+OF_TRANSACTIONS: Final = (
+    "transactional_id",
+    "transaction_state",
+    "transaction_marker",
+    "control_type",
+)
 
 
 class Hole(NamedTuple):
@@ -73,10 +80,18 @@ class Segment:
     ``repaired`` has the offsets of records with a wrong length field. ``undecoded`` counts the
     records in an unknown format, and ``unread_bytes`` the bytes that belong to no record.
     ``older`` means that an older release wrote the partition, so its records can be in any order.
+    ``known`` is the scan of the startup check.
     """
 
     def __init__(
-        self, evidence: Evidence, ref: SegmentRef, number: int, hwm: int, *, older: bool
+        self,
+        evidence: Evidence,
+        ref: SegmentRef,
+        number: int,
+        hwm: int,
+        *,
+        older: bool,
+        known: SegmentScan | None,
     ) -> None:
         self.evidence, self.ref, self._older = evidence, ref, older
         self.repaired: list[int] = []
@@ -88,7 +103,7 @@ class Segment:
         self._layouts = record_older.UNVERSIONED if ref.number is None else record_older.NUMBERED
         self._found: list[Stretches] = []
         self.frames = NO_STRETCHES
-        self.scan = evidence.scan(ref, self._visit)
+        self.scan = self._scan(known)
         self._add_found()
         if self.scan.end in {"torn", "damaged"}:
             try:
@@ -141,6 +156,20 @@ class Segment:
             self._layouts = (found[0], *record_older.UNVERSIONED)
         return found[1]
 
+    def _scan(self, known: SegmentScan | None) -> SegmentScan:
+        """Find the records. The startup check has already searched a damaged segment for them."""
+        if known is not None and known.end == "damaged" and not _has_surplus(known):
+            with suppress(OSError), self.evidence.open(self.ref.path) as source:
+                if revisit(source, known, self._visit) and not self._may_hide_strays():
+                    return known
+            self._found = []
+        return self.evidence.scan(self.ref, self._visit)
+
+    def _may_hide_strays(self) -> bool:
+        """If an older log repeats an offset, ``stretches.astray`` needs its single records."""
+        rows = np.concatenate([NO_STRETCHES, *self._found])
+        return self._older and bool(stretches.overlapping(rows[np.argsort(rows["offset"])]).any())
+
     def _visit(self, batch: RecordBatch) -> None:
         columns = batch.columns()
         rows = np.zeros(len(columns), STRETCH)
@@ -150,19 +179,35 @@ class Segment:
         rows["marker"] = columns.transaction_marker.present
         ours = columns.topic.equals(self._topic) & (columns.partition == self.ref.partition)
         rows["doubtful"] = ~ours
+        rows["special"] = columns.aggregate_version != 0
+        for name in OF_TRANSACTIONS:
+            rows["special"] |= columns.text(name).present
         if batch.reachable:
-            # The examination of a hole needs the record before it, and all records after it.
+            # The examination of a hole needs the record before it.
             rows = np.concatenate([stretches.joined(rows[:-1], older=self._older), rows[-1:]])
         self._found.append(rows)
 
     def _add_found(self) -> None:
         """Move new records to ``frames``, and drop frames that are a part of another's value."""
+        if self.repaired:
+            for row in map(Stretch._make, np.concatenate(self._found).tolist()):
+                self._separate(row.position, row.position + row.length)
         frames, self._found = np.concatenate([self.frames, *self._found]), []
         if self.repaired:
             frames = frames[np.argsort(frames["position"], kind="stable")]
             covered = np.maximum.accumulate(frames["position"] + frames["length"])
             frames = frames[np.append(True, frames["position"][1:] >= covered[:-1])]
         self.frames = frames
+
+    def _separate(self, start: int, stop: int) -> None:
+        """Give each record from the byte ``start`` up to ``stop`` a stretch of its own."""
+        position = self.frames["position"]
+        chosen = (position < stop) & (position + self.frames["length"] > start)
+        chosen &= self.frames["size"] > 1
+        if chosen.any():
+            singles = apart({self._number: self}, self.frames[chosen])
+            frames = np.concatenate([self.frames[~chosen], singles])
+            self.frames = frames[np.argsort(frames["position"])]
 
     def _examine_holes(self, window: Window) -> None:
         later = any(map(release.is_unknown_record, self.scan.findings))
@@ -174,18 +219,23 @@ class Segment:
         self._add_found()
         self._doubt_surplus(window)
         self._doubt_before_zeros(window)
-        frames, prefix = self.frames, record_prefix(self._topic, self.ref.partition)
-        ends = frames["position"] + frames["length"]
-        for row, start, stop in _holes(frames, window.size):
+        self._doubt_inside_frames(window)
+
+    def _doubt_inside_frames(self, window: Window) -> None:
+        """Doubt the records that end before the length field of a damaged frame says it ends."""
+        prefix = record_prefix(self._topic, self.ref.partition)
+        for _, start, stop in _holes(self.frames, window.size):
             head = window.probe(start, min(4 + len(prefix), stop - start))
             if head.startswith(prefix[4:], 8 if head[4:8] in _KNOWN else 4):
                 claimed = start + 4 + int.from_bytes(head[:4], "big")
-                frames["doubtful"][row : np.searchsorted(ends, claimed)] = True
+                if claimed > stop:
+                    self._separate(stop, claimed)
+                    position, length = self.frames["position"], self.frames["length"]
+                    self.frames["doubtful"] |= (position >= stop) & (position + length < claimed)
 
     def _doubt_surplus(self, window: Window) -> None:
         """Doubt unversioned records with bytes after their last field, which old builds ignored."""
-        reasons = (item.detail.get("reason") for item in self.scan.findings if item.lost)
-        if "unversioned_record" not in reasons:
+        if not _has_surplus(self.scan):
             return
         for row, (position, length) in enumerate(self.frames[["position", "length"]].tolist()):
             if position >= self.scan.end_position:
@@ -319,7 +369,7 @@ def read(segments: Sequence[Segment], rows: Stretches) -> Iterator[tuple[Stretch
                     yield row, records
 
 
-def apart(segments: Sequence[Segment], rows: Stretches) -> Stretches:
+def apart(segments: Sequence[Segment] | Mapping[int, Segment], rows: Stretches) -> Stretches:
     """Replace each stretch with one stretch for each of its records."""
     found = [NO_STRETCHES]
     for row in map(Stretch._make, rows.tolist()):
@@ -331,6 +381,11 @@ def apart(segments: Sequence[Segment], rows: Stretches) -> Stretches:
             ]
         found.append(np.array(singles, STRETCH))
     return np.concatenate(found)
+
+
+def _has_surplus(scan: SegmentScan) -> bool:
+    """Can the scan have accepted unversioned records with bytes after their last field?"""
+    return any(it.lost and it.detail.get("reason") == "unversioned_record" for it in scan.findings)
 
 
 def _changed(ref: SegmentRef) -> Failure:

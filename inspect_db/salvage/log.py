@@ -44,8 +44,12 @@ class Log:
         self.files = survey_partition(evidence, *key, listing, internal=internal)
         self.older = bool(checked and checked.log.layouts)
         self.hwm = self._high_watermark()
+        scans = (*checked.log.segments, *checked.log.deleted) if checked else ()
+        known = {scan.segment: scan for scan in scans}
         self.own = [
-            Segment(evidence, item.ref, number, self.hwm, older=self.older)
+            Segment(
+                evidence, item.ref, number, self.hwm, older=self.older, known=known.get(item.ref)
+            )
             for number, item in enumerate(self.files.segments)
         ]
         self.segments = list(self.own)
@@ -74,7 +78,8 @@ class Log:
 
     def between(self, start: int, stop: int) -> Stretches:
         """The good stretches, cut to the offsets from ``start`` up to ``stop``."""
-        rows = self.good[: np.searchsorted(self.good["offset"], np.uint64(stop))]
+        highest = np.uint64(min(max(stop - 1, 0), layout.MAX_OFFSET))  # ``stop`` can exceed 64 bits
+        rows = self.good[: np.searchsorted(self.good["offset"], highest, "right")]
         rows = rows[stretches.last_offsets(rows) >= start]
         whole = (rows["offset"] >= start) & (stretches.last_offsets(rows) < stop)
         cut = apart(self.segments, rows[~whole])

@@ -13,13 +13,13 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
-import numpy as np
 from msgspec import structs
 
 from cursus import layout
 from cursus.formats import later_snapshots, record_lines
 from cursus.formats.later_records import ExtendedRecord, checksum_matches
 from cursus.formats.record import Record
+from cursus.formats.record_columns import RecordColumns
 from cursus.formats.salvage_report import Salvaged
 from cursus.formats.terminal import counted
 from cursus.layout import FileKind
@@ -34,8 +34,6 @@ from inspect_db.salvage.transactions import Decisions, Journal
 _GOOD, _UNDECIDED, _CONFLICTING, _DOUBTFUL = "", "undecided", "conflicting", "doubtful"
 _SNAPSHOTS, _DOUBTFUL_SNAPSHOTS = "snapshots", "doubtful-snapshots"
 _FOLDERS: Final = {"committed": _GOOD, "undecided": _UNDECIDED, "doubtful": _DOUBTFUL}
-#: Number of short stretches between two reports of progress.
-_PART: Final = 1000
 #: The folder, the record and the offset of a line.
 _Line = tuple[str, Record, int | None]
 _Lines = Iterator[_Line]
@@ -70,9 +68,12 @@ class PartitionSalvage:
         return self._result(*output.write(target, self._name, chain(self._log_text(advance), rest)))
 
     def preview(self, see: See) -> Salvaged:
-        """Pass each record that :meth:`save` would write to ``see``. The result has no digests."""
+        """Count what :meth:`save` would write. The result has no digests.
+
+        ``see`` gets at least the records outside the main file, and those with a version.
+        """
         counts: Counter[str] = Counter()
-        for folder, record, offset in chain(self._log_lines(self._log.good), self._other_records()):
+        for folder, record, offset in chain(self._special_lines(counts), self._other_records()):
             counts[folder] += 1
             see(folder, record, offset)
         counts.update(folder for folder, _, _ in self._snapshot_lines())
@@ -119,27 +120,41 @@ class PartitionSalvage:
         return ((folder, self._line(record, offset)) for folder, record, offset in items)
 
     def _log_text(self, advance: Callable[[int], None]) -> Iterator[tuple[str, bytes]]:
-        """The same as :meth:`_log_lines`. A long stretch shares no offset with another one."""
-        good = self._log.good
-        long = np.flatnonzero(good["size"] >= blocks.FEWEST)
-        # Copies of one offset must stay in one part. The other cuts only serve the progress bar.
-        new = np.flatnonzero(good["offset"][1:] != good["offset"][:-1]) + 1
-        for rows in np.split(good, np.unique(np.r_[long, long + 1, new[_PART::_PART]])):
-            text = self._block(Stretch._make(rows[0].tolist())) if len(rows) == 1 else None
-            yield from [(_GOOD, text)] if text else self._encoded(self._log_lines(rows))
+        """The same as :meth:`_log_lines`."""
+        for rows, row in blocks.parts(self._log.good):
+            if row and (columns := self._block(row)):
+                yield _GOOD, blocks.lines(columns, *self._log.key, offsets=not row.estimated)
+            else:
+                yield from self._encoded(self._log_lines(rows))
             advance(int(rows["length"].sum()))
 
-    def _block(self, row: Stretch) -> bytes | None:
+    def _special_lines(self, counts: Counter[str]) -> _Lines:
+        """Like :meth:`_log_lines`, but only count the long stretches of ordinary records."""
+        # Such records are needed only for :meth:`_producers_ahead`, which a loss makes pointless.
+        lossy = any(gap.is_loss for gap in self._log.gaps)
+        for rows, row in blocks.parts(self._log.good):
+            if row and not row.special and lossy and self._trusted:
+                self._from_deleted += row.size * self._is_deleted(row)
+                counts[_GOOD] += row.size
+            elif row and (columns := self._block(row)):
+                events = columns.rows(columns.aggregate_version != 0)
+                counts[_GOOD] += row.size - len(events)
+                for record in events.records():
+                    yield _GOOD, record, None if row.estimated else record.offset
+            else:
+                yield from self._log_lines(rows)
+
+    def _block(self, row: Stretch) -> RecordColumns | None:
+        """Read and note the records of a long stretch, if they all belong in the main file."""
         segment = self._log.segments[row.segment]
-        wanted = self._trusted and row.size >= blocks.FEWEST
-        if not wanted or (columns := blocks.columns_of(segment, row)) is None:
+        if not self._trusted or (columns := blocks.columns_of(segment, row)) is None:
             return None
         for name, now in blocks.highest(columns.producer_id, columns.epoch, columns.sequence):
             self._producers[name] = max((now[0], now[1]), self._producers.get(name, (0, 0)))
         for key, (version,) in blocks.highest(columns.key, columns.aggregate_version):
             self._versions[key] = max(version, self._versions.get(key, 0))
         self._from_deleted += row.size * self._is_deleted(row)
-        return blocks.lines(columns, *self._log.key, offsets=not row.estimated)
+        return columns
 
     def _is_deleted(self, row: Stretch) -> bool:
         segment = self._log.segments[row.segment]

@@ -37,7 +37,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.losses import is_grave
 from cursus.replay.plan import Plan
-from inspect_db.salvage import definitions
+from inspect_db.salvage import blocks, definitions
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import COMMITS, Journal
 
@@ -112,9 +112,9 @@ class _Partition:
         last: dict[bytes, Record] = {}
         previous = Record(offset=-1)
         self.holes: list[_Hole] = []
-        for _, record in log.records(log.good):
+        for record, count in blocks.last_of_keys(log):
             if record.offset != previous.offset:
-                counts[record.key] += 1
+                counts[record.key] += count
                 last[record.key] = previous = record
             elif record != previous:
                 self.holes.append(_Hole(_END, None, f"{self._name} has conflicting records"))

@@ -17,7 +17,8 @@ class Stretch(NamedTuple):
     """One row of :data:`Stretches`. ``size`` is in records, and ``length`` in bytes.
 
     ``segment`` is the number of the file. ``estimated`` offsets give only the order of the records.
-    A ``repaired`` record has a wrong length field.
+    A ``repaired`` record has a wrong length field. ``special`` means that a record of the stretch
+    belongs to a transaction or has an aggregate version.
     """
 
     offset: int
@@ -29,10 +30,11 @@ class Stretch(NamedTuple):
     repaired: bool
     marker: bool
     doubtful: bool
+    special: bool
 
 
 STRETCH: Final = np.dtype(
-    list(zip(Stretch._fields, ("u8", "u4", "i8", "i4", "i4", *"????"), strict=True))
+    list(zip(Stretch._fields, ("u8", "u4", "i8", "i4", "i4", *"?????"), strict=True))
 )
 Stretches = NDArray[np.void]
 Mask = NDArray[np.bool_]
@@ -116,6 +118,7 @@ def joined(rows: Stretches, *, older: bool) -> Stretches:
     starts = np.flatnonzero(np.append(True, ~links))
     found = rows[starts]
     found["offset"] = np.minimum.reduceat(rows["offset"], starts)
+    found["special"] = np.logical_or.reduceat(rows["special"], starts)
     for name in ("size", "length"):
         found[name] = np.add.reduceat(rows[name], starts)
     return found

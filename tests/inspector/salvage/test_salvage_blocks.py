@@ -7,10 +7,14 @@ import sys
 
 import pytest
 from support import database_help, older_storage
+from support.damaged_logs import DAMAGE, FORMATS, damaged_log, frame
 
+from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.evidence.after_damage import FramesAfterDamage
 from cursus.formats.record import Record
-from inspect_db.salvage import blocks, salvage_with_report
+from inspect_db.cli.program import run
+from inspect_db.salvage import blocks, frames, salvage_with_report
 
 IN_WORKERS = """
 import os, signal, sys
@@ -64,6 +68,36 @@ def test_columns_give_the_files_of_single_records(name, tmp_path, monkeypatch):
         salvage_with_report(str(log_dir), str(tmp_path / str(fewest)))
     assert used
     assert files(tmp_path / "2") == files(tmp_path / str(2**31))
+
+
+def damaged(log_dir, form, damage):
+    data, number = damaged_log(form, damage, random.Random(f"{form} {damage}"), first=1)
+    name = layout.segment_log(0, 0) if number is None else layout.numbered_log(0, number)
+    (log_dir / "orders").mkdir(parents=True)
+    (log_dir / "orders" / name).write_bytes(frame(FORMATS[form][0], 0) + data)
+    return str(log_dir)
+
+
+@pytest.mark.sample(every=3)
+@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.parametrize("form", FORMATS)
+def test_known_runs_give_the_files_of_a_new_search(form, damage, tmp_path, monkeypatch):
+    log_dir = damaged(tmp_path / "logs", form, damage)
+    monkeypatch.setattr(blocks, "FEWEST", 2)
+    salvage_with_report(log_dir, str(tmp_path / "fast"))
+    monkeypatch.setattr(blocks, "FEWEST", 2**31)
+    monkeypatch.setattr(frames, "revisit", lambda *_: False)
+    salvage_with_report(log_dir, str(tmp_path / "plain"))
+    assert files(tmp_path / "fast") == files(tmp_path / "plain")
+
+
+@pytest.mark.parametrize("command", ["verdict", "build", "salvage"])
+def test_a_command_searches_a_damaged_segment_once(command, tmp_path, monkeypatch):
+    search, calls = FramesAfterDamage.search, []
+    monkeypatch.setattr(FramesAfterDamage, "search", lambda *it: calls.append(1) or search(*it))
+    output = [] if command == "verdict" else ["-o", str(tmp_path / "output")]
+    run([command, str(database_help.log_dir("damaged-zero-sector")), *output])
+    assert len(calls) == 1
 
 
 def in_workers(log_dir, output, change=""):

@@ -36,6 +36,7 @@ GROUPS: Final = (
     "transactions",
     "verdict",
     "older",
+    "damaged",
     "recovery",
     "history",
     "cases",

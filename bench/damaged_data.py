@@ -44,8 +44,8 @@ def _ordinary(log_dir: Path, count: int) -> None:
 
 
 def _transactions(log_dir: Path, count: int) -> None:
-    """A tenth as many records, in transactions of two. The journal has all their commits."""
-    verdict.write_journal(log_dir, verdict.transactions(count // 20, 100, 1), logs=True)
+    """A fortieth as many records, in transactions of two. The journal has all their commits."""
+    verdict.write_journal(log_dir, verdict.transactions(count // 80, 100, 1), logs=True)
 
 
 def _offsets(log_dir: Path, count: int) -> None:

@@ -15,7 +15,9 @@ from cursus.formats.record import decode
 
 RECORDS = Path(__file__).resolve().parents[2] / "fixtures" / "golden" / "segments" / "records"
 #: These groups start many processes, even with little data.
-WHOLE_COMMANDS = {"index", "pages", "crowd", "verdict", "older", "history", "bad_day", "fleet"}
+WHOLE_COMMANDS = {
+    *("index", "pages", "crowd", "verdict", "older", "damaged", "history", "bad_day", "fleet"),
+}
 
 
 @pytest.mark.parametrize(

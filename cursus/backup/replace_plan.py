@@ -113,7 +113,7 @@ def _expiring(new: Plan, files: moving.Listing, now_ns: int) -> Iterator[str]:
                 break
             expiring[topic] += scan.record_count
             total -= scan.segment.size
-    assumed = "if the broker has the default retention settings"
+    assumed = "with a broker's default settings"
     if not expiring.total():
         yield f"Retention deletes nothing right after the start, {assumed}."
         return

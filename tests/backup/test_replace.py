@@ -1,0 +1,376 @@
+"""``cursus replace`` and ``orphan archive --copy`` with real files, mounts and accounts.
+
+``tests/crash/test_replace.py`` interrupts them at every point.
+"""
+
+import gzip
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from cursus import layout
+from cursus.backup import moving
+from cursus.backup.aside import back_up
+from cursus.backup.replacing import replacement
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.settings import Settings
+from cursus.cli import storage
+from cursus.cli.main import main
+from cursus.evidence.walk import LogDirectory
+from cursus.formats.record import Record
+from cursus.replay import startup
+from cursus.storage.durable import Durable
+from cursus.storage.locks import StorageLockedError, lock_log_directory
+from cursus.storage.log_settings import LogSettings
+from inspect_db.cli.program import run
+
+LOG, LOCK = f"orders/{layout.segment_log(0, 0)}", layout.LOG_DIR_LOCK
+SETTINGS = Settings(log=LogSettings(log_segment_bytes=1000, log_index_size_bytes=1 << 16))
+NOBODY = 65534
+WHOLE = ("--log-dir", "log", "--with", "backup", "--archive", "archive", "--execute")
+
+
+def publish(log_dir, topic, count, *, create=False):
+    with BlockingRuntime.start(str(log_dir), SETTINGS) as runtime:
+        if create:
+            runtime.storage.create_topic(topic, {"partitions": 1})
+        for _ in range(count):  # one in each segment
+            runtime.storage.publish(topic, 0, [Record(payload=b"x" * 600)])
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory):
+    """The backup has 3 orders. The log directory has 5, and 1 mail."""
+    root = tmp_path_factory.mktemp("made")
+    publish(root / "log", "orders", 3, create=True)
+    back_up(str(root / "log"), str(root / "backup"))
+    publish(root / "log", "orders", 2)
+    publish(root / "log", "mails", 1, create=True)
+    return root
+
+
+@pytest.fixture(autouse=True)
+def here(made, tmp_path, monkeypatch):
+    subprocess.run(["cp", "-a", made / "log", made / "backup", tmp_path], check=True)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    yield tmp_path
+    subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)
+
+
+@pytest.fixture(params=["rename", "copy"])
+def way(request, monkeypatch):
+    if request.param == "copy":
+        monkeypatch.setattr(moving, "can_rename", lambda *_: False)
+    return request.param
+
+
+def files(root, *, without=()):
+    found = (at for at in Path(root).rglob("*") if at.is_file() and at.name not in without)
+    return {str(at.relative_to(root)): (at.read_bytes(), at.stat().st_mtime_ns) for at in found}
+
+
+def replace(*words):
+    result = CliRunner().invoke(main, ["replace", *words], catch_exceptions=False)
+    return result.exit_code, result.output
+
+
+def refused(text, *words):
+    before = files("."), sorted(os.listdir())
+    status, said = replace(*words or WHOLE)
+    assert (status, text in said) == (1, True), said
+    assert (files("."), sorted(os.listdir())) == before
+
+
+def interrupt(at, source="backup"):
+    """Stop a run before the first operation on a path that contains ``at``."""
+
+    def observe(operation):
+        if at in operation.path:
+            raise KeyboardInterrupt
+
+    checked = replacement("log", source, "archive", disk=Durable(observe))
+    with pytest.raises(KeyboardInterrupt), checked as found:
+        found.execute()
+
+
+def test_a_backup_goes_into_service_and_the_old_files_into_the_archive(way):
+    old, backup, inode = files("log"), files("backup"), os.stat(f"log/{LOG}").st_ino
+    os.rename("log", "volume")
+    os.symlink("volume", "log")
+    os.chmod("volume", 0o2770)
+    kept = [(it.st_ino, it.st_mode) for it in map(os.stat, ("log", f"log/{LOCK}"))]
+    assert replace(*WHOLE)[0] == 0
+    assert (files("archive"), files("backup")) == (old, backup)
+    assert files("volume", without=[LOCK]) == files("backup", without=[layout.CHECKSUM_LIST])
+    assert [(it.st_ino, it.st_mode) for it in map(os.stat, ("log", f"log/{LOCK}"))] == kept
+    assert (os.stat(f"archive/{LOG}").st_ino == inode) == (way == "rename")
+    archived = (Path("archive"), *Path("archive").rglob("*"))
+    assert {it.stat().st_mode & 0o777 for it in archived} == {0o400, 0o500}
+    index = f"orders/{layout.segment_index(0, 2)}"
+    assert os.stat(f"log/{index}").st_blocks <= os.stat(f"backup/{index}").st_blocks
+
+
+def test_a_repeated_command_never_replaces_twice():
+    assert replace(*WHOLE)[0] == 0
+    before = files(".")
+    assert replace(*WHOLE) == (
+        0,
+        f"Nothing is left to do: {os.getcwd()}/log already is identical to {os.getcwd()}/backup.\n",
+    )
+    assert files(".") == before
+    publish("log", "orders", 1)
+    refused("If an earlier run has finished")
+
+
+def test_a_new_volume_is_filled_once():
+    shutil.rmtree("log")
+    refused("Create it")
+    os.makedirs("log/lost+found")
+    assert replace(*WHOLE)[0] == 0
+    publish("log", "orders", 1)
+    refused("If an earlier run has finished")
+
+
+def test_the_archive_can_go_back_into_service():
+    old = files("log")
+    assert replace(*WHOLE)[0] == 0
+    assert replace("--log-dir=log", "--with=archive", "--archive=second", "--execute")[0] == 0
+    assert files("log")[LOG] == old[LOG]
+    assert all(it.stat().st_mode & 0o200 for it in Path("log").rglob("*"))
+
+
+def test_the_plan_names_what_is_given_up_and_changes_nothing():
+    os.utime(f"backup/{LOG}", (0, 0))
+    os.unlink(f"log/{LOCK}")
+    before = files(".")
+    status, said = replace(*WHOLE[:-1])
+    assert (status, files("."), os.path.exists("archive")) == (0, before, False)
+    assert said.splitlines()[2:] == [
+        "Now: 6 readable records in 2 topics. Afterwards: 3 in 1 topic.",
+        "  orders: 5 now, 3 afterwards",
+        "  mails: 1 now, the topic is gone afterwards",
+        "Whatever was written after the source was made remains only in the archive.",
+        "Retention deletes 1 record right after the start, with a broker's default settings:",
+        "  orders: 1",
+        "Nothing was changed. To do this, add --execute.",
+    ]
+
+
+def test_only_an_identical_archive_lets_the_second_step_delete():
+    os.unlink(f"log/{LOCK}")
+    old, words = files("log"), ("--log-dir", "log", "--archive", "archive", "--execute")
+    for _ in range(2):
+        assert replace(*words, "--archive-only")[0] == 0
+        assert files("log") == files("archive") == old
+    os.chmod(f"log/{LOG}", 0o600)
+    Path("log", LOG).write_bytes(old[LOG][0][:-1] + b"y")
+    refused(f"{LOG} differs", *words)
+    Path("log", LOG).write_bytes(old[LOG][0])
+    for _ in range(2):
+        assert replace(*words)[0] == 0
+        assert (os.listdir("log"), files("archive")) == ([LOCK], old)
+
+
+@pytest.mark.parametrize(
+    ("shell", "text"),
+    [
+        ("echo a > log/orders/notes.txt", "orders/notes.txt is not recognised"),
+        (f"cp log/{LOG} log/{LOG}.bak", "is not recognised"),
+        ("ln -s /etc log/etc", "etc is a symbolic link"),
+        ("touch log/.cursus-raft-format", "--delete-later-release"),
+        (f"mkdir log/{layout.GUARD}; echo a > log/{layout.GUARD}/a", "needs this name"),
+        (f"chmod u+w backup/{LOG}; echo >> backup/{LOG}", "differs from its checksum list"),
+        (f"rm -r backup/orders backup/{layout.CHECKSUM_LIST}", "a broker would refuse"),
+        ("rm -r backup/*", "holds no topics"),
+        ("rm -r backup", "No such file"),
+        ("mkdir archive; echo a > archive/a", "a is only in the archive"),
+        ("cp -al log archive", "and not a copy"),
+        ("touch archive", "is not a directory"),
+        ("ln -s log/orders/x archive", "overlap"),
+        ("ln -s backup archive", "overlap"),
+        ("ln -s . archive", "overlap"),
+    ],
+)
+def test_a_refusal_changes_nothing(shell, text):
+    subprocess.run(shell, shell=True, check=True)
+    refused(text)
+
+
+@pytest.mark.parametrize("used", ["log", "backup"])
+def test_it_refuses_while_a_broker_runs(used):
+    with lock_log_directory(used):
+        refused("Stop it first")
+
+
+def test_no_broker_gets_the_lock_meanwhile():
+    def observe(_operation):
+        with pytest.raises(StorageLockedError):
+            lock_log_directory("log")
+
+    os.unlink(f"log/{LOCK}")
+    with replacement("log", "backup", "archive", disk=Durable(observe)) as found:
+        found.execute()
+
+
+def test_it_refuses_if_space_is_short(way, monkeypatch):
+    monkeypatch.setattr(Durable, "free_bytes", lambda *_: 4096)
+    refused("the new directory needs" if way == "rename" else "the archive needs")
+
+
+def test_renamed_and_compressed_storage_is_archived_and_litter_stays(way):
+    os.rename("log/mails", "log/mails (old)")
+    os.rename(f"log/{layout.MANIFEST}", f"log/{layout.MANIFEST}.orig")
+    Path("log/orders/first.gz").write_bytes(gzip.compress(Path("log", LOG).read_bytes()))
+    os.unlink(f"log/{LOG}")
+    old = files("log")
+    Path("log/mails (old)/.DS_Store").touch()
+    assert replace(*WHOLE)[0] == 0
+    assert files("archive") == old
+    assert replace("--log-dir=log", "--archive=second", "--execute")[0] == 0
+    assert set(files("log")) == {LOCK, "mails (old)/.DS_Store"}
+
+
+def test_a_file_that_the_source_shares_keeps_its_mode():
+    os.unlink(f"log/{LOG}")
+    os.link(f"backup/{LOG}", f"log/{LOG}")
+    os.chmod(f"backup/{LOG}", 0o640)
+    assert replace(*WHOLE)[0] == 0
+    assert os.stat(f"backup/{LOG}").st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize("way", ["copy"], indirect=True)
+def test_an_unfinished_copy_begins_again_after_a_broker_has_run(way, capsys):
+    interrupt(f"archive/{LOG}")
+    assert run(["salvage", "archive", "-o", "saved"]) == 1
+    assert "is unfinished" in capsys.readouterr().err
+    publish("log", "orders", 1)
+    old = files("log")
+    assert replace(*WHOLE)[0] == 0
+    assert files("archive") == old
+
+
+def test_every_reader_knows_the_guard_and_its_command_finishes(capsys):
+    source, old = "it's $(a) \udcff\x1b", files("log")
+    os.rename("backup", source)
+    interrupt(f"log/{LOG}", source)
+    with LogDirectory.at("log") as evidence:
+        command = startup.plan(evidence).first_refusal.detail["command"]
+    for words in (
+        ["verdict", "log"],
+        ["salvage", "log", "-o", "saved"],
+        ["salvage", source, "--fill-from", "log", "-o", "saved"],
+        ["recover", "log", "-o", "new"],
+        ["bootstrap-plan", "log"],
+    ):
+        assert run(words) in {1, 5}
+        assert "cursus replace --log-dir" in " ".join("".join(capsys.readouterr()).split()), words
+    words = ["orphan", "archive", "--log-dir=log", "--archive-dir=away", "--topic", layout.GUARD]
+    assert storage.main(words) == 1
+    assert "cursus replace --log-dir" in capsys.readouterr().err
+    refused("Finish it with", "--log-dir=log", "--archive=archive", "--execute")
+    refused("Finish it with", "--log-dir=log", "--with", source, "--archive=other", "--execute")
+    program = shlex.quote(str(Path(sys.executable).with_name("cursus")))
+    subprocess.run(program + command.removeprefix("cursus"), shell=True, check=True)
+    assert files("archive") == old
+
+
+def test_a_second_run_needs_the_archive_and_deletes_nothing_new():
+    old = files("log")
+    interrupt(f"log/{LOG}")
+    os.rename("archive", "unmounted")
+    refused("Mount its disk again")
+    os.rename("unmounted", "archive")
+    Path("log/notes.txt").touch()
+    refused("notes.txt has appeared meanwhile")
+    os.unlink("log/notes.txt")
+    os.rename("backup", "another")
+    assert replace("--log-dir=log", "--with=another", "--archive=archive", "--execute")[0] == 0
+    assert files("archive") == old
+
+
+@pytest.mark.parametrize(
+    "record",
+    [b"", b"[1]", b"[" * 100_000, b'{"role":"log_dir","log_dir":"/a","archive":"--x"}'],
+    ids=["empty", "list", "deep", "relative"],
+)
+def test_a_damaged_record_gives_no_command_and_stops_no_second_run(record):
+    old = files("log")
+    interrupt(f"log/{LOG}")
+    Path("log", layout.GUARD, layout.GUARD_RECORD).write_bytes(record)
+    with LogDirectory.at("log") as evidence:
+        assert startup.plan(evidence).first_refusal.detail["command"] is None
+    assert replace(*WHOLE)[0] == 0
+    assert files("archive") == old
+
+
+def test_an_orphan_is_copied_only_to_a_place_of_its_own(capsys):
+    shutil.copytree("log/orders", "log/parcels")
+    orphan = files("log/parcels")
+    words = ["orphan", "archive", "--log-dir=log", "--archive-dir=a/b", "--topic=parcels", "--copy"]
+    assert storage.main([*words, "--dry-run"]) == 0
+    assert not os.path.exists("a")
+    shutil.copytree("log/mails", "a/b/parcels")
+    assert storage.main(words) == 1
+    assert files("log/parcels") == orphan
+    shutil.rmtree("a")
+    capsys.readouterr()
+    assert storage.main(words) == 0
+    assert json.loads(capsys.readouterr().out)["committed"]
+    assert (files("a/b/parcels"), os.path.exists("log/parcels")) == (orphan, False)
+
+
+ON_A_VOLUME = """
+import os, subprocess, sys
+from cursus.broker.blocking import BlockingRuntime
+from cursus.cli.main import main
+from cursus.cli import replace
+from cursus.formats.record import Record
+
+mount, broker, operator = sys.argv[1], *map(int, sys.argv[2:])
+script = f"mkdir volume real && mount {mount} volume && cp -a log/. volume"
+if broker:
+    script += f" && chown -R {broker}:{broker} . && chown -R {operator} backup"
+subprocess.run(script, shell=True, check=True)
+with BlockingRuntime.start("warm") as runtime:  # the account may not read the Python library
+    runtime.storage.create_topic("a", {"partitions": 1})
+if operator:
+    os.setuid(operator)
+words = "replace --log-dir volume --with backup --archive archive --execute"
+main(words.split(), standalone_mode=False)
+if broker:
+    os.setuid(broker)
+with BlockingRuntime.start("volume") as runtime:
+    runtime.storage.publish("orders", 0, [Record(payload=b"one more")])
+main("replace --log-dir volume --archive second".split())
+"""
+
+
+@pytest.mark.parametrize(
+    ("mount", "operator"),
+    [("-t tmpfs tmpfs", NOBODY), ("--bind real", 0)],
+    ids=["the broker's account on a disk", "root on a bind mount"],
+)
+def test_it_works_on_a_mount_point_and_the_broker_can_write(mount, operator):
+    root = os.geteuid() == 0
+    unshare = ["unshare", "-m" if root else "-rm"]
+    trial = shlex.join([*unshare, "mount", "-t", "tmpfs", "tmpfs", "log"])
+    if subprocess.run(trial, shell=True, capture_output=True, check=False).returncode:
+        pytest.skip("this account may not mount a file system")
+    with tempfile.TemporaryDirectory() as work:  # another account cannot reach tmp_path
+        subprocess.run(["cp", "-a", "log", "backup", work], check=True)
+        words = [sys.executable, "-c", ON_A_VOLUME, mount, str(NOBODY * root), str(operator * root)]
+        done = subprocess.run(
+            [*unshare, *words], cwd=work, capture_output=True, text=True, check=False
+        )
+        assert (done.returncode, done.stderr) == (0, "")
+        assert "Now: 4 readable records in 1 topic." in done.stdout
+        assert files(f"{work}/archive") == files("log")

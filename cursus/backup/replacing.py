@@ -19,6 +19,7 @@ only step 4 deletes anything.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Iterator
@@ -74,6 +75,7 @@ def replacement(
     except OSError as error:
         denied = isinstance(error, PermissionError) and os.geteuid() != 0
         advice = ". Run the command as the broker's account or as root" * denied
+        advice += ". Make room on that disk" * (error.errno in {errno.ENOSPC, errno.EDQUOT})
         raise ReplaceError(f"{error.filename or log_dir}: {reason(error)}{advice}") from error
     except LogDirectoryError as error:
         raise ReplaceError(str(error)) from error

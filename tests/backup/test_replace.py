@@ -222,7 +222,7 @@ def test_no_broker_gets_the_lock_meanwhile():
 
 
 def test_it_refuses_if_space_is_short(way, monkeypatch):
-    monkeypatch.setattr(Durable, "free_bytes", lambda *_: 4096)
+    monkeypatch.setattr(Durable, "free_bytes", lambda *_: 16_384)
     refused("the new directory needs" if way == "rename" else "the archive needs")
 
 

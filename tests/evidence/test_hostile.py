@@ -23,6 +23,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.consumer_vectors import decode_unversioned
+from support.explaining import explained
 from support.segment_scans import ByColumns, Plainly, judged_by
 from support.sources import Positioned
 
@@ -198,6 +199,8 @@ def judge(log_dir: Path) -> Plan:
 
 #: Of so many mutations one is judged from columns and record by record too.
 EVERY = 64
+#: Of so many mutations one gets its incident, impact and way out.
+EXPLAINED = 7
 
 
 def both_scans_agree(log_dir: Path) -> None:
@@ -363,6 +366,8 @@ def run_mutations(
         result = judge(log_dir)
         if number % EVERY == 0:
             both_scans_agree(log_dir)
+        if number % EXPLAINED == 0:
+            explained(log_dir, AS_OF)
         if result.verdict != "starts_clean":
             assert [f for f in result.findings if f.severity != "info"]
             continue
@@ -444,6 +449,19 @@ def test_larger_directory_damaged_by_sample(
             yield file, at, False, bytes(changed)
 
     run_mutations(log_dir, original, mutations())
+
+
+@settings(max_examples=40, deadline=None, derandomize=True)
+@given(data=st.one_of(st.binary(max_size=400), mutated()), which=st.integers(0, 999))
+def test_any_bytes_in_a_file_are_explained(
+    data: bytes, which: int, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    log_dir = copy_of("open-transaction-without-journal", tmp_path_factory.mktemp("bytes"))
+    paths = [*Original(log_dir).files, "__transaction_state.journal"]
+    path = log_dir / paths[which % len(paths)]
+    framed = path.suffix in {".log", ".journal"}
+    path.write_bytes(struct.pack(">I", len(data)) + data + data[:17] if framed else data)
+    assert explained(log_dir, AS_OF) is not None
 
 
 def test_the_reasons_are_documented() -> None:

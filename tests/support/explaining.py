@@ -1,0 +1,35 @@
+"""Take a directory all the way to its incident, impact and way out."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from inspect_db import sources, verdict
+from inspect_db.failure import Failure
+from inspect_db.incident.result import Assessment
+
+
+def explained(log_dir: Path, as_of: int, fill_from: Sequence[str] = ()) -> Assessment | None:
+    """The assessment, after both forms of the verdict were made. ``None`` for a wrong folder.
+
+    A bug in the assessment raises its warning, as in every test.
+    """
+    try:
+        with sources.opened(str(log_dir)) as source:
+            source.log_directory()
+    except Failure:
+        return None
+    judged = verdict.assessed(source, as_of=as_of, fill_from=fill_from)
+    found = judged.assessment
+    assert found is not None
+    assert list(verdict.page(judged, everything=True))
+    assert json.dumps(verdict.verdict_json(judged))
+    assert all(row.records is None or row.records >= 0 for row in found.impact), found.impact
+    # Nothing changes during a test, so everything can be counted.
+    assert not [step for step in found.way_out if "cannot be counted" in step.text]
+    if judged.verdict in {"refuses", "starts_with_damage"}:
+        assert found.incidents
+        assert found.way_out
+    return found

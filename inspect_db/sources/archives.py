@@ -22,11 +22,12 @@ from contextlib import AbstractContextManager, closing
 from decimal import Decimal
 from typing import IO, Any, Final, cast
 
+from cursus.evidence import decompressing
+from cursus.evidence.decompressing import OPENERS
 from cursus.evidence.files import open_untouched
 from cursus.evidence.progress import stage
 from inspect_db.failure import Failure
-from inspect_db.sources import decompressing, unpacking
-from inspect_db.sources.decompressing import OPENERS
+from inspect_db.sources import unpacking
 from inspect_db.sources.file_types import is_tar_header
 from inspect_db.sources.unpacking import CHUNK_BYTES, Budget, Member, MemberType, Refused, Unpacked
 

@@ -15,6 +15,7 @@ from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.expectations import Expectations
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
+from cursus.replay.survey import guard
 from cursus.settings.table import DEFAULTS
 from inspect_db import sources
 from inspect_db.failure import Failure
@@ -111,6 +112,9 @@ def _files(source: sources.Source) -> list[Entry]:
     """All but the locks, which even a broker that refuses to start creates."""
     try:
         with LogDirectory.at(source.files()) as evidence:
+            # The salvage refuses this too, but a repeated command would first meet its own result.
+            if found := guard.interrupted_replace(evidence):
+                raise Failure(f"{source.name}: {guard.refusal(found)}")
             files = (entry for entry in evidence.entries if entry.type != "directory")
             return [it for it in files if layout.file_class(it.kind) is not FileClass.LOCK]
     except LogDirectoryError as error:

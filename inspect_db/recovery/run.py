@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
+from msgspec import structs
+
 from cursus import restore
 from cursus.evidence.in_use import is_path_in_use
 from cursus.evidence.progress import stage
@@ -25,7 +27,7 @@ from inspect_db.recovery.missing import missing
 from inspect_db.recovery.private import PrivateBroker
 from inspect_db.recovery.request import Request, require_outside, size_needed
 from inspect_db.recovery.result import Result
-from inspect_db.recovery.screen import screen
+from inspect_db.recovery.screen import EXAMPLE, screen
 from inspect_db.recovery.workshop import Workshop, taken, workshop, write
 from inspect_db.salvage import salvage_with_report
 
@@ -172,15 +174,21 @@ def _steps(
     if source.kind == "topic":
         yield Step("This is only one topic, so it must not replace a log directory.")
         return
-    yield route.STOP
     if in_use:
         text = "A broker was using the source, so this was only a rehearsal. Recover again."
-        yield Step(text, _again(request, request.expect))
+        yield from (route.STOP, Step(text, _again(request, request.expect)))
         return
-    yield from route.remaining_steps(
-        None if source.archive else source.name,
+    remaining = route.remaining_steps(
+        "BROKERS_LOG_DIR" if source.archive else source.name,
         request.beside,
         request.settings,
         read_again=sum(item.offset for item in sent.positions) if sent.positions else None,
         older_release=bool(report.older_release),
     )
+    for step in (route.STOP, *remaining):
+        # Without the replacement, a script would apply the new positions to the old log.
+        if source.archive and step.command:
+            text = step.text.replace(", for example:", ".") + EXAMPLE + step.command
+            yield structs.replace(step, text=text, command=None)
+        else:
+            yield step

@@ -10,11 +10,13 @@ from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted, display_width, wrapped
 from cursus.replay.limited import listed
 from inspect_db.recovery.result import Missing, Result
-from inspect_db.recovery.route import RUN, Beside
+from inspect_db.recovery.route import Beside
 
 #: One row of the terminal is left for the prompt.
 _WIDTH, _ROWS = 80, 23
 _MOST_DETAILS: Final = 3
+#: In the text of a step, this precedes a command that a person must adapt.
+EXAMPLE: Final = " For example: "
 
 
 class Command(str):
@@ -76,8 +78,8 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
     report = near(Beside(result.new_dir).report)
     yield f"Details{more}: {report}. Salvage: {near(result.salvage)}."
     for number, step in enumerate(result.steps, 1):
-        text, run, pattern = step.text.partition(RUN)
-        yield f"{number}. {' '.join(filter(None, (text + run.rstrip(), step.without)))}"
+        text, lead, pattern = step.text.partition(EXAMPLE)
+        yield f"{number}. {' '.join(filter(None, (text, step.without, lead.strip())))}"
         if command := step.command or pattern:
             yield Command(f"   {command}")
 

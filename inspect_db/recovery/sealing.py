@@ -52,8 +52,15 @@ def problem_of(log_dir: str) -> str | None:
     """The reason why ``backup validate`` would fail, or ``None``."""
     try:
         with LogDirectory.at(log_dir) as evidence:
-            problem = validate_backup(evidence).problem
-    except (InventoryError, LogDirectoryError) as error:
+            return _problem(evidence)
+    except LogDirectoryError as error:
+        return str(error)
+
+
+def _problem(evidence: LogDirectory) -> str | None:
+    try:
+        problem = validate_backup(evidence).problem
+    except InventoryError as error:
         return str(error)
     return problem[1] if problem else None
 
@@ -61,8 +68,9 @@ def problem_of(log_dir: str) -> str | None:
 def counted_in(log_dir: str, sent: restore.Plan) -> tuple[tuple[Topic, ...], tuple[Group, ...]]:
     """Read the directory as a broker will. Raises :class:`Failure` unless it is as planned."""
     with LogDirectory.at(log_dir) as evidence:
+        problem = _problem(evidence)
         found = startup.plan(evidence)
-    if problem := problem_of(log_dir) or next(_differences(found, sent), None):
+    if problem := problem or next(_differences(found, sent), None):
         raise Failure(f"the new directory is not valid: {problem}")
     topics = []
     for name, item in sorted(found.manifest.by_name.items()):

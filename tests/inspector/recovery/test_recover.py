@@ -195,7 +195,9 @@ def test_an_archive_is_filled_from_a_copy(recover, source, original, out, tmp_pa
         status, said, _ = recover("--fill-from", original, of=tmp_path / "logs.tgz")
         assert (status, said.partition(":")[0]) == (0, "RECOVERED COMPLETELY")
         assert "offsets 10 to 12 came from" in (out / "new-report.json").read_text()
-        assert "cursus replace --log-dir DIR --with" in said.partition(", run:\n")[2]
+        assert "For example:\n   cursus replace --log-dir BROKERS_LOG_DIR --with" in said
+    steps = json.loads((out / "new-report.json").read_bytes())["steps"]
+    assert [step["command"] for step in steps] == [None] * 5
     with client_of(out / "new") as client:
         assert read(client, "orders") == ORDERS
 
@@ -284,6 +286,16 @@ def test_nothing_is_written_in_the_evidence_or_on_a_full_disk(recover, source, o
     ):
         assert (status, text in errors) == (1, True), errors
     assert (entries(source), os.listdir(out)) == (before, [])
+
+
+@pytest.mark.parametrize("name", ["new", "other"])
+def test_the_remains_of_an_interrupted_replace_are_refused(name, recover, source, out):
+    (out / "new").mkdir()
+    (source / layout.GUARD).mkdir()
+    (source / layout.GUARD / layout.GUARD_SEGMENT).touch()
+    status, _, errors = recover(to=out / name)
+    assert (status, "`cursus replace` has not finished" in errors) == (1, True)
+    assert os.listdir(out) == ["new"]
 
 
 def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(

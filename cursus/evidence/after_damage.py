@@ -112,7 +112,7 @@ class FramesAfterDamage:
         layouts: dict[OlderLayout, int] = {}
         address = self._record_prefix[4:].lstrip(b"\0")
         before = len(self._record_prefix) - len(address)
-        start, counted = position, expected + 1
+        start, counted = position, min(expected + 1, MAX_OFFSET - 1)
         while position + 4 + MIN_OLDER_BYTES <= self._window.size:
             layout, frame = self._older_at(position, older, counted)
             if frame is None and self._run is None and position - len(MAGIC) >= start:

@@ -47,6 +47,7 @@ from cursus.formats.record_generations import decode_any
 from cursus.formats.record_older import A, OlderLayout
 from cursus.formats.terminal import counted
 from cursus.formats.text_column import UInt64s
+from cursus.layout import MAX_OFFSET
 from cursus.replay.batches import Batch
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.replay_rows import ScannedRecord
@@ -242,7 +243,7 @@ class Scan:
         if not self.accepts_older:
             return
         try:
-            while found := self.older_at(position, self.expected + len(batch)):
+            while found := self.older_at(position, min(self.expected + len(batch), MAX_OFFSET)):
                 full = len(batch) >= BATCH_RECORDS or position - self.position >= BATCH_BYTES
                 if batch and (full or found[0] != layout):
                     batch, ready = [], batch

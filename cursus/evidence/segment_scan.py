@@ -219,6 +219,8 @@ class _ColumnScan(Scan):
             place = (data, start, length, start + self.frames.start)
             if self.layout is None:
                 columns, alike = decode_frames(*place, self.record_prefix)
+            elif self.layout == A and self.expected >= COUNTABLE:
+                return int(start[0])
             else:
                 columns = decode_older(*place, self.record_prefix[4:], self.layout, self.expected)
                 alike = True

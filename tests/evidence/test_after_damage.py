@@ -4,7 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from support.damaged_logs import DAMAGE, FORMATS, damaged_log
+from support.damaged_logs import DAMAGE, FORMATS, damaged_log, frame
 from support.segment_scans import TUNINGS, Source, ref, scan_plain
 
 from cursus.evidence.segment_scan import revisit, scan_segment
@@ -56,6 +56,14 @@ def test_the_scan_returns_to_the_columns(form):
     assert found.unreachable[0].records > 20
     assert sum(len(it) for it in batches if not (it.reachable or isinstance(it, ColumnBatch))) == 1
     assert revisit(Source(data), found, lambda _: None)
+
+
+def test_counted_offsets_end_at_the_highest_one():
+    data = frame(0, 2**64 - 1) + frame("A", 0) * 2 + bytes(9) + frame("A", 0) * 2
+    segment = ref(len(data), later_formats=True, number=0)
+    expected = scanned(scan_plain, Source(data), segment)
+    assert [2**64 - item.record.offset for *_, item in expected[1]] == [1, 1, 1, 2, 2]
+    assert scanned(scan_segment, Source(data), segment, tuning=TUNINGS[0]) == expected
 
 
 class Failing(Source):

@@ -30,9 +30,14 @@ def missing(
         yield Missing("doubtful", count, text, tuple(files))
     if sent.left_out:
         records = sum(item.records for item in parts) - sum(item.records for item in topics)
-        what = counted(records, "saved record") if records else "everything"
+        lacking = {
+            "saved record": records,
+            "snapshot": sum(it.snapshots for it in parts) - sum(it.snapshots for it in topics),
+            "group": len({it.group for it in report.groups} - {it.group for it in sent.groups}),
+        }
+        what = ", ".join(counted(n, noun) for noun, n in lacking.items() if n) or "everything"
         text = f"The new broker could not take {what}"
-        yield Missing("left_out", records, text, tuple(sent.left_out))
+        yield Missing("left_out", sum(lacking.values()), text, tuple(sent.left_out))
     if unknown:
         text = f"It lacks the settings of {counted(len(unknown), 'topic')}"
         yield Missing("settings", len(unknown), text, tuple(unknown))

@@ -43,9 +43,9 @@ class Missing(msgspec.Struct, frozen=True):
 class Result(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file.
 
-    ``open_topics`` have unknown settings, and ``repeat`` is the command that recovers them with
-    those of the file ``expected``. ``request`` and ``checksum_list`` are the digests by which a
-    repeated command recognises its own result.
+    ``open_topics`` are open because their settings are unknown. ``repeat`` is the command that
+    takes all unknown settings from the file ``expected``. ``request`` and ``checksum_list`` are the
+    digests by which a repeated command recognises its own result.
     """
 
     version: Literal[1] = 1

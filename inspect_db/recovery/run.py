@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
@@ -23,6 +24,7 @@ from inspect_db.failure import Failure
 from inspect_db.incident.result import Step
 from inspect_db.recovery import result, route, sealing
 from inspect_db.recovery.filling import expected_topics, fill
+from inspect_db.recovery.guesses import guesses
 from inspect_db.recovery.missing import missing
 from inspect_db.recovery.private import PrivateBroker
 from inspect_db.recovery.request import Request, require_outside, size_needed
@@ -31,8 +33,11 @@ from inspect_db.recovery.screen import EXAMPLE, screen
 from inspect_db.recovery.workshop import Workshop, taken, workshop, write
 from inspect_db.salvage import salvage_with_report
 
-#: Notes that begin like this repeat what ``missing`` says.
-_SAID: Final = ("the salvage may lack", "committed offsets are not saved", "groups may be missing")
+#: These notes repeat what ``missing`` says.
+_SAID: Final = re.compile(
+    "^(the salvage may lack|committed offsets are not saved|groups may be missing)"
+    "|: the salvage lacks its settings"
+)
 
 
 def recover(request: Request) -> Result:
@@ -88,12 +93,16 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
     files = (os.path.join(shop.salvage, item.file) for item in report.partitions if item.records)
     size = sum(map(os.path.getsize, files))
     request.require_room(size)
+    given = request.expected or expectations.Expectations()
+    known = {it.topic for it in report.topics if it.definition} | {it.topic for it in given.topics}
+    more = guesses(source, report, {item.topic for item in report.topics} - known)
+    wanted = expectations.Expectations((*given.topics, *more), given.groups)
     os.mkdir(shop.log_dir, 0o700)
     try:
         salvage = restore.Salvage(shop.salvage)
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
-    sent = asyncio.run(fill(PrivateBroker(shop, request.limits), salvage, request.expected))
+    sent = asyncio.run(fill(PrivateBroker(shop, request.limits), salvage, wanted))
 
     with stage("validating the new directory"):
         sealing.seal(shop.log_dir)
@@ -106,8 +115,6 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
 
     if sent.positions is not None:
         write(inside(beside.positions), positions.encode(sent.positions, sent.unknown))
-    given = request.expected or expectations.Expectations()
-    known = {it.topic for it in report.topics if it.definition} | {it.topic for it in given.topics}
     guessed = expected_topics(it.wanted for it in sent.topics if it.wanted.name not in known)
     unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
     if unknown:
@@ -126,7 +133,7 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
         records=sum(item.records for item in topics),
         topics=topics,
         groups=groups,
-        open_topics=tuple(unknown),
+        open_topics=tuple(sorted(item.topic for item in guessed if item.auth_policy == "open")),
         expected=expected,
         repeat=repeat,
         missing=lacks,
@@ -157,7 +164,7 @@ def _notes(
     given = (it for it in expected.topics if it.topic not in saved)
     if names := sorted(item.topic for item in given if item.auth_policy == "open"):
         yield f"the file of expectations leaves {listed(names)} open to everyone"
-    yield from (text for text in reversed(report.notes) if not text.startswith(_SAID))
+    yield from (text for text in reversed(report.notes) if not _SAID.search(text))
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"
         yield from (f"{name}: {text}" for text in item.unfilled)
@@ -165,7 +172,7 @@ def _notes(
             yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in report.partitions):
         yield f"{counted(count, 'committed record')} came from the transaction journal"
-    yield from (it for it in sent.notes if not (it.startswith(_SAID) or it in report.unknown))
+    yield from (it for it in sent.notes if not (_SAID.search(it) or it in report.unknown))
 
 
 def _steps(

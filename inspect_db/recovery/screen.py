@@ -57,11 +57,12 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
     def near(path: str) -> str:
         return safe_text(os.path.relpath(path, os.path.dirname(result.new_dir)))
 
-    if result.open_topics and result.expected:
-        yield (
-            f"OPEN TO EVERYONE: {safe_text(listed(result.open_topics))}, whose settings are "
-            f"unknown. To protect topics, correct {near(result.expected)} and run:"
-        )
+    if result.expected:
+        warning = "Some settings come from a damaged manifest. If they are wrong"
+        if result.open_topics:
+            names = safe_text(listed(result.open_topics))
+            warning = f"OPEN TO EVERYONE: {names}, whose settings are unknown. To protect topics"
+        yield f"{warning}, correct {near(result.expected)} and run:"
         yield Command(f"  {result.repeat}")
     yield f"{_answer(result)}: {safe_text(result.new_dir)}"
     counts = [counted(result.records, "record")]

@@ -224,6 +224,27 @@ def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, 
 
 
 @pytest.mark.full_size
+def test_events_after_a_lost_one_are_counted_as_missing(recover, source):
+    log = source / "carts" / layout.segment_log(0, 0)
+    data = log.read_bytes()
+    log.write_bytes(bytes(len(data) // 2) + data[len(data) // 2 :])
+    status, said, _ = recover()
+    assert (status, "It has 42 records, 4 topics" in said) == (3, True)
+    assert "could not take 1 saved record, 1 snapshot" in said
+
+
+@pytest.mark.full_size
+def test_a_damaged_manifest_still_protects_topics(recover, source):
+    with (source / layout.MANIFEST).open("a") as file:
+        file.write("stale tail")
+    report = json.loads(recover("--json")[1])
+    assert report["open_topics"] == ["carts", "orders"]
+    policies = [item["auth_policy"] for item in report["topics"]]
+    assert policies == ["acl", "open", "open", "deny_read"]
+    assert ("settings", 4) in [(item["kind"], item["count"]) for item in report["missing"]]
+
+
+@pytest.mark.full_size
 @pytest.mark.parametrize("name", NAMES)
 def test_storage_of_an_older_release(name, recover, out):
     status, said, _ = recover("--json", "--allow-missing", of=OLDER / name / "logs.tar.xz")

@@ -27,6 +27,7 @@ from typing import Any, Final
 
 import msgspec
 
+from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
@@ -65,10 +66,11 @@ def assessed(
     *,
     settings: Mapping[str, Any] | None = None,
     fill_from: Sequence[str] = (),
+    config_file: str | None = None,
 ) -> Judgement:
     """Like :func:`inspect_db.judging.judge`, with the assessment. Raises :class:`Failure`.
 
-    ``settings`` are from the broker's configuration file. ``fill_from`` names backups.
+    ``settings`` are from the broker's ``config_file``. ``fill_from`` names backups.
     """
     if source.kind in {"database", "reports"}:
         if fill_from:
@@ -77,7 +79,7 @@ def assessed(
     with examined(source.log_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
-        found = assessment(evidence, plan, config, settings, fill_from)
+        found = assessment(evidence, plan, config, settings, fill_from, config_file)
         return replace(Judgement.of(plan), assessment=found)
 
 
@@ -87,10 +89,12 @@ def assessment(
     config: StartupConfig | None = None,
     settings: Mapping[str, Any] | None = None,
     fill_from: Sequence[str] = (),
+    config_file: str | None = None,
 ) -> Assessment:
     """The incident, the impact and the way out. If nothing has happened, no log is read."""
     try:
-        return _assessment(evidence, plan, config, settings or {}, fill_from)
+        with stage("counting the loss"):
+            return _assessment(evidence, plan, config, settings or {}, fill_from, config_file)
     except Failure:
         raise
     except Exception as error:  # a bug in the explanation must not cost the verdict
@@ -107,6 +111,7 @@ def _assessment(
     config: StartupConfig | None,
     settings: Mapping[str, Any],
     fill_from: Sequence[str],
+    config_file: str | None,
 ) -> Assessment:
     if not causes.incidents_of(plan, ()):
         for path in fill_from:  # a wrong path is an error, even if the copy is not needed
@@ -116,7 +121,7 @@ def _assessment(
     from inspect_db.incident.assess import assess
     from inspect_db.incident.way_out import CommandContext
 
-    at = CommandContext(plan.log_dir, settings, fill_from, archived=evidence.location.is_copy)
+    at = CommandContext(plan.log_dir, settings, fill_from, evidence.location.is_copy, config_file)
     return assess(evidence, plan, config, at)
 
 

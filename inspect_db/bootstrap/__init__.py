@@ -28,11 +28,12 @@ from cursus.formats.expectations import Expectations
 from cursus.layout import FileKind
 from cursus.replay import startup
 from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
 from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.bootstrap.steps import Step, Target, owner_step, route, steps
 from inspect_db.failure import Failure
-from inspect_db.renames import Rename, undone
+from inspect_db.renames import undone
 from inspect_db.salvage import Directory, opened_copies
 
 _UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")
@@ -106,66 +107,74 @@ def plan(
             "directory: run this command on the broker's machine"
         )
     resolved = os.path.realpath(log_dir)
-    _refuse_places(resolved)
+    if why := ownership.forbidden_place(resolved):
+        raise Failure(why)
     expect = None if expect is None else _outside(resolved, expect)
     backup_dir = _backup_dir(resolved, backup_dir)
     try:
         evidence = LogDirectory.at(resolved)
     except LogDirectoryError as error:
         raise Failure.of(error) from None
-    with (
-        evidence,
-        stage("checking"),
-        undone(evidence, startup.plan(evidence)) as (view, judged, renames),
-        opened_copies(fill_from) as copies,
-    ):
-        return plan_of(
-            evidence,
-            Directory(view, judged, copies),
-            renames,
-            settings,
-            name=log_dir,
-            expect=expect,
-            backup_dir=backup_dir,
-            delete_later_release=delete_later_release,
-        )
+    with evidence, stage("checking"):
+        checked = startup.plan(evidence)
+        with undone(evidence, checked) as (view, judged, _), opened_copies(fill_from) as copies:
+            return _plan_of(
+                evidence,
+                checked,
+                Directory(view, judged, copies),
+                settings,
+                name=log_dir,
+                expect=expect,
+                backup_dir=backup_dir,
+                delete_later_release=delete_later_release,
+            )
 
 
-def plan_of(
+def obstacles(
     evidence: Evidence,
+    checked: Plan,
     salvage: Directory,
-    renames: Sequence[Rename] = (),
-    settings: Mapping[str, Any] | None = None,
+    settings: Mapping[str, Any] | None,
     *,
-    name: str | None = None,
-    expect: str | None = None,
-    backup_dir: str | None = None,
     delete_later_release: bool = False,
-    with_groups: bool = True,
-) -> BootstrapPlan:
-    """Like :func:`plan`, for a directory on disk that is open.
+) -> Iterator[str]:
+    """The reasons not to empty a directory on disk. ``checked`` is its startup check.
 
-    ``salvage`` reads the directory as it would be without the ``renames``. ``with_groups`` adds the
-    groups to the expectations, which decodes every commit again. The steps do not depend on it.
+    ``salvage`` reads the directory as it would be without renames.
     """
+    resolved, owners = os.path.realpath(evidence.log_dir), ownership.ownership(evidence, checked)
+    yield from filter(None, [ownership.forbidden_place(resolved)])
+    yield from _dangers(evidence, owners)
+    yield from _other_directory(resolved, settings or {})
+    for copy in salvage.copies:
+        if Path(copy.source.name).resolve().is_relative_to(resolved):
+            yield f"the copy {copy.source.name} is inside the log directory, so it would be deleted"
+    if (later := ownership.later_formats(salvage.plan, owners)) and not delete_later_release:
+        yield ownership.later_danger(later)
+
+
+def _plan_of(
+    evidence: Evidence,
+    checked: Plan,
+    salvage: Directory,
+    settings: Mapping[str, Any] | None,
+    *,
+    name: str,
+    expect: str | None,
+    backup_dir: str,
+    delete_later_release: bool,
+) -> BootstrapPlan:
     resolved, judged = os.path.realpath(evidence.log_dir), salvage.plan
-    _refuse_places(resolved)
-    backup_dir = _backup_dir(resolved, backup_dir)
-    owners = ownership.ownership(evidence, startup.plan(evidence) if renames else judged)
+    owners = ownership.ownership(evidence, checked)
     parts = tuple(_parts(evidence, owners))
-    dangers = [*_dangers(evidence, owners), *_other_directory(resolved, settings or {})]
-    dangers += [
-        f"the copy {copy.source.name} is inside the log directory, so it would be deleted"
-        for copy in salvage.copies
-        if Path(copy.source.name).resolve().is_relative_to(resolved)
-    ]
+    dangers = list(
+        obstacles(evidence, checked, salvage, settings, delete_later_release=delete_later_release)
+    )
     doubts: list[str] = []
-    expectations = expectations_of(salvage.evidence, doubts, with_groups=with_groups)
+    expectations = expectations_of(salvage.evidence, doubts)
     groups = salvage.positions.groups
     if later := ownership.later_formats(judged, owners):
         doubts.append("a later release wrote the directory, so groups and settings may be missing")
-        if not delete_later_release:
-            dangers.append(ownership.later_danger(later))
     target = Target(
         resolved,
         backup_dir,
@@ -177,7 +186,7 @@ def plan_of(
         has_positions=any(any(group.offsets.values()) for group in groups),
     )
     return BootstrapPlan(
-        name or resolved,
+        name,
         resolved,
         unit=tuple(part for part in parts if part.name in owners.ours),
         others=tuple(part for part in parts if part.name not in owners.ours),
@@ -209,11 +218,6 @@ def _backup_dir(log_dir: str, given: str | None) -> str:
     if not os.path.isdir(given):
         raise Failure(f"{given}: no such directory")
     return _outside(log_dir, given)
-
-
-def _refuse_places(path: str) -> None:
-    if why := ownership.forbidden_place(path):
-        raise Failure(why)
 
 
 def _parts(evidence: Evidence, owners: Ownership) -> Iterator[Part]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
 #: The key of ``context.meta`` under which ``--config`` leaves the result of :func:`settings_of`.
 SETTINGS: Final = "cursus.settings"
+#: The key for the absolute path of that file.
+CONFIG_FILE: Final = "cursus.config_file"
 
 
 def _as_of(_: click.Context, __: click.Parameter, value: str | None) -> int:
@@ -41,7 +44,7 @@ def _config(context: click.Context, _: click.Parameter, value: str | None) -> St
     if value is None:
         return StartupConfig()
     loaded = broker_config(value, strict=context.command.name == "verdict")
-    context.meta[SETTINGS] = _given(loaded)
+    context.meta[SETTINGS], context.meta[CONFIG_FILE] = _given(loaded), os.path.abspath(value)
     return StartupConfig.from_config(loaded.config)
 
 

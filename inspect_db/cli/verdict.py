@@ -61,11 +61,18 @@ def command(
     from inspect_db import sources, verdict
     from inspect_db.incident.text import Command
 
-    settings = click.get_current_context().meta.get(options.SETTINGS)
+    meta = click.get_current_context().meta
     with sources.opened(log_dir) as source:
         if source.kind == "database":
             options.refuse_other_judgement()
-        judged = verdict.assessed(source, config, as_of, settings=settings, fill_from=fill_from)
+        judged = verdict.assessed(
+            source,
+            config,
+            as_of,
+            settings=meta.get(options.SETTINGS),
+            fill_from=fill_from,
+            config_file=meta.get(options.CONFIG_FILE),
+        )
     if as_json:
         write_json(verdict.verdict_json(judged))
     else:

@@ -1,7 +1,7 @@
 """Choose the route that loses least, and count what it still loses.
 
 Keeping the directory keeps offsets, producers and transactional IDs, so it wins if a broker starts
-and a salvage would bring back nothing more. Everything else takes the clean bootstrap.
+and a salvage would bring back nothing more. Everything else is recovered into a new directory.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
+from cursus.replay.survey import guard
 from inspect_db import aggregate_gaps, bootstrap
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, history, impact, way_out
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import UNKNOWN, Count, Loss, loss_of
-from inspect_db.incident.result import Assessment, Impact, Step
+from inspect_db.incident.result import Assessment, Impact, Incident, Step
 from inspect_db.incident.way_out import CommandContext
+from inspect_db.recovery.route import START, STOP
 from inspect_db.renames import Rename, undone
 from inspect_db.salvage import Directory, definitions, opened_copies
 from inspect_db.salvage.log import Log
@@ -63,6 +65,10 @@ def assess(
     evidence: Evidence, plan: Plan, config: StartupConfig | None, at: CommandContext
 ) -> Assessment:
     """Assess a directory in which something has happened."""
+    if found := next((item for item in plan.findings if item.code == guard.CODE), None):
+        # All other findings are about a half-moved directory, and say nothing about the data.
+        incident = Incident("unfinished_replace", f"{found.message}.")
+        return Assessment((incident,), (), tuple(way_out.finish_replace(at, found)))
     if plan.release.age == "later":
         damage = filter(release.is_proven, plan.findings)
         item = next(chain(damage, filter(release.later_format, plan.findings)))
@@ -74,7 +80,7 @@ def assess(
         incidents = causes.incidents_of(after, renamed)
         mixed = any(item.kind == "different_times" for item in incidents)
         try:
-            case = _Case(evidence, Directory(view, after, copies), renamed, at, mixed=mixed)
+            case = _Case(evidence, plan, Directory(view, after, copies), renamed, at, mixed=mixed)
             return Assessment(incidents, *case.outcome())
         except (Failure, OSError) as error:  # a file has changed, or cannot be read any more
             steps = (Step(f"The loss cannot be counted: {error}."), way_out.REPEAT)
@@ -82,11 +88,12 @@ def assess(
 
 
 class _Case:
-    """``real`` is the directory as it is, and ``salvage`` reads it without the renames."""
+    """``real`` and its plan are the directory as it is. ``salvage`` reads it without renames."""
 
     def __init__(
         self,
         real: Evidence,
+        as_it_is: Plan,
         salvage: Directory,
         renamed: Sequence[Rename],
         at: CommandContext,
@@ -94,6 +101,7 @@ class _Case:
         mixed: bool,
     ) -> None:
         self.real, self.salvage, self.renamed, self.at = real, salvage, renamed, at
+        self.as_it_is = as_it_is
         self.evidence, self.plan, self.keys = salvage.evidence, salvage.plan, salvage.wanted
         # A log that is torn below its checkpoint can also be from a copy of a running broker.
         # Without its journal, a commit that a crash interrupted reaches only some of its logs.
@@ -339,22 +347,33 @@ class _Case:
         if at.archived:
             yield way_out.elsewhere(restored=restored)
         elif restored and self.plan.in_use:
-            yield from (way_out.STOP, way_out.REPEAT)
+            yield from (STOP, way_out.REPEAT)
         elif restored:
-            found = bootstrap.plan_of(self.real, self.salvage, self.renamed, at.settings)
-            yield from way_out.rebuild(found, sum(sum(it.offsets.values()) for it in readers))
+            yield from self._recovery(readers)
         else:
             repairs = [way_out.undo(at, self.renamed)] if self.renamed else []
             repairs += [way_out.remove_empty(at, self.unborn)] if self.unborn else []
             for topic in orphans:
                 repairs += way_out.archive(at, topic, self._records(topic))
             if repairs:
-                yield from (way_out.STOP, *repairs)
+                yield from (STOP, *repairs)
             if repairs or not self.plan.in_use:
-                yield way_out.START
+                yield START
             if self.moves:
                 new = [name for name in self.moves if name not in self.stored]
                 yield way_out.move_groups(at, self.moves, new, self._skipped())
+
+    def _recovery(self, readers: Sequence[GroupPosition]) -> Iterator[Step]:
+        at, salvage = self.at, self.salvage
+        if danger := next(
+            bootstrap.obstacles(self.real, self.as_it_is, salvage, at.settings), None
+        ):
+            return way_out.obstacle(danger)
+        if not self.keys:
+            return way_out.start_empty(at)
+        again = sum(sum(it.offsets.values()) for it in readers)
+        older = self.plan.release.age == "older"
+        return way_out.recover(at, salvage.undefined, again or None, older_release=older)
 
     def _skipped(self) -> int:
         """An upper bound of the records that the moves skip."""

@@ -14,6 +14,7 @@ Kind = Literal[
     "missing",
     "different_times",
     "orphan",
+    "unfinished_replace",
     "unknown",
 ]
 Measure = Literal[

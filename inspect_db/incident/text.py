@@ -88,7 +88,8 @@ def totals(rows: Sequence[Impact]) -> str:
 def is_harmless(found: Assessment) -> bool:
     """Has something happened that is known to cost nothing?"""
     kinds = {item.kind for item in found.incidents}
-    return bool(kinds) and not found.impact and not kinds & {"unknown", "other_release"}
+    uncounted = {"unknown", "other_release", "unfinished_replace"}
+    return bool(kinds) and not found.impact and not kinds & uncounted
 
 
 def figure(item: Impact) -> str:
@@ -128,7 +129,7 @@ def lines(found: Assessment, *, everything: bool) -> Iterator[str]:
 def answer(found: Assessment) -> str:
     """The cost in one line, for the end of a page whose beginning has left the screen."""
     if is_harmless(found):
-        return NO_IMPACT
+        return "As far as the files show, the way out loses and repeats no record."
     again = any(item.measure == "read_again" for item in found.impact)
     return f"{totals(found.impact)}{' Groups may read records again.' * again}".strip()
 

@@ -1,41 +1,50 @@
-"""The steps of each route. Commands are for a POSIX shell with GNU tools, as in the bootstrap."""
+"""The steps of each route. Commands are for a POSIX shell with GNU tools."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
 
 from cursus.findings import Finding
 from cursus.formats.terminal import counted
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.limited import listed
-from inspect_db.bootstrap import BootstrapPlan
 from inspect_db.bootstrap.steps import addresses, new_paths, quote
 from inspect_db.incident.result import Step
+from inspect_db.recovery import route
+from inspect_db.recovery.route import START, STOP
 from inspect_db.renames import UNPACK, Rename
 
 
 @dataclass(frozen=True, slots=True)
 class CommandContext:
-    """What the commands depend on. ``settings`` are from the broker's configuration file."""
+    """What the commands depend on. ``settings`` are from the configuration file ``config``."""
 
     log_dir: str
     settings: Mapping[str, Any] = field(default_factory=dict)
     fill_from: Sequence[str] = ()
     #: The directory was unpacked from an archive, so no command can change it.
     archived: bool = False
+    config: str | None = None
 
     def path(self, relative: str) -> str:
         """A quoted path in the log directory."""
         return quote(os.path.join(self.log_dir, relative))
 
+    def new_path(self, ending: str) -> str:
+        """An unused path in the working directory, or else beside the log directory."""
+        log_dir, folder = os.path.realpath(self.log_dir), os.getcwd()
+        if Path(folder).is_relative_to(log_dir) or not os.access(folder, os.W_OK):
+            folder = os.path.dirname(log_dir)
+        return new_paths(log_dir, folder, [ending])[0]
 
-STOP: Final = Step("Stop the applications and the broker.", "systemctl stop cursus")
-_OWNER: Final = "Outside the supported bootstrap: the application's owner"
+
 REPEAT: Final = Step("Then run `inspect-db verdict` again.")
-START: Final = Step("Start the broker.", "systemctl start cursus")
 
 
 def look_for_copies(at: CommandContext) -> Step:
@@ -48,10 +57,14 @@ def look_for_copies(at: CommandContext) -> Step:
 
 def elsewhere(*, restored: bool) -> Step:
     """The route for an archive, whose commands depend on the paths of the broker's machine."""
-    route = "a salvage and a restore" if restored else "to keep the directory"
+    if restored:
+        return Step(
+            "Build a new directory from this archive with `inspect-db recover ARCHIVE -o NEW_DIR`. "
+            "It prints the steps that put the directory into service."
+        )
     return Step(
-        f"The way out is {route}. For the commands, run the verdict on the broker's own log "
-        "directory, or unpack the archive and run it there."
+        "The way out is to keep the directory. For the commands, run the verdict on the broker's "
+        "own log directory, or unpack the archive and run it there."
     )
 
 
@@ -93,9 +106,12 @@ def undo(at: CommandContext, renames: Sequence[Rename]) -> Step:
 def archive(at: CommandContext, topic: str, records: int) -> Iterator[Step]:
     """Move an orphan out of the log directory, and save its records first."""
     here = quote(at.log_dir)
-    # The last command renames the folder, so the archive must be on the same file system.
+    parent = os.path.dirname(os.path.realpath(at.log_dir))
+    # A rename cannot leave a volume. Outside it, a container keeps nothing.
+    copied = not os.access(parent, os.W_OK) or _is_mount_point(at.log_dir)
     ends = (f"{topic[:100]}-saved", "orphans")
-    saved, target = map(quote, new_paths(at.log_dir, os.path.dirname(at.log_dir), ends))
+    paths = map(at.new_path, ends) if copied else new_paths(at.log_dir, parent, ends)
+    saved, target = map(quote, paths)
     if records:
         yield Step(
             f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
@@ -103,10 +119,21 @@ def archive(at: CommandContext, topic: str, records: int) -> Iterator[Step]:
             f"inspect-db salvage {here} --topic {quote(topic)} -o {saved} || [ $? -eq 3 ]",
         )
     yield Step(
-        f'Move "{topic}" out of the log directory.',
+        f'Move "{topic}" out of the log directory.'
+        + " The archive needs persistent storage, so in a container choose a volume." * copied,
         f"cursus-storage orphan archive --log-dir {here} --archive-dir {target} "
-        f"--topic={quote(topic)}",
+        f"--topic={quote(topic)}{' --copy' * copied}",
     )
+
+
+def _is_mount_point(path: str) -> bool:
+    """``os.path.ismount`` overlooks a bind mount within one file system, such as a volume."""
+    real = os.path.realpath(path)
+    # The kernel writes white space and backslashes as octal escapes.
+    escaped = re.sub(rb"[ \t\n\\]", lambda at: b"\\%03o" % at[0][0], os.fsencode(real))
+    with suppress(OSError), open("/proc/self/mountinfo", "rb") as mounts:
+        return any(line.split(b" ")[4] == escaped for line in mounts)
+    return os.path.ismount(real)
 
 
 def move_groups(
@@ -127,26 +154,72 @@ def move_groups(
             for (topic, partition), offset in sorted(offsets.items())
         ]
     return Step(
-        f"{_OWNER} moves {listed(moves)} to the offsets that the journal proves.",
+        f"Optional, for the application's owner: move {listed(moves)} to the offsets that the "
+        "journal proves.",
         " && ".join(commands),
         owner=True,
         without=f"Without this step, up to {counted(again, 'more record')} are processed twice.",
     )
 
 
-def rebuild(found: BootstrapPlan, again: int) -> Iterator[Step]:
-    """The clean bootstrap. Without the owner's step, the groups read ``again`` records."""
-    if found.dangers:
-        yield Step(f"The directory cannot be emptied safely yet: {found.dangers[0]}. Correct this.")
-        yield REPEAT
-    without = (
-        f"Without this step, every group reads from the beginning: up to {again:,} more records."
+def obstacle(danger: str) -> Iterator[Step]:
+    """The route if ``cursus replace`` would refuse the directory."""
+    yield Step(f"The directory cannot be replaced safely yet: {danger}. Correct this.")
+    yield REPEAT
+
+
+def recover(
+    at: CommandContext, unknown: Sequence[str], again: int | None, *, older_release: bool
+) -> Iterator[Step]:
+    """Build a new directory, and put it into service. The settings of ``unknown`` are lost.
+
+    Without the owner's step, the groups read ``again`` records. ``None`` omits this step.
+    """
+    beside = route.Beside.unused(at.new_path("recovered"))
+    copies = " and the copies" * bool(at.fill_from)
+    yield STOP
+    yield Step(
+        f"Build a new directory from the old one{copies}. Nothing else is changed.",
+        route.recover_command(
+            at.log_dir,
+            beside.new_dir,
+            fill_from=[os.path.abspath(path) for path in at.fill_from],
+            config=at.config,
+        ),
     )
-    for step in found.route:
-        if found.doubts and step.command == START.command:
-            more = f" ({counted(len(found.doubts) - 1, 'more warning')})" * (len(found.doubts) > 1)
-            yield Step(f"Correct the file of expectations: {found.doubts[0]}{more}.")
-        # The unit of the service may still name the older program.
-        current = found.older_release and step.command == START.command
-        text = "Start the current broker, not the older one." if current else step.text
-        yield Step(text, step.command, step.owner, without if step.owner else None)
+    if unknown:
+        yield Step(
+            f"The settings of {listed(unknown)} are unknown, so the defaults give everyone access. "
+            f"To protect a topic, correct {beside.expected}, and recover again as the result says."
+        )
+    yield from route.remaining_steps(
+        at.log_dir, beside, at.settings, read_again=again, older_release=older_release
+    )
+
+
+def start_empty(at: CommandContext) -> Iterator[Step]:
+    """The route if the directory has no topic that a recovery could save."""
+    yield STOP
+    yield Step(
+        "Archive the directory, and empty it. It has no topic of an application.",
+        f"cursus replace --log-dir {quote(at.log_dir)} --archive {quote(at.new_path('archive'))} "
+        "--execute",
+    )
+    yield START
+
+
+def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
+    """The rest of the route that an interrupted ``cursus replace`` belongs to."""
+    command, source = guard.detail.get("command"), guard.detail.get("source")
+    if at.archived or command is None:
+        yield Step("Repeat the interrupted `cursus replace` with the same arguments.")
+        return
+    yield from (STOP, Step("Finish the replacement.", str(command)))
+    beside = route.Beside(str(source))
+    if source is None or not os.path.isfile(beside.report):
+        yield START
+        return
+    without = "Without it, they read from the beginning."
+    yield from route.after_replace(
+        beside, at.settings, without if os.path.isfile(beside.positions) else None
+    )

@@ -13,7 +13,9 @@ from cursus.formats.terminal import counted
 from inspect_db.bootstrap.steps import addresses, quote
 from inspect_db.incident.result import Step
 
-STOP: Final = Step("Stop the applications and the broker.", "systemctl stop cursus")
+# Nothing in a log directory says how its broker is run.
+STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
+START: Final = Step("Start the broker, for example:", "systemctl start cursus")
 #: In the text of a step, this precedes a command that a person must complete.
 RUN: Final = ", run: "
 
@@ -112,16 +114,27 @@ def remaining_steps(
             "Archive the old directory, and put the new one in its place.",
             f"cursus replace --log-dir {quote(log_dir)} {rest}",
         )
-    # The unit of the service may still name the older program.
-    which = "the current broker, not the older one" if older_release else "the broker"
-    yield Step(f"Start {which}.", "systemctl start cursus")
+    without = None
     if read_again is not None:
+        without = f"Without it, they read up to {counted(read_again, 'more record')} again."
+    yield from after_replace(beside, settings, without, older_release=older_release)
+
+
+def after_replace(
+    beside: Beside, settings: Mapping[str, Any], without: str | None, *, older_release: bool = False
+) -> Iterator[Step]:
+    """``without`` says what the owner's step saves, or is ``None`` if no group has positions."""
+    # The unit of the service may still name the older program.
+    current = Step("Start the current broker, not the older one, for example:", START.command)
+    yield current if older_release else START
+    if without is not None:
         login = " Use a login that may read their topics." * bool(settings.get("enable_sasl"))
         yield Step(
-            f"Optional, for the application's owner: restore the groups' offsets.{login}",
+            "Optional, for the application's owner: restore the groups' offsets, which the "
+            f"runbook's bootstrap leaves empty.{login}",
             f"cursus offset reset{addresses(settings)[0]} --from {quote(beside.positions)} "
             "--execute",
             owner=True,
-            without=f"Without it, the groups read up to {counted(read_again, 'record')} again.",
+            without=without,
         )
     yield Step("Take a new backup. Older ones cannot fill gaps in the new log.")

@@ -137,6 +137,11 @@ class Directory:
                 "and their settings are not saved"
             )
 
+    @property
+    def undefined(self) -> list[str]:
+        """The topics whose settings are unknown."""
+        return sorted({topic for topic, _ in self.wanted}.difference(self._declared))
+
     def log(self, key: PartitionKey) -> Log:
         """Find the records of a partition, and fill its gaps from the copies."""
         if key in self._internal:

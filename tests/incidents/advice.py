@@ -63,7 +63,9 @@ def _check(mishap, operator, counts, story):
     counts.update(f"figures: {row['precision']}" for row in impact)
     if not excused:
         yield from laws.no_figure_is_needlessly_unknown(mishap, impact)
-    for with_owner, logs in operator.follow(verdict["way_out"]).items():
+    results = operator.follow(verdict["way_out"])
+    counts.update(filter(None, [operator.killed]))
+    for with_owner, logs in results.items():
         outcome = carry_on(logs, mishap.ledger)
         found = [
             *laws.nothing_is_invented(mishap, outcome),

@@ -62,6 +62,12 @@ class Accident(NamedTuple):
         return self.names[0] in {"crash", "renamed", "orphan", "damaged_bytes"}
 
 
+def interruption(rng):
+    """The command that is killed, whether a new verdict follows, and the seconds that it gets."""
+    victim, seconds = rng.choice([(None, 0), ("inspect-db recover", 2), ("cursus replace", 0.2)])
+    return victim, rng.random() < 0.5, seconds * rng.random() ** 2
+
+
 class NoFileError(Exception):
     """The first accident has left no file for the second."""
 
@@ -79,6 +85,7 @@ class Mishap:
             chosen = [FIRST[seed]] if seed < len(FIRST) else self.choose()
             with suppress(NoFileError):
                 self.accidents = [self.happen(name) for name in chosen]
+        self.interruption = interruption(random.Random(f"interruption {seed}"))
         self.traces = traces.Traces(self.files, self.ledger)
         self.unmoved, self.frames = dict(self.files), traces.frames_by_value(days.stops[-1].files)
         for old, new in self.moves:

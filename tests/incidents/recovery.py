@@ -4,9 +4,13 @@ import json
 import os
 import random
 import shutil
+import signal
 import subprocess
+import sys
 import tarfile
+import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,6 +32,9 @@ class Operator:
 
     def __init__(self, work: Path, mishap):
         self.work, self.logs = work, work / "logs"
+        #: The command that is still to be killed, and how the operator reacts.
+        self.victim, self.asks_again, self.delay = mishap.interruption
+        self.killed = None
         put(mishap.files, self.logs)
         self.backups = [self._backup(*item) for item in enumerate(mishap.backups)]
         self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
@@ -78,17 +85,48 @@ class Operator:
         """Run the commands. Return the directory with the owner's step (True) and without it."""
         steps, results = [step for step in steps if step["command"]], {True: self.logs}
         try:
-            for step in steps:
+            while steps:
+                step = steps.pop(0)
                 if step["owner"]:
-                    assert step is steps[-1], "a command follows the owner's step"
+                    assert not steps, "a command follows the owner's step"
                     assert step["without"], "the owner's step does not say what happens without it"
                     # The broker is idle, so this copy is from one moment.
                     results[False] = self.work / "without"
                     self._copy_idle(results[False])
-                self.run(step["command"])
+                if self.victim and step["command"].startswith(self.victim):
+                    steps = self._interrupt(step, steps)
+                else:
+                    self.run(step["command"])
         finally:
             self.run("systemctl stop cursus")
         return results
+
+    def _interrupt(self, step, rest):
+        """Kill a command some time after its first write. Return the steps that follow."""
+        victim, self.victim = self.victim, None
+
+        def names():
+            return os.listdir(self.work), os.listdir(self.logs)
+
+        before, quiet = names(), dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+        # A warm command is only a messenger, whose death would stop nothing.
+        command = f"exec {Path(sys.executable).parent}/{step['command']}"
+        with subprocess.Popen(
+            ["sh", "-c", command], cwd=self.work, env=self.environment, **quiet
+        ) as process:
+            while process.poll() is None and names() == before:
+                time.sleep(0.001)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(self.delay)
+            process.kill()
+        assert process.returncode in {0, -signal.SIGKILL}, f"{victim} has failed"
+        self.killed = f"{victim} {'killed' if process.returncode else 'too quick to be killed'}"
+        if not self.asks_again:
+            return [step, *rest]
+        verdict = json.loads(self.verdict())
+        self.killed += f", then a verdict: {verdict['verdict']}"
+        # If the new directory is in place, the verdict has nothing more to say.
+        return [it for it in verdict["way_out"] if it["command"]] or rest
 
     def _copy_idle(self, copy):
         """An idle broker can still rename a checkpoint, and then ``cp`` fails."""

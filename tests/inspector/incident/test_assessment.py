@@ -206,7 +206,15 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
         ("billing", "never_read"): ("exact", 2),
     }
     assert "--fill-from" in document["way_out"][0]["text"]
-    assert [step["owner"] for step in document["way_out"]][-2:] == [False, True]
+    assert [(step["command"] or "").split()[:2] for step in document["way_out"][1:]] == [
+        ["systemctl", "stop"],
+        ["inspect-db", "recover"],
+        ["cursus", "replace"],
+        ["systemctl", "start"],
+        ["cursus", "offset"],
+        [],
+    ]
+    assert [step["owner"] for step in document["way_out"]][-3:] == [False, True, False]
 
 
 def test_a_backup_fills_what_it_has(logs, history):
@@ -251,7 +259,7 @@ def test_a_broker_that_starts_keeps_its_directory_unless_a_backup_helps(logs, hi
     assert [step["command"] for step in document["way_out"]] == [None, "systemctl start cursus"]
     filled = assessed(logs, history / "old")
     assert figures(filled) == {("rides", "recoverable"): ("exact", 10)}
-    assert any("cursus restore" in step["command"] for step in filled["way_out"])
+    assert any("inspect-db recover" in (step["command"] or "") for step in filled["way_out"])
 
 
 def test_older_offsets_concern_every_group(logs, history):
@@ -348,7 +356,7 @@ def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(log
     assert "--fill-from COPY" in document["way_out"][0]["text"]
     document = assessed(logs, backup)
     assert document["impact"] == []
-    saving = [it for it in document["way_out"] if "inspect-db salvage" in (it["command"] or "")]
+    saving = [it for it in document["way_out"] if "inspect-db recover" in (it["command"] or "")]
     follow({"way_out": saving})
     (report,) = tmp_path.glob("*/salvage.json")
     groups = {it["group"]: it["offsets"] for it in json.loads(report.read_text())["groups"]}
@@ -421,7 +429,7 @@ def test_a_lost_manifest_needs_a_restore_and_a_look_at_the_settings(logs):
     document = assessed(logs)
     assert kinds(document) == ["missing"]
     assert any("everyone access" in step["text"] for step in document["way_out"])
-    assert any("cursus restore" in (step["command"] or "") for step in document["way_out"])
+    assert any("inspect-db recover" in (step["command"] or "") for step in document["way_out"])
 
 
 def test_an_orphan_is_saved_and_moved_away(logs, tmp_path):

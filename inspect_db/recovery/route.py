@@ -16,8 +16,6 @@ from inspect_db.incident.result import Step
 # Nothing in a log directory says how its broker is run.
 STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
 START: Final = Step("Start the broker, for example:", "systemctl start cursus")
-#: In the text of a step, this precedes a command that a person must complete.
-RUN: Final = ", run: "
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +89,7 @@ def recover_command(
 
 
 def remaining_steps(
-    log_dir: str | None,
+    log_dir: str,
     beside: Beside,
     settings: Mapping[str, Any],
     *,
@@ -100,20 +98,14 @@ def remaining_steps(
 ) -> Iterator[Step]:
     """The steps after a recovery, when the broker is stopped.
 
-    ``log_dir`` is ``None`` if the broker's directory is unknown. ``settings`` are from its
-    configuration file. ``read_again`` is the number of records that the owner's step spares the
-    groups, or ``None`` if no group has positions.
+    ``settings`` are from the broker's configuration file. ``read_again`` is the number of records
+    that the owner's step spares the groups, or ``None`` if no group has positions.
     """
     rest = f"--with {quote(beside.new_dir)} --archive {quote(beside.archive)} --execute"
-    if log_dir is None:
-        yield Step(
-            f"With the broker's log directory as DIR{RUN}cursus replace --log-dir DIR {rest}"
-        )
-    else:
-        yield Step(
-            "Archive the old directory, and put the new one in its place.",
-            f"cursus replace --log-dir {quote(log_dir)} {rest}",
-        )
+    yield Step(
+        "Archive the old directory, and put the new one in its place.",
+        f"cursus replace --log-dir {quote(log_dir)} {rest}",
+    )
     without = None
     if read_again is not None:
         without = f"Without it, they read up to {counted(read_again, 'more record')} again."

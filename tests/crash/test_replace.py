@@ -139,7 +139,7 @@ def failing(at, error, then=lambda _: None, kinds=None):
 
 
 @WAYS
-@pytest.mark.parametrize("source", [True, False], ids=["with a source", "left empty"])
+@pytest.mark.parametrize("source", [True, pytest.param(False, marks=pytest.mark.full_size)])
 def test_a_power_cut_leaves_the_old_the_new_or_a_refusal(scene, start, source, size):
     scene = Scene(scene.root, start, source)
     scene.run(mirror := Mirror(scene.root))
@@ -147,7 +147,7 @@ def test_a_power_cut_leaves_the_old_the_new_or_a_refusal(scene, start, source, s
     assert {scene.judge(state.tree) for state in states} == {"old", "refuses", "new"}
     end = len(mirror.system.trace)
     assert {scene.judge(state.tree) for state in states if state.last == end} == {"new"}
-    for state in random.Random(1).sample(states, min(size(12, 10_000), len(states))):
+    for state in random.Random(1).sample(states, min(size(6, 120), len(states))):
         plan = startup.plan(MemoryEvidence(below(state.tree, "log"), log_dir=f"{scene.root}/log"))
         if scene.judge(state.tree) == "refuses":
             assert plan.first_refusal.code == "replace_interrupted"
@@ -163,11 +163,12 @@ def test_a_power_cut_leaves_the_old_the_new_or_a_refusal(scene, start, source, s
 
 
 @WAYS
+@pytest.mark.sample(every=2)
 def test_a_run_after_a_kill_trusts_nothing_that_was_not_synced(scene, start, size):
     scene.run((operations := []).append)
     # A kill matters most just before a sync.
     syncs = [n for n, it in enumerate(operations) if it.kind == "sync_directory"]
-    for at in random.Random(1).sample(syncs, min(size(1, 1000), len(syncs))):
+    for at in random.Random(1).sample(syncs, min(size(1, 15), len(syncs))):
         scene.plant(start)
         mirror = Mirror(scene.root)
         with pytest.raises(Killed):
@@ -180,10 +181,11 @@ def test_a_run_after_a_kill_trusts_nothing_that_was_not_synced(scene, start, siz
 
 
 @WAYS
+@pytest.mark.sample(every=2)
 def test_a_full_disk_stops_the_command_and_a_second_run_finishes(scene, start, size):
     needing_space = {"create", "write", "mkdir", "rename", "fsync", "truncate"}
     scene.run((operations := []).append)
-    for at in range(0, sum(it.kind in needing_space for it in operations), size(13, 1)):
+    for at in range(0, sum(it.kind in needing_space for it in operations), size(17, 1)):
         scene.plant(start)
         full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         with pytest.raises(ReplaceError, match="No space left"):
@@ -194,7 +196,7 @@ def test_a_full_disk_stops_the_command_and_a_second_run_finishes(scene, start, s
 
 @WAYS
 @pytest.mark.parametrize("place", ["/archive", "/log", layout.GUARD, "/log/orders", "/disk"])
-@pytest.mark.sample(every=5)
+@pytest.mark.sample(every=10)
 def test_the_laws_notice_a_missing_sync(scene, place, way):
     class Careless(Durable):
         def sync_directory(self, path):

@@ -31,12 +31,14 @@ _DEFAULT_GROUP: Final = "default-group"
 _RANK: Final = {"group_registration": 1, "group_tombstone": 2}
 
 
-def expectations_of(evidence: Evidence, doubts: list[str]) -> Expectations:
+def expectations_of(
+    evidence: Evidence, doubts: list[str], *, with_groups: bool = True
+) -> Expectations:
     """The topics and groups. The topic of the default group is first.
 
     When the first topic is created, the broker registers the default group for it.
     """
-    groups = tuple(_groups(evidence))
+    groups = tuple(_groups(evidence)) if with_groups else ()
     first = next((item.topic for item in groups if item.group == _DEFAULT_GROUP), None)
     topics = sorted(_topics(evidence, doubts), key=lambda item: item.topic != first)
     return Expectations(tuple(topics), groups)

@@ -25,7 +25,7 @@ def guesses(
         return
     try:
         with LogDirectory.at(source.files()) as evidence:
-            topics = expectations_of(evidence, []).topics
+            topics = expectations_of(evidence, [], with_groups=False).topics
     except LogDirectoryError as error:
         raise Failure.of(error) from None
     shown = {item.topic: item for item in topics}

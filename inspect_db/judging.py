@@ -27,7 +27,7 @@ from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
 from inspect_db import sources
 from inspect_db.database import reading
 from inspect_db.failure import Failure
-from inspect_db.incident.result import Assessment, Impact, Incident, Step
+from inspect_db.incident.result import Assessment, Impact, Incident, Offer, Step
 from inspect_db.reading import Rows
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import from_name, from_number_or_none
@@ -53,6 +53,7 @@ class Judgement:
     holds_nothing: bool
     built_at: str | None = None
     assessment: Assessment | None = None
+    offers: tuple[Offer, ...] = ()
 
     @classmethod
     def of(cls, plan: Plan) -> Judgement:

@@ -46,6 +46,8 @@ _LARGEST: Final = 4 << 30
 _CHUNK: Final = 1 << 20
 #: The number of places at which a first record is tried.
 _TRIES: Final = 8
+#: The number of endings that are read. Each costs a startup check.
+_ROTATIONS: Final = 64
 _REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
 _LOG_NAME: Final = re.compile(r"partition_[0-9]+_segment_[0-9]{20}\.log")
 _STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
@@ -85,6 +87,36 @@ def undone(
                 yield view, after, tuple(renames)
                 return
         yield evidence, plan, ()
+
+
+@contextmanager
+def rotated(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str, Evidence, Plan]]]:
+    """For each ending such as ``.1``: the directory with those files in the place of their logs.
+
+    logrotate's ``copytruncate`` leaves the beginning of a log in such a file, and the broker
+    continues in the original. So neither is the whole log, and no rename helps.
+    """
+    troubled = {item.path.partition("/")[0] for item in weighty(plan.findings)}
+    endings: dict[str, list[Rename]] = {}
+    for entry in evidence.entries if troubled and not evidence.in_use else ():
+        folder, _, name = entry.path.rpartition("/")
+        hint = _LOG_NAME.match(name) if entry.kind in _STRAY and folder in troubled else None
+        if not (hint and entry.type == "file" and entry.size) or _REMOVED.search(name):
+            continue
+        if evidence.get(original := f"{folder}/{hint[0]}") is not None:
+            rename = Rename(entry.path, original, _packing(name))
+            endings.setdefault(name[hint.end() :], []).append(rename)
+    with ExitStack() as stack:
+        found: list[tuple[str, Evidence, Plan]] = []
+        for renames in islice(endings.values(), _ROTATIONS):
+            unpacked = {
+                it: path for it in renames if it.packed and (path := _unpack(evidence, it, stack))
+            }
+            if renames := [item for item in renames if not item.packed or item in unpacked]:
+                view = _Undone(evidence, renames, unpacked)
+                name = os.path.join(evidence.log_dir, renames[0].found)
+                found.append((name, view, startup.plan(view, None, plan.as_of)))
+        yield found
 
 
 def _is_confirmed(rename: Rename, after: Plan) -> bool:

@@ -12,7 +12,8 @@ The JSON format is stable::
      "incidents": [{"kind", "text"}],
      "impact": [{"topic", "partition", "group", "aggregate", "measure", "records", "precision"}],
      "way_out": [{"text", "command", "owner", "without"}],
-     "data_may_be_missing"}
+     "data_may_be_missing",
+     "offers": [{"kind", "text", "command", "copy", "topic", "group", "records"}]}
 
 ``findings`` at the top level lists the findings of all steps, then the findings without a step.
 """
@@ -41,9 +42,9 @@ from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, text
-from inspect_db.incident.result import Assessment, Impact, Incident
+from inspect_db.incident.result import Assessment, Impact, Incident, Offer
 from inspect_db.judging import Judgement, examined, judge
-from inspect_db.sources import Source, opened
+from inspect_db.sources import Source
 
 EXIT_CODES: Final[Mapping[str, int]] = {
     "starts_clean": 0,
@@ -79,22 +80,34 @@ def assessed(
     with examined(source.log_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
-        found = assessment(evidence, plan, config, settings, fill_from, config_file)
-        return replace(Judgement.of(plan), assessment=found)
+        found, offers = _explained(evidence, plan, config, settings or {}, fill_from, config_file)
+        return replace(Judgement.of(plan), assessment=found, offers=offers)
 
 
-def assessment(
+def assessment(evidence: LogDirectory, plan: Plan, config: StartupConfig | None) -> Assessment:
+    """The incident, the impact and the way out. If nothing has happened, no log is read."""
+    return _explained(evidence, plan, config, {}, (), None)[0]
+
+
+def _explained(
     evidence: LogDirectory,
     plan: Plan,
-    config: StartupConfig | None = None,
-    settings: Mapping[str, Any] | None = None,
-    fill_from: Sequence[str] = (),
-    config_file: str | None = None,
-) -> Assessment:
-    """The incident, the impact and the way out. If nothing has happened, no log is read."""
+    config: StartupConfig | None,
+    settings: Mapping[str, Any],
+    fill_from: Sequence[str],
+    config_file: str | None,
+) -> tuple[Assessment, tuple[Offer, ...]]:
     try:
+        if not (fill_from or causes.incidents_of(plan, ())):
+            return Assessment(), ()
+        from inspect_db.incident.assess import assess
+        from inspect_db.incident.way_out import CommandContext
+
+        at = CommandContext(
+            plan.log_dir, settings, fill_from, evidence.location.is_copy, config_file
+        )
         with stage("counting the loss"):
-            return _assessment(evidence, plan, config, settings or {}, fill_from, config_file)
+            return assess(evidence, plan, config, at)
     except Failure:
         raise
     except Exception as error:  # a bug in the explanation must not cost the verdict
@@ -102,27 +115,7 @@ def assessment(
         warnings.warn(f"{UNEXPLAINED}: {error!r:.200}", RuntimeWarning, stacklevel=1)
         said = f"A bug has prevented the incident, the impact and the way out: {error!r:.200}"
         unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
-        return Assessment((Incident("unknown", f"{said}. Please report it."),), (unknown,))
-
-
-def _assessment(
-    evidence: LogDirectory,
-    plan: Plan,
-    config: StartupConfig | None,
-    settings: Mapping[str, Any],
-    fill_from: Sequence[str],
-    config_file: str | None,
-) -> Assessment:
-    if not causes.incidents_of(plan, ()):
-        for path in fill_from:  # a wrong path is an error, even if the copy is not needed
-            with opened(path) as copy, examined(copy.files()):
-                pass
-        return Assessment()
-    from inspect_db.incident.assess import assess
-    from inspect_db.incident.way_out import CommandContext
-
-    at = CommandContext(plan.log_dir, settings, fill_from, evidence.location.is_copy, config_file)
-    return assess(evidence, plan, config, at)
+        return Assessment((Incident("unknown", f"{said}. Please report it."),), (unknown,)), ()
 
 
 # -- JSON ----------------------------------------------------------------------------
@@ -215,6 +208,7 @@ def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
         "findings": [finding_json(item) for item in judged.findings],
         **assessment_json(judged.assessment),
         "data_may_be_missing": judged.data_may_be_missing,
+        "offers": list(map(msgspec.structs.asdict, judged.offers)),
     }
 
 
@@ -264,6 +258,7 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
             yield from ("", text.NOT_STORED)
         return
     yield from text.lines(found, everything=everything)
+    yield from text.of_offers(judged.offers, everything=everything)
     if everything or any(item.kind == "unknown" for item in found.incidents):
         for line in verdict_text.details(judged, everything=everything):
             yield _REFERRAL.sub(r"\1 way out above", line) if found.way_out else line

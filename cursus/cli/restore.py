@@ -19,7 +19,10 @@ from cursus.cli.target import REFUSED, Target, run, target_options
 from cursus.formats.terminal import counted
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from cursus.client import Client
+    from cursus.formats.positions import Position
     from cursus.restore import Plan, Progress
 
 #: The exit code if a part of the salvage cannot be carried over, as in ``inspect-db salvage``.
@@ -92,7 +95,7 @@ def restore(
                 say(f"error: {reason}")
             say("nothing was changed")
             return REFUSED
-        if plan.positions:
+        if plan.positions or plan.dated:
             _check_place(file)
         if not (as_json and execute):
             show(_document(plan) if as_json else _rows(plan), as_json)
@@ -220,7 +223,9 @@ def _check_place(file: Path) -> None:
         raise click.UsageError(f"cannot write {file}; name another file with --positions")
 
 
-def _write_positions(plan: Plan, file: Path) -> None:
+def _write_positions(
+    plan: Plan, file: Path, positions: Sequence[Position], unknown: Mapping[str, str]
+) -> None:
     """Replace the file in one step. It keeps the positions of topics that this run has skipped."""
     from cursus.formats.positions import decode, encode
 
@@ -230,7 +235,7 @@ def _write_positions(plan: Plan, file: Path) -> None:
     unfinished = file.with_name(f".{file.name}.{os.getpid()}")
     try:
         with unfinished.open("wb") as output:
-            output.write(encode([*kept, *(plan.positions or ())], plan.unknown))
+            output.write(encode([*kept, *positions], unknown))
             output.flush()
             os.fsync(output.fileno())
         unfinished.replace(file)
@@ -240,7 +245,7 @@ def _write_positions(plan: Plan, file: Path) -> None:
 
 def _finish(plan: Plan, file: Path) -> None:
     if plan.positions:
-        _write_positions(plan, file)
+        _write_positions(plan, file, plan.positions, plan.unknown)
         say(
             "no offsets were committed, so groups read all records again; to skip what they have "
             "read, outside the supported bootstrap: "
@@ -248,6 +253,9 @@ def _finish(plan: Plan, file: Path) -> None:
         )
     elif plan.positions is None:
         say("no file of positions was written, because the salvage has no reliable offsets")
+    if plan.dated:
+        _write_positions(plan, dated := file.with_name(plan.dated_name), plan.dated, {})
+        say(f"{dated} has the older positions that a backup has for the other groups")
     rows = _rows(plan)
     counts = (
         f"{counted(len(rows), 'topic')}, {counted(len(plan.groups), 'group')}, "

@@ -42,7 +42,10 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
         return log is not None and was_renamed(evidence, log)
     head = _head(evidence, entry.path)
     first = _first_record(head or b"")
-    if first is not None and os.fsdecode(first.topic) == folder:
+    ours = first is not None and os.fsdecode(first.topic) == folder
+    if (ours or (head or b"").startswith(_HOLE)) and _was_emptied(evidence, f"{folder}/{former}"):
+        return True
+    if first is not None and ours:
         former = former or layout.segment_log(first.partition, first.offset)
     elif head != b"" or former in {None, layout.MANIFEST, layout.JOURNAL}:
         return False
@@ -50,6 +53,17 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
 
 
 _LOG, _INDEX = (os.path.splitext(it(0, 0))[1] for it in (layout.segment_log, layout.segment_index))
+
+
+#: No record has the length 0.
+_HOLE: Final = bytes(4)
+
+
+def _was_emptied(evidence: Evidence, path: str) -> bool:
+    """Does this log begin with the hole that logrotate's ``copytruncate`` leaves under a broker?"""
+    found = evidence.get(path)
+    is_log = found is not None and found.type == "file" and found.kind is FileKind.SEGMENT_LOG
+    return is_log and (_head(evidence, path) or b"").startswith(_HOLE)
 
 
 def _is_gone(evidence: Evidence, path: str) -> bool:

@@ -14,6 +14,7 @@ some groups have no positions, the member ``unknown`` has the reason for each of
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, Literal
 
@@ -42,6 +43,11 @@ class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: Literal[1]
     positions: tuple[Position, ...]
     unknown: dict[str, str] = {}
+
+
+def dated_name(date: str) -> str:
+    """The name of the file with the positions that a backup of this day has."""
+    return f"positions-{re.sub('[^0-9a-z-]', '', date)[:10]}.json"
 
 
 def encode(positions: Iterable[Position], unknown: Mapping[str, str] | None = None) -> bytes:

@@ -140,6 +140,14 @@ class SavedGroup(msgspec.Struct, frozen=True):
     doubt: str | None = None
 
 
+class DatedPositions(msgspec.Struct, frozen=True):
+    """The offsets that groups without exact ones had in the copy ``origin`` on a day."""
+
+    origin: str
+    date: str
+    groups: tuple[SavedGroup, ...]
+
+
 class LastCommit(msgspec.Struct, frozen=True):
     """The last readable commit of a group. It is evidence, and nothing carries it over.
 
@@ -182,6 +190,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     last_commits: tuple[LastCommit, ...] = ()
     exact_groups: tuple[str, ...] = ()
     groups_missing: str | None = None
+    dated_positions: DatedPositions | None = None
 
     @property
     def with_positions(self) -> tuple[SavedGroup, ...]:

@@ -14,7 +14,7 @@ from cursus.client.client import sendable
 from cursus.findings import FormatError
 from cursus.formats import topic_manifest
 from cursus.formats.expectations import Expectations
-from cursus.formats.positions import Position
+from cursus.formats.positions import Position, dated_name
 from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
@@ -64,6 +64,9 @@ class Plan:
     groups: list[SavedGroup] = field(default_factory=list)
     positions: list[Position] | None = None
     unknown: dict[str, str] = field(default_factory=dict)
+    #: The positions that a backup has for those groups, and the name of their file.
+    dated: list[Position] = field(default_factory=list)
+    dated_name: str = ""
     notes: list[str] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
     #: Is the salvage complete, unchanged, and restored with all its topics?
@@ -167,6 +170,14 @@ class _Planner:
             self.found.positions = []
             self.found.unknown = {item.group: item.doubt for item in report.groups if item.doubt}
             for group in report.with_positions:
+                for topic, offsets in group.offsets.items():
+                    for partition, offset in offsets.items():
+                        self._committed[topic, partition][group.group] = offset
+        self._dated: set[str] = set()
+        if report and (dated := report.dated_positions):
+            self.found.dated_name = dated_name(dated.date)
+            for group in dated.groups:
+                self._dated.add(group.group)
                 for topic, offsets in group.offsets.items():
                     for partition, offset in offsets.items():
                         self._committed[topic, partition][group.group] = offset
@@ -348,8 +359,10 @@ class _Planner:
                 found.groups.append(SavedGroup(name, group.topic, {}, count))
                 continue
             found.left_out.append(f"group {name} on {group.topic}, because {reason}")
+        positions = sorted(self._positions(), key=lambda item: item.group)
+        found.dated = [item for item in positions if item.group in self._dated]
         if found.positions is not None:
-            found.positions = sorted(self._positions(), key=lambda item: item.group)
+            found.positions = [item for item in positions if item.group not in self._dated]
 
     def _positions(self) -> Iterator[Position]:
         carried = {group.group for group in self.found.groups}

@@ -117,11 +117,14 @@ def plan(
         raise Failure.of(error) from None
     with evidence, stage("checking"):
         checked = startup.plan(evidence)
-        with undone(evidence, checked) as (view, judged, _), opened_copies(fill_from) as copies:
+        with (
+            undone(evidence, checked) as (view, judged, _),
+            opened_copies(fill_from, view, judged) as copies,
+        ):
             return _plan_of(
                 evidence,
                 checked,
-                Directory(view, judged, copies),
+                Directory(view, judged, copies, settings=settings),
                 settings,
                 name=log_dir,
                 expect=expect,
@@ -146,9 +149,9 @@ def obstacles(
     yield from filter(None, [ownership.forbidden_place(resolved)])
     yield from _dangers(evidence, owners)
     yield from _other_directory(resolved, settings or {})
-    for copy in salvage.copies:
-        if Path(copy.source.name).resolve().is_relative_to(resolved):
-            yield f"the copy {copy.source.name} is inside the log directory, so it would be deleted"
+    for copy in (item.copy for item in salvage.named):
+        if Path(copy.name).resolve().is_relative_to(resolved):
+            yield f"the copy {copy.name} is inside the log directory, so it would be deleted"
     if (later := ownership.later_formats(salvage.plan, owners)) and not delete_later_release:
         yield ownership.later_danger(later)
 
@@ -171,7 +174,8 @@ def _plan_of(
         obstacles(evidence, checked, salvage, settings, delete_later_release=delete_later_release)
     )
     doubts: list[str] = []
-    expectations = expectations_of(salvage.evidence, doubts)
+    expectations = expectations_of(salvage.evidence, doubts, known=salvage.settings_of_topics)
+    doubts += salvage.about_borrowed()
     groups = salvage.positions.groups
     if later := ownership.later_formats(judged, owners):
         doubts.append("a later release wrote the directory, so groups and settings may be missing")
@@ -182,7 +186,7 @@ def _plan_of(
         settings or {},
         has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in judged.partitions),
         later_release=bool(later),
-        fill_from=[copy.source.name for copy in salvage.copies],
+        fill_from=[item.copy.name for item in salvage.named],
         has_positions=any(any(group.offsets.values()) for group in groups),
     )
     return BootstrapPlan(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
@@ -10,6 +11,7 @@ import msgspec
 from cursus import layout
 from cursus.formats import canonical_json
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
+from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import is_pattern
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
 from cursus.replay.survey.survey import survey
@@ -32,19 +34,26 @@ _RANK: Final = {"group_registration": 1, "group_tombstone": 2}
 
 
 def expectations_of(
-    evidence: Evidence, doubts: list[str], *, with_groups: bool = True
+    evidence: Evidence,
+    doubts: list[str],
+    *,
+    with_groups: bool = True,
+    known: Mapping[str, TopicDefinition] = MappingProxyType({}),
 ) -> Expectations:
     """The topics and groups. The topic of the default group is first.
 
-    When the first topic is created, the broker registers the default group for it.
+    When the first topic is created, the broker registers the default group for it. ``known``
+    has the settings that a salvage has found, also in copies.
     """
     groups = tuple(_groups(evidence)) if with_groups else ()
     first = next((item.topic for item in groups if item.group == _DEFAULT_GROUP), None)
-    topics = sorted(_topics(evidence, doubts), key=lambda item: item.topic != first)
+    topics = sorted(_topics(evidence, doubts, known), key=lambda item: item.topic != first)
     return Expectations(tuple(topics), groups)
 
 
-def _topics(evidence: Evidence, doubts: list[str]) -> Iterator[ExpectedTopic]:
+def _topics(
+    evidence: Evidence, doubts: list[str], saved: Mapping[str, TopicDefinition]
+) -> Iterator[ExpectedTopic]:
     """The topics in a manifest of any version, and all other topics that have files.
 
     If the manifest has no valid definition of a topic, the partitions are derived from the file
@@ -52,9 +61,12 @@ def _topics(evidence: Evidence, doubts: list[str]) -> Iterator[ExpectedTopic]:
     """
     stored = {item.topic: item for item in _topics_by_name(evidence)}
     unknown = []
-    for item in _definitions(evidence, doubts):
-        name = item.get("name") if isinstance(item, dict) else None
-        if not isinstance(name, str) or name == layout.INTERNAL_TOPIC:
+    written = {it.get("name"): it for it in _definitions(evidence, doubts) if _is_named(it)}
+    for name, definition in saved.items():
+        if name not in written or written[name].get("revision", 0) not in (0, definition.revision):
+            written[name] = msgspec.to_builtins(definition)
+    for name, item in written.items():
+        if name == layout.INTERNAL_TOPIC:
             continue
         by_name = stored.pop(name, None)
         policy = item.get("policy")
@@ -80,6 +92,10 @@ def _topics(evidence: Evidence, doubts: list[str]) -> Iterator[ExpectedTopic]:
         if evidence.get(layout.MANIFEST) is None:
             lack = "without a manifest, there are no settings"
         doubts.append(f"{lack} for {', '.join(unknown)}; the default settings give everyone access")
+
+
+def _is_named(item: object) -> bool:
+    return isinstance(item, dict) and isinstance(item.get("name"), str)
 
 
 def _definitions(evidence: Evidence, doubts: list[str]) -> list[Any]:

@@ -9,7 +9,7 @@ import click
 
 from cursus.evidence.progress import stage
 from cursus.formats.terminal import counted, spanned
-from inspect_db.cli.options import PATH
+from inspect_db.cli.options import PATH, settings_of
 from inspect_db.cli.output import Row, say, write_json, write_rows
 
 if TYPE_CHECKING:
@@ -40,9 +40,20 @@ _COLUMNS = ("topic", "partition", "records", "undecided", *_REASONS, "unread_byt
     multiple=True,
     help="Take lost records from this backup or archive. Can be repeated.",
 )
+@click.option(
+    "--config",
+    metavar="FILE",
+    type=PATH,
+    help="Take the broker's retention from here, for --fill-from.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print all details as JSON.")
 def command(
-    log_dir: str, output: str, topic: str | None, fill_from: tuple[str, ...], as_json: bool
+    log_dir: str,
+    output: str,
+    topic: str | None,
+    fill_from: tuple[str, ...],
+    config: str | None,
+    as_json: bool,
 ) -> int:
     """Save every record that can still be read.
 
@@ -52,8 +63,8 @@ def command(
     or undecided transactions, records with the offset of another record, and records that may be
     wrong. The file salvage.json has the topics, the groups, and the reason for each missing offset.
 
-    LOG_DIR can also be a tar or zip archive, or a topic folder. So can COPY. It fills only gaps
-    where its epoch and the neighbouring records show the same log, and never brings back records
+    LOG_DIR can also be a tar or zip archive, or a topic folder. So can COPY. It provides lost
+    records of the same log, and lost settings and groups. It never brings back records
     that were deleted, truncated or expired.
 
     The exit code is 0 if all records were saved, and 3 if records are missing or may be missing.
@@ -72,9 +83,12 @@ def command(
     from inspect_db.salvage.output import is_unfinished
     from inspect_db.sources import PLAIN_TAR
 
+    settings = None if config is None else settings_of(config)
     try:
         with stage("saving"):
-            report = salvage_with_report(log_dir, output, topic, fill_from=fill_from)
+            report = salvage_with_report(
+                log_dir, output, topic, fill_from=fill_from, settings=settings
+            )
     except (KeyboardInterrupt, OSError):
         if is_unfinished(output):
             say(f"the salvage is unfinished; remove {output} before you repeat the command")

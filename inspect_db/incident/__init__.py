@@ -11,6 +11,7 @@ reads files again only if records may be lost. docs/recovery-contract.md has the
     losses     what one partition has lost
     impact     the figures for partitions, groups and aggregates
     way_out    the commands
+    offers     what the named copies have, and the way out does not take
     assess     chooses the route, and joins the answers
     text       the answers for people
 """

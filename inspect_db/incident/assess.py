@@ -26,7 +26,8 @@ from inspect_db.failure import Failure
 from inspect_db.incident import causes, history, impact, way_out
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import UNKNOWN, Count, Loss, loss_of
-from inspect_db.incident.result import Assessment, Impact, Incident, Step
+from inspect_db.incident.offers import offers
+from inspect_db.incident.result import Assessment, Impact, Incident, Offer, Step
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.recovery.route import START, STOP
 from inspect_db.renames import Rename, undone
@@ -63,28 +64,36 @@ _Offsets = dict[str, dict[PartitionKey, int]]
 
 def assess(
     evidence: Evidence, plan: Plan, config: StartupConfig | None, at: CommandContext
-) -> Assessment:
-    """Assess a directory in which something has happened."""
+) -> tuple[Assessment, tuple[Offer, ...]]:
+    """Assess a directory, and compare it with the named copies."""
     if found := next((item for item in plan.findings if item.code == guard.CODE), None):
         # All other findings are about a half-moved directory, and say nothing about the data.
         incident = Incident("unfinished_replace", f"{found.message}.")
-        return Assessment((incident,), (), tuple(way_out.finish_replace(at, found)))
+        return Assessment((incident,), (), tuple(way_out.finish_replace(at, found))), ()
     if plan.release.age == "later":
         damage = filter(release.is_proven, plan.findings)
         item = next(chain(damage, filter(release.later_format, plan.findings)))
-        return Assessment(causes.incidents_of(plan, ()), (), (Step(item.action),))
+        return Assessment(causes.incidents_of(plan, ()), (), (Step(item.action),)), ()
     with (
         undone(evidence, plan, config) as (view, after, renamed),
-        opened_copies(at.fill_from) as copies,
+        opened_copies(at.fill_from, view, after) as copies,
     ):
         incidents = causes.incidents_of(after, renamed)
         mixed = any(item.kind == "different_times" for item in incidents)
         try:
-            case = _Case(evidence, plan, Directory(view, after, copies), renamed, at, mixed=mixed)
-            return Assessment(incidents, *case.outcome())
+            salvage = Directory(view, after, copies, settings=at.settings)
+            if not incidents:
+                return Assessment(), tuple(offers(salvage, at, restored=False))
+            case = _Case(evidence, plan, salvage, renamed, at, mixed=mixed)
+            assessment = Assessment(incidents, *case.outcome())
+            return assessment, tuple(offers(salvage, at, restored=case.restored))
         except (Failure, OSError) as error:  # a file has changed, or cannot be read any more
+            if not incidents:
+                return Assessment(), (
+                    Offer("unknown", f"A copy cannot be compared: {error}.", None),
+                )
             steps = (Step(f"The loss cannot be counted: {error}."), way_out.REPEAT)
-            return Assessment(incidents, tuple(impact.row("possibly_missing", UNKNOWN)), steps)
+            return Assessment(incidents, tuple(impact.row("possibly_missing", UNKNOWN)), steps), ()
 
 
 class _Case:
@@ -102,6 +111,8 @@ class _Case:
     ) -> None:
         self.real, self.salvage, self.renamed, self.at = real, salvage, renamed, at
         self.as_it_is = as_it_is
+        #: Is the way out a recovery? :meth:`outcome` decides.
+        self.restored = False
         self.evidence, self.plan, self.keys = salvage.evidence, salvage.plan, salvage.wanted
         # A log that is torn below its checkpoint can also be from a copy of a running broker.
         # Without its journal, a commit that a crash interrupted reaches only some of its logs.
@@ -129,7 +140,7 @@ class _Case:
             hidden = Count() if all(item.code in _HIDE_NOTHING for item in blocked) else UNKNOWN
             steps = (way_out.own_advice(blocked[0]), way_out.REPEAT)
             return tuple(impact.row("possibly_missing", hidden)), steps
-        restored = self._needs_restore()
+        restored = self.restored = self._needs_restore()
         readers = self._saved_readers() if restored else self._kept_readers()
         rows = tuple(self._impact(readers, restored=restored))
         return rows, (*self._about_copies(rows), *self._route(readers, restored=restored))
@@ -172,6 +183,8 @@ class _Case:
         grave = [it for it in self.grave if causes.part(it) not in orphans]
         grave = [item for item in grave if item.path not in self.unborn]
         if self.plan.release.age == "older" or any(loss.filled for loss in self.losses.values()):
+            return True
+        if self._metadata_has_loss() and self.salvage.borrowed_groups:
             return True
         if self._filled_offsets not in (None, self._replayed_offsets):
             return True
@@ -373,7 +386,9 @@ class _Case:
             return way_out.start_empty(at)
         again = sum(sum(it.offsets.values()) for it in readers)
         older = self.plan.release.age == "older"
-        return way_out.recover(at, salvage.undefined, again or None, older_release=older)
+        return way_out.recover(
+            at, salvage.undefined, salvage.about_borrowed(), again or None, older_release=older
+        )
 
     def _skipped(self) -> int:
         """An upper bound of the records that the moves skip."""

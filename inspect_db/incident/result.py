@@ -64,6 +64,21 @@ class Step(msgspec.Struct, frozen=True):
     without: str | None = None
 
 
+class Offer(msgspec.Struct, frozen=True):
+    """A command that may help, and that only a person can decide to run.
+
+    An offer is about a named copy or about this machine, so no database or case stores it.
+    """
+
+    kind: str
+    text: str
+    command: str | None
+    copy: str | None = None
+    topic: str | None = None
+    group: str | None = None
+    records: int | None = None
+
+
 class Assessment(msgspec.Struct, frozen=True):
     """All three are empty if nothing has happened."""
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted, display_width, padded
-from inspect_db.incident.result import Assessment, Impact
+from inspect_db.incident.result import Assessment, Impact, Offer
 
 MEASURES: Final[Mapping[str, str]] = {
     "destroyed": "records destroyed",
@@ -24,6 +24,7 @@ NOT_STORED: Final = (
 )
 #: The number of rows that are shown without ``--all``.
 ROWS: Final = 8
+OFFERS: Final = 4
 _EVERY: Final = {
     "read_again": "any group that is not listed",
     "never_read": "any group",
@@ -124,6 +125,18 @@ def lines(found: Assessment, *, everything: bool) -> Iterator[str]:
         yield f"  {number}. {safe_text(text)}"
         if step.command is not None:
             yield Command(f"       {step.command}")
+
+
+def of_offers(offers: Sequence[Offer], *, everything: bool) -> Iterator[str]:
+    """The section with the commands that no script may run unasked, after an empty line."""
+    if offers:
+        yield from ("", "For you to decide")
+    for item in offers if everything else offers[:OFFERS]:
+        yield f"  - {safe_text(item.text)}"
+        if item.command is not None:
+            yield Command(f"      {item.command}")
+    if not everything and len(offers) > OFFERS:
+        yield f"  … and {len(offers) - OFFERS:,} more (--all shows them)"
 
 
 def answer(found: Assessment) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,6 +42,11 @@ class CommandContext:
         if Path(folder).is_relative_to(log_dir) or not os.access(folder, os.W_OK):
             folder = os.path.dirname(log_dir)
         return new_paths(log_dir, folder, [ending])[0]
+
+    @property
+    def beside(self) -> route.Beside:
+        """The paths of the recovery that the way out makes."""
+        return route.Beside.unused(self.new_path("recovered"))
 
 
 REPEAT: Final = Step("Then run `inspect-db verdict` again.")
@@ -169,13 +174,19 @@ def obstacle(danger: str) -> Iterator[Step]:
 
 
 def recover(
-    at: CommandContext, unknown: Sequence[str], again: int | None, *, older_release: bool
+    at: CommandContext,
+    unknown: Sequence[str],
+    borrowed: Iterable[str],
+    again: int | None,
+    *,
+    older_release: bool,
 ) -> Iterator[Step]:
     """Build a new directory, and put it into service. The settings of ``unknown`` are lost.
 
-    Without the owner's step, the groups read ``again`` records. ``None`` omits this step.
+    ``borrowed`` are the warnings about settings from copies. Without the owner's step, the groups
+    read ``again`` records. ``None`` omits this step.
     """
-    beside = route.Beside.unused(at.new_path("recovered"))
+    beside = at.beside
     copies = " and the copies" * bool(at.fill_from)
     yield STOP
     yield Step(
@@ -189,9 +200,11 @@ def recover(
     )
     if unknown:
         yield Step(
-            f"The settings of {listed(unknown)} are unknown, so the defaults give everyone access. "
-            f"To protect a topic, correct {beside.expected}, and recover again as the result says."
+            f"The settings of {listed(unknown)} are unknown, and the defaults give everyone "
+            f"access. To protect a topic, correct {beside.expected}, and recover again as the "
+            "result says."
         )
+    yield from (Step(f"Check the result: {text}.") for text in borrowed)
     yield from route.remaining_steps(
         at.log_dir, beside, at.settings, read_again=again, older_release=older_release
     )

@@ -88,7 +88,9 @@ def _earlier(beside: route.Beside, digest: str) -> Result:
 
 def _build(request: Request, source: sources.Source, shop: Workshop, digest: str) -> Result:
     beside, in_use = request.beside, _is_in_use(source)
-    report = salvage_with_report(source, shop.salvage, fill_from=request.fill_from)
+    report = salvage_with_report(
+        source, shop.salvage, fill_from=request.fill_from, settings=request.settings
+    )
     # Copies and the journal can add any amount, which the first estimate does not know.
     files = (os.path.join(shop.salvage, item.file) for item in report.partitions if item.records)
     size = sum(map(os.path.getsize, files))
@@ -115,6 +117,8 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
 
     if sent.positions is not None:
         write(inside(beside.positions), positions.encode(sent.positions, sent.unknown))
+    if sent.dated:
+        write(inside(sent.dated_name), positions.encode(sent.dated))
     guessed = expected_topics(it.wanted for it in sent.topics if it.wanted.name not in known)
     unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
     if unknown:
@@ -123,7 +127,10 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
         write(inside(expected), expectations.encode(draft))
         repeat = _again(request, expected)
     lacks = tuple(missing(report, sent, topics, unknown))
-    notes = (text.replace(shop.salvage, beside.salvage) for text in _notes(report, sent, given))
+    notes = [text.replace(shop.salvage, beside.salvage) for text in _notes(report, sent, given)]
+    if sent.dated:
+        dated = os.path.join(beside.salvage, sent.dated_name)
+        notes.insert(0, f"a backup has older offsets for `cursus offset reset --from`: {dated}")
     return Result(
         complete=report.complete and not (lacks or source.plain_tar or source.kind == "topic"),
         source=source.name,

@@ -10,7 +10,11 @@ nothing in the directory shows a loss. Nothing is written to the log directory.
     definitions    topics and groups
     frames         first pass over a segment: where its records are, and which may be wrong
     log            first pass over a partition: its records and gaps
+    copies         the backups that the user has named, and rotated files
+    comparison     is a topic of a copy the same log?
+    expiry         has retention removed what only a copy has?
     filling        records from copies, for the gaps
+    leftovers      what the copies have, and the salvage does not take
     positions      which groups have provably exact offsets
     partition      second pass: sorts the records into files
     transactions   which records are committed, and which are only in the journal
@@ -22,8 +26,8 @@ Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, 
 """
 
 from cursus.formats.salvage_report import Filled, Gap, Reason, Report, Salvaged
+from inspect_db.salvage.copies import Copy, opened_copies
 from inspect_db.salvage.directory import Directory, salvage, salvage_with_report
-from inspect_db.salvage.filling import Copy, opened_copies
 
 __all__ = [
     "Copy",

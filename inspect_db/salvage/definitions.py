@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -13,6 +15,7 @@ from cursus.formats import canonical_json, later_manifest, topic_manifest
 from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
 from cursus.formats.salvage_report import LastCommit, SavedGroup
 from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.typed_text import decode_typed
 from cursus.replay.checks.later_groups import LaterResult, served, with_staged
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import is_grave
@@ -42,6 +45,8 @@ def declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefinition
             name: replace(item, partitions=max(item.partitions, counts.get(name, 0)))
             for name, item in plan.manifest.by_name.items()
         }
+    if retyped := _as_typed(evidence):
+        return {item.name: item for item in retyped}
     if plan.manifest.version in {None, *later_manifest.VERSIONS}:
         # A damaged member would read as its default, and the default gives everyone access.
         return None
@@ -51,6 +56,14 @@ def declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefinition
         return {item.name: item for item in msgspec.json.decode(data, type=_AnyManifest).topics}
     except (OSError, ValueError, canonical_json.JsonError, msgspec.MsgspecError):
         return None
+
+
+def _as_typed(evidence: Evidence) -> Sequence[TopicDefinition]:
+    """The topics of a manifest that is valid, except that an editor has changed its encoding."""
+    with suppress(OSError, ValueError):
+        text = decode_typed(evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES))
+        return topic_manifest.decode(text.encode()).definitions
+    return ()
 
 
 def doubt_about_offsets(plan: Plan) -> str | None:

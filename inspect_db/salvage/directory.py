@@ -2,30 +2,45 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from msgspec import structs
 
 from cursus import layout
 from cursus.formats import salvage_report
-from cursus.formats.salvage_report import LastCommit, Report, Salvaged, SavedGroup, SavedTopic
+from cursus.formats.salvage_report import (
+    DatedPositions,
+    LastCommit,
+    Report,
+    Salvaged,
+    SavedGroup,
+    SavedTopic,
+)
+from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import topic_matches
 from cursus.layout import FileKind
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
+from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
-from cursus.replay.survey import guard
 from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.judging import examined
 from inspect_db.renames import undone
-from inspect_db.salvage import definitions, later
-from inspect_db.salvage.filling import Copy, fill, opened_copies
+from inspect_db.salvage import definitions, later, leftovers
+from inspect_db.salvage.comparison import Comparison
+from inspect_db.salvage.copies import Copy, opened_copies, require_whole
+from inspect_db.salvage.expiry import expiry
+from inspect_db.salvage.filling import fill, may_add
+from inspect_db.salvage.from_copies import dated_positions, newer_definitions, unknown_groups
+from inspect_db.salvage.leftovers import Leftover
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.output import abandon, finish, new_directory
 from inspect_db.salvage.partition import PartitionSalvage, See
@@ -34,6 +49,8 @@ from inspect_db.salvage.problems import Problems, has_no_manifest, unknowable
 from inspect_db.salvage.transactions import Journal
 from inspect_db.salvage.workers import Progress, save_all
 
+#: The number of things in copies that each partition names as a problem.
+_NAMED: Final = 5
 _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
 #: A note for each state of a topic whose records no broker would serve.
 _NOT_SERVED: Final = {
@@ -60,25 +77,30 @@ def salvage_with_report(
     *,
     fill_from: Sequence[str] = (),
     progress: Progress | None = None,
+    settings: Mapping[str, Any] | None = None,
 ) -> Report:
-    """Like :func:`salvage`, but return the whole content of ``salvage.json``."""
+    """Like :func:`salvage`, but return the whole content of ``salvage.json``.
+
+    ``settings`` are from the broker's configuration file, and tell what retention has removed.
+    """
     with (
         sources.opened(log_dir) as source,
         examined(source.files()) as found,
         undone(*found) as (evidence, plan, renames),
-        opened_copies(fill_from) as copies,
+        opened_copies(fill_from, evidence, plan) as copies,
     ):
-        _require_whole(source.name, plan)
-        directory = Directory(evidence, plan, copies, topic)
+        require_whole(source.name, plan)
+        directory = Directory(evidence, plan, copies, topic, settings)
         if not directory.wanted:
             cause = plan.first_cause
             raise Failure(
                 f"found no records of {topic or 'any application topic'} in "
                 + (log_dir if isinstance(log_dir, str) else source.name)
                 + (f"; {cause.path}: {cause.message}" if cause else "")
+                + "".join(f"; but {item}" for item in directory.leftovers(filled=True)[:1])
             )
         for copy in copies:
-            if Path(output).resolve().is_relative_to(Path(copy.source.name).resolve()):
+            if Path(output).resolve().is_relative_to(Path(copy.name).resolve()):
                 raise Failure(f"{output} is inside a copy, and nothing may be written there")
         target = new_directory(output, source.within or source.name)
         try:
@@ -93,13 +115,6 @@ def salvage_with_report(
     return report
 
 
-def _require_whole(name: str, plan: Plan) -> None:
-    """The remains of an interrupted replacement would pass for all that is left of the data."""
-    for item in plan.manifest.findings:
-        if item.code == guard.CODE:
-            raise Failure(f"{name}: {guard.refusal(item)}")
-
-
 class Directory:
     """The salvage of an open log directory, one partition at a time.
 
@@ -107,13 +122,26 @@ class Directory:
     """
 
     def __init__(
-        self, evidence: Evidence, plan: Plan, copies: Sequence[Copy] = (), only: str | None = None
+        self,
+        evidence: Evidence,
+        plan: Plan,
+        copies: Sequence[Copy] = (),
+        only: str | None = None,
+        settings: Mapping[str, Any] | None = None,
     ) -> None:
         self.evidence, self.plan, self.copies, self._only = evidence, plan, copies, only
-        for copy in copies:
-            _require_whole(copy.source.name, copy.plan)
+        self._settings = settings or None
+        self._comparisons = [Comparison(evidence, plan, copy) for copy in copies]
+        #: The copies that the user has named.
+        self.named = [item for item in self._comparisons if item.copy.source is not None]
         declared = definitions.declared_topics(evidence, plan)
-        self._declared = declared or {}
+        self._own = declared or {}
+        #: The topics whose settings come from a copy.
+        self.borrowed = dict(newer_definitions(plan, self._own, self.named))
+        self._declared = self._own | {name: it.definition for name, it in self.borrowed.items()}
+        self._is_declared = declared is not None
+        #: For each partition and copy, the records that were taken, and those that were not.
+        self._unused: dict[PartitionKey, tuple[Counter[str], dict[str, int]]] = {}
         self._journal = Journal(evidence, plan.journal)
         #: Several questions need these logs. All others are read once, and then forgotten.
         self._internal: dict[PartitionKey, Log] = {}
@@ -133,8 +161,8 @@ class Directory:
             self._problems.add(text)
         if declared is None and not self._unknown:
             self._problems.add(
-                "without a readable manifest, it is unknown which topics and partitions existed, "
-                "and their settings are not saved"
+                "without a readable manifest, it is unknown which topics and partitions existed"
+                + ", and their settings are not saved" * bool(self.undefined)
             )
 
     @property
@@ -147,7 +175,11 @@ class Directory:
         if key in self._internal:
             return self._internal[key]
         log = Log(self.evidence, self.plan, key, self._declared.get(key[0]))
-        fill(log, self.copies)
+        fill(log, self._comparisons, self._settings)
+        taken: Counter[str] = Counter()
+        for item in log.filled:
+            taken[item.origin] += item.records
+        self._unused[key] = taken, log.unused
         if key[0] == layout.INTERNAL_TOPIC:
             self._internal[key] = log
         return log
@@ -155,8 +187,83 @@ class Directory:
     @cached_property
     def positions(self) -> Positions:
         """The groups, each with its exact offsets or with the reason why they are unknown."""
-        journals = [copy.plan.journal for copy in self.copies]
+        found = self._own_positions
+        if not self.borrowed_groups:
+            return found
+        groups = sorted([*found.groups, *self.borrowed_groups], key=lambda item: item.group)
+        return Positions(groups, found.missing)
+
+    @cached_property
+    def borrowed_groups(self) -> list[SavedGroup]:
+        """The groups that only a copy has, if the directory shows that it has lost groups."""
+        found = self._unknown_groups if self.named and self._own_positions.missing else ()
+        return [
+            structs.replace(group, offsets={}, doubt=f"only {copy.label} has this group")
+            for copy, group in found
+        ]
+
+    @cached_property
+    def dated_positions(self) -> DatedPositions | None:
+        """The offsets that a copy has for the groups whose exact offsets are lost."""
+        return dated_positions(self.plan, self.positions.groups, self.named) if self.named else None
+
+    @cached_property
+    def _own_positions(self) -> Positions:
+        journals = [item.copy.plan.journal for item in self.named]
         return positions_of(self.plan, self._journal, journals, self.log)
+
+    @cached_property
+    def _unknown_groups(self) -> list[tuple[Copy, SavedGroup]]:
+        topics = {topic for topic, _ in self.wanted}
+        return list(unknown_groups(self.plan, self._own_positions.groups, topics, self.named))
+
+    def leftovers(self, *, filled: bool, partitions: bool = True) -> list[Leftover]:
+        """What the named copies have, and the salvage or else the directory itself lacks.
+
+        Without ``partitions``, no log is read, and topics that are the same log are left out.
+        """
+
+        def unused(comparison: Comparison, key: PartitionKey) -> int:
+            copy, ours = comparison.copy, self.plan.partitions.get(key)
+            if not partitions:
+                return 0
+            if key not in self._unused:
+                if ours is not None and ours.log.segments and not weighty(ours.log.findings):
+                    start, size = (
+                        ours.log.log_start,
+                        sum(it.segment.size for it in ours.log.segments),
+                    )
+                    limits = expiry(
+                        copy,
+                        key,
+                        self._declared.get(key[0]),
+                        self._settings,
+                        start=start,
+                        size=size,
+                    )
+                    if not may_add(copy.plan.partitions[key].log, limits, start, ours.log.log_end):
+                        return 0
+                self.log(key)
+            taken, left = self._unused[key]
+            return left.get(copy.name, 0) + (0 if filled else taken[copy.name])
+
+        topics = {topic for topic, _ in self.wanted}
+        found = [
+            item
+            for each in self.named
+            for topic in each.keys
+            if self._only in {None, topic}
+            for item in leftovers.of_topic(
+                each, topic, partial(unused, each) if topic in topics else None
+            )
+        ]
+        if not self._is_declared:  # so nothing shows that a topic was deleted
+            found = [replace(it, deliberate=it.deliberate and it.kind != "absent") for it in found]
+        if not filled:
+            found += [leftovers.of_settings(it.copy, name) for name, it in self.borrowed.items()]
+        if self.named and not (filled and self.borrowed_groups):
+            found += [leftovers.of_group(*item) for item in self._unknown_groups]
+        return found
 
     def save_all(self, target: Path, progress: Progress) -> list[Salvaged]:
         """Write the files of all wanted partitions."""
@@ -198,6 +305,13 @@ class Directory:
         topics = sorted({item.topic for item in partitions})
         commits = [it for it in definitions.last_commits(plan) if only in {None, it.topic}]
         notes = self._notes(partitions, commits)
+        left = self.leftovers(filled=True, partitions=False)
+        notes += [str(item) for item in left if item.deliberate]
+        if lost := tuple(str(item) for item in left if not item.deliberate):
+            # No partition is known to be whole if the directory is not the latest state.
+            partitions = [
+                structs.replace(it, problems=(*it.problems, *lost[:_NAMED])) for it in partitions
+            ]
         added = plan.manifest.later.topics if plan.manifest.later else {}
         doubt = definitions.doubt_about_offsets(plan)
         groups = [item for item in self.positions.groups if not only or _reads(item, only)]
@@ -230,7 +344,23 @@ class Directory:
             last_commits=tuple(commits),
             exact_groups=exact if doubt else (),
             groups_missing=self.positions.missing,
+            dated_positions=self.dated_positions,
         )
+
+    def about_borrowed(self) -> Iterator[str]:
+        """Name the settings that come from each copy."""
+        for each in self.named:
+            names = [name for name, it in self.borrowed.items() if it.copy is each.copy]
+            if names := [name for name in names if self._only in {None, name}]:
+                yield (
+                    f"the settings of {listed(names)} come from {each.copy.label}, so they may be "
+                    "outdated"
+                )
+
+    @property
+    def settings_of_topics(self) -> Mapping[str, TopicDefinition]:
+        """The settings that are known, by topic."""
+        return self._declared
 
     def _notes(self, partitions: Sequence[Salvaged], commits: Sequence[LastCommit]) -> list[str]:
         """What a reader must know about the topics, although it is no loss."""
@@ -256,6 +386,7 @@ class Directory:
                 "Somebody has deleted these topics, or their folders are lost"
             )
         notes += later.reservations(plan)
+        notes += self.about_borrowed()
         return notes
 
 

@@ -1,84 +1,74 @@
 """Fill the lost offsets of a log from copies of its directory.
 
-A name and an offset do not identify a record: a topic can be truncated, deleted and created again,
-or restored and continued differently. So a copy fills a range only if its topic has the same
-lifecycle epoch, and if the nearest records that both logs have are equal. If they share no record,
-another partition of the topic must show it. A segment that differs from the checksum list of its
-backup fills nothing.
+A copy fills a range only if the nearest records that both logs have are equal. If they share no
+record, ``comparison`` must find that the topic is the same. A segment that differs from the
+checksum list of its backup fills nothing.
 
-Only offsets that the directory itself shows as lost are filled. So nothing comes back that
-retention, compaction, a truncation or a deletion has removed.
+Only offsets that the directory itself shows as lost are filled, and those that retention cannot
+have removed. So nothing comes back that the broker has removed on purpose.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
 
 import numpy as np
-from msgspec import structs
 
 from cursus import layout
 from cursus.evidence.checksums import has_changed
 from cursus.formats.record import Record
 from cursus.formats.salvage_report import Filled, Gap
 from cursus.formats.terminal import spanned
-from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.interfaces import Evidence
-from cursus.replay.losses import keeps_head
-from cursus.replay.plan import Plan
-from inspect_db import sources
-from inspect_db.judging import examined
+from cursus.replay.checks.segments import CheckedLog
 from inspect_db.salvage import stretches
+from inspect_db.salvage.comparison import Comparison, first_difference, near
+from inspect_db.salvage.expiry import Expiry, expiry
 from inspect_db.salvage.frames import apart
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.stretches import Stretches
 
-#: The number of records that are compared on each side of a range.
-_NEIGHBOURS: Final = 4
 _END: Final = layout.MAX_OFFSET
 
 
-@dataclass(frozen=True, slots=True)
-class Copy:
-    """A backup of the log directory, or of one of its topics."""
+def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any] | None) -> None:
+    """Add to ``log`` what the copies have of its lost offsets. An earlier copy is preferred.
 
-    source: sources.Source
-    evidence: Evidence
-    plan: Plan
-
-    def log(self, key: PartitionKey) -> Log:
-        """The first pass over one of its partitions."""
-        return Log(self.evidence, self.plan, key, self.plan.manifest.by_name.get(key[0]))
-
-
-@contextmanager
-def opened_copies(paths: Sequence[str]) -> Iterator[tuple[Copy, ...]]:
-    """Open directories and archives. Raises :class:`Failure`."""
-    with ExitStack() as stack:
-        found = [stack.enter_context(sources.opened(path)) for path in dict.fromkeys(paths)]
-        yield tuple(Copy(it, *stack.enter_context(examined(it.files()))) for it in found)
-
-
-def fill(log: Log, copies: Sequence[Copy]) -> None:
-    """Add to ``log`` what the copies have of its lost offsets. An earlier copy is preferred."""
+    ``settings`` are those of the broker's configuration file, or ``None`` if they are unknown.
+    """
     storage = log.plan.topics.topics.get(log.key[0])
     if storage is not None and storage.state != "live":
         return  # somebody has deleted or truncated the topic
     refusals: list[tuple[int, int, str]] = []
-    for copy in copies:
-        theirs = copy.plan.partitions.get(log.key)
-        if theirs and (theirs.log.log_end > log.end or _lost(log)):
-            refusals += _Filling(log, copy).run()
+    fillings = []
+    start, size = min(log.reasons.bases, default=None), sum(it.ref.size for it in log.own)
+    for comparison in comparisons:
+        if theirs := comparison.copy.plan.partitions.get(log.key):
+            limits = expiry(
+                comparison.copy, log.key, log.definition, settings, start=start, size=size
+            )
+            if _lost(log) or may_add(theirs.log, limits, start or 0, log.end):
+                fillings.append(_Filling(log, comparison, limits))
+                refusals += fillings[-1].run()
+    log.unused = {item.name: item.unused() for item in fillings}
     if log.filled:
         log.filled.sort(key=lambda item: item.first)
         log.forget_repaired_damage()
-    left = _lost(log) if refusals else []
+    left = [*_lost(log), *_expired(log)] if refusals else []
     log.unfilled += [
         text for start, stop, text in refusals if any(a < stop and start < b for a, b in left)
     ]
+
+
+def may_add(theirs: CheckedLog, limits: Expiry, start: int, end: int) -> bool:
+    """Can the log of a copy have records before ``start`` or from ``end`` on that still count?"""
+    earlier = max(limits.expired, theirs.log_start) < min(start, theirs.log_end)
+    return earlier or theirs.damaged or theirs.log_end > end
+
+
+def _expired(log: Log) -> list[tuple[int, int]]:
+    """The directory alone cannot tell these from segments that somebody has removed."""
+    return [(gap.first, gap.last + 1) for gap in log.gaps if gap.reason == "expired"]
 
 
 def _lost(log: Log) -> list[tuple[int, int]]:
@@ -95,29 +85,24 @@ def _lost(log: Log) -> list[tuple[int, int]]:
     return found
 
 
-def _epoch(plan: Plan, topic: str) -> int:
-    """The lifecycle epoch to which the records of a topic belong."""
-    storage = plan.topics.topics.get(topic)
-    if storage is None:
-        return 1
-    if storage.definition is not None and storage.state == "live":
-        return storage.definition.lifecycle_epoch
-    return storage.marker_epoch or 1
-
-
 class _Filling:
     """Fills one log from one copy."""
 
-    def __init__(self, log: Log, copy: Copy) -> None:
-        self._log, self._copy, self._theirs = log, copy, copy.log(log.key)
+    def __init__(self, log: Log, comparison: Comparison, limits: Expiry) -> None:
+        self._log, self._comparison, self._limits = log, comparison, limits
+        self._copy, self.name = comparison.copy, comparison.copy.name
+        self._theirs = self._copy.log(log.key)
         self._shared = stretches.common(log.good, self._theirs.good)
 
     def run(self) -> Iterator[tuple[int, int, str]]:
         """Fill the log. Yields the start, stop and description of each range that is refused."""
-        log, theirs, name = self._log, self._theirs, self._copy.source.name
-        taken, compacted, floor = [], [], self._floor()
-        for start, lost_stop in _lost(log):
+        log, theirs, name = self._log, self._theirs, self.name
+        taken, compacted, floor = [], [], self._limits.kept
+        for start, lost_stop in (*_expired(log), *_lost(log)):
             stop = max(lost_stop, self._tail_stop()) if lost_stop >= log.end else lost_stop
+            start = max(start, self._limits.expired)
+            if start >= stop:
+                continue
             if start < floor and len(theirs.between(start, min(floor, stop))):
                 reason = "retention may have removed them"
                 yield start, min(floor, stop), self._refusal(start, min(floor, stop), reason)
@@ -149,14 +134,17 @@ class _Filling:
 
     def _refusal(self, start: int, stop: int, reason: str) -> str:
         offsets = spanned("offset", start, min(stop, self._theirs.after_last) - 1)
-        return f"{self._copy.source.name} does not fill {offsets}, because {reason}"
+        return f"{self.name} does not fill {offsets}, because {reason}"
 
-    def _floor(self) -> int:
-        """The lowest offset that retention cannot have removed."""
-        log = self._log
-        if keeps_head(log.definition, internal=log.files.internal):
-            return 0
-        return min(log.reasons.bases, default=_END)
+    def unused(self) -> int:
+        """The records of the copy that the log lacks, and that the broker has not removed."""
+        log, count = self._log, 0
+        spans = [(gap.first, gap.last + 1) for gap in log.gaps if gap.reason != "compacted"]
+        for start, stop in (*spans, (log.end, _END)):
+            if (start := max(start, self._limits.expired)) < stop:
+                rows = self._theirs.between(start, stop)
+                count += int(rows["size"][~rows["marker"]].sum())
+        return count
 
     def _tail_stop(self) -> int:
         """The offset after those records of the copy that fit into the damaged end of the log."""
@@ -173,22 +161,20 @@ class _Filling:
 
     def _objection(self, start: int, stop: int) -> str | None:
         """The reason why the copy may hold another log in this range."""
-        log, (topic, partition) = self._log, self._log.key
-        ours, theirs = _epoch(log.plan, topic), _epoch(self._copy.plan, topic)
+        log, topic = self._log, self._log.key[0]
+        ours, theirs = self._comparison.epochs(topic)
         if ours != theirs:
             return f"its topic has lifecycle epoch {theirs}, not {ours}"
         if log.good["estimated"].any() or self._theirs.good["estimated"].any():
             return "the offsets of this format are unknown after a loss"
-        if near := _near(self._shared, start, stop):
-            other = _first_difference(log, self._theirs, near)
+        if offsets := near(self._shared, start, stop):
+            other = first_difference(log, self._theirs, offsets)
             return None if other is None else f"it has another record at offset {other}"
-        for key in log.plan.partitions:
-            if key[0] == topic and key[1] != partition and key in self._copy.plan.partitions:
-                one, two = Log(log.evidence, log.plan, key, log.definition), self._copy.log(key)
-                if near := _near(stretches.common(one.good, two.good), _END, _END):
-                    other = _first_difference(one, two, near)
-                    return None if other is None else f"its partition {key[1]} has other records"
-        return "no record that both have shows that it is the same log"
+        if self._copy.source is None or (relation := self._comparison.relation(topic)) == "same":
+            return None
+        if relation == "unproven":
+            return "no record that both have shows that it is the same log"
+        return "another partition has other records"
 
     def _without_compacted(self, rows: Stretches) -> tuple[Stretches, list[Gap]]:
         """Omit superseded records of segments that were compacted after the copy was made."""
@@ -218,30 +204,6 @@ class _Filling:
 
 def _supersedes(record: Record) -> bool:
     return bool(record.key) and not record.is_control and record.transaction_state != b"aborted"
-
-
-def _near(shared: Sequence[tuple[int, int]], start: int, stop: int) -> list[int]:
-    """The shared offsets that are nearest to a range, on each side."""
-    before = [(a, min(b, start)) for a, b in shared if a < start][-_NEIGHBOURS:]
-    after = [(max(a, stop), b) for a, b in shared if b > stop][:_NEIGHBOURS]
-    lower = [offset for a, b in before for offset in range(a, b)[-_NEIGHBOURS:]]
-    upper = [offset for a, b in after for offset in range(a, b)[:_NEIGHBOURS]]
-    return lower[-_NEIGHBOURS:] + upper[:_NEIGHBOURS]
-
-
-def _first_difference(one: Log, other: Log, offsets: Sequence[int]) -> int | None:
-    def at(log: Log) -> dict[int, Record]:
-        wanted = np.array(offsets, np.uint64)
-        first, last = log.good["offset"][:, None], stretches.last_offsets(log.good)[:, None]
-        rows = log.good[((first <= wanted) & (wanted <= last)).any(axis=1)]
-        # Damage can begin unnoticed in the last fields of a marker, which decide nothing.
-        return {
-            record.offset: structs.replace(record, control_key=b"", control_value=b"")
-            for _, record in log.records(rows[::-1])
-        }
-
-    ours, theirs = at(one), at(other)
-    return next((offset for offset in offsets if ours[offset] != theirs[offset]), None)
 
 
 def _ranges(rows: Stretches, origin: str) -> list[Filled]:

@@ -60,6 +60,8 @@ class Log:
         self.unfilled: list[str] = []
         self.repaired: set[Hole] = set()
         self.longer: dict[str, int] = {}
+        #: For each copy, the number of its records that are neither taken nor explained.
+        self.unused: dict[str, int] = {}
         self.reasons = Gaps(
             self.own,
             listing,

@@ -232,7 +232,7 @@ def test_an_earlier_life_of_the_topic_fills_nothing(ledger, logs, change, reason
     assert reason in of(report, "gps").unfilled[0]
 
 
-def test_without_a_neighbour_only_another_partition_shows_the_same_log(tmp_path):
+def test_without_a_neighbour_another_partition_or_the_definition_shows_the_same_log(tmp_path):
     with BlockingRuntime.start(str(logs := tmp_path / "logs")) as runtime:
         for topic, count in (("one", 1), ("two", 2)):
             runtime.storage.create_topic(topic, {"partitions": count})
@@ -242,9 +242,7 @@ def test_without_a_neighbour_only_another_partition_shows_the_same_log(tmp_path)
     for topic in ("one", "two"):
         (logs / topic / layout.segment_log(0, 0)).unlink()
     report, values = save(logs, tmp_path / "backup")
-    assert values == {"one": [], "two": ["v0", "v1"]}
-    assert [item.topic for item in report.losses] == ["one"]
-    assert "no record that both have" in of(report, "one").unfilled[0]
+    assert (values, report.losses) == ({"one": ["v0"], "two": ["v0", "v1"]}, ())
 
 
 def last_prices(logs):

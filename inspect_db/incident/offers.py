@@ -1,0 +1,83 @@
+"""What the way out does not take from the named copies, and the commands that get it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+
+from cursus.formats import positions
+from cursus.formats.shell import quote
+from cursus.formats.terminal import counted
+from cursus.replay.limited import listed
+from cursus.replay.losses import weighty
+from inspect_db.bootstrap.steps import addresses
+from inspect_db.incident.result import Offer
+from inspect_db.incident.way_out import CommandContext
+from inspect_db.salvage import Copy, Directory
+from inspect_db.salvage.leftovers import Leftover
+
+
+def offers(directory: Directory, at: CommandContext, *, restored: bool) -> Iterator[Offer]:
+    """``restored`` means that the way out is a recovery, which takes what the salvage has."""
+    found = directory.leftovers(filled=restored)
+    for number, comparison in enumerate(directory.named, 1):
+        copy = comparison.copy
+        own = [item for item in found if item.copy is copy]
+        whole = not (restored or comparison.is_past) and _can_serve(copy, at)
+        if own and whole and comparison.has_all_of_the_directory():
+            yield _replacement(copy, own, at)
+        else:
+            yield from (_of(item, at, number) for item in own)
+    if restored and not at.archived and (dated := directory.dated_positions):
+        file = os.path.join(at.beside.salvage, positions.dated_name(dated.date))
+        yield Offer(
+            "positions",
+            f"{dated.origin} ({dated.date}) has offsets of "
+            f"{listed([group.group for group in dated.groups])}. After the way out, the "
+            "application's owner can restore them, so that the groups repeat only what they have "
+            "read since then.",
+            f"cursus offset reset{addresses(at.settings)[0]} --from {quote(file)} --execute",
+            copy=dated.origin,
+        )
+
+
+def _can_serve(copy: Copy, at: CommandContext) -> bool:
+    """Would ``cursus replace`` take the copy, and is it whole?"""
+    source = copy.source
+    on_disk = source is not None and source.kind == "directory" and source.archive is None
+    intact = not weighty(copy.plan.findings) and copy.plan.in_use is False
+    return on_disk and intact and not at.archived
+
+
+def _replacement(copy: Copy, found: Sequence[Leftover], at: CommandContext) -> Offer:
+    records = sum(item.records or 0 for item in found)
+    topics = listed(sorted({item.topic for item in found}))
+    return Offer(
+        "newer_copy",
+        f"{copy.label} has all records of this directory, and more: {counted(records, 'record')} "
+        f"of {topics}. To put the copy into service, stop the broker and run:",
+        f"cursus replace --log-dir {quote(at.log_dir)} --with {quote(copy.name)} "
+        f"--archive {quote(at.new_path('archive'))} --execute",
+        copy=copy.name,
+        records=records,
+    )
+
+
+def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
+    if item.group is not None:
+        then = "Register it when the broker runs:"
+        words = f"{addresses(at.settings)[0]} -- {quote(item.group)} {quote(item.topic)}"
+        command = f"cursus group register{words}"
+    else:
+        saved = quote(at.new_path(f"{item.topic[:100]}-from-copy-{number}"))
+        then = {
+            "absent": "If you need it, save it, and run `cursus restore` on the result:",
+            "truncated": "If that was a mistake, save them and run `cursus restore` on the result:",
+            "settings": "This command saves them in salvage.json:",
+        }.get(item.kind, "Save them, and send those that you need with `cursus produce --jsonl`:")
+        command = (
+            f"inspect-db salvage {quote(item.copy.name)} --topic={quote(item.topic)} -o {saved}"
+        )
+    return Offer(
+        item.kind, f"{item}. {then}", command, item.copy.name, item.topic, item.group, item.records
+    )

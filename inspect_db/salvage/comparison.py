@@ -1,0 +1,227 @@
+"""Compare a directory and a copy as wholes: is each topic the same log, and which is ahead?
+
+A name and an offset do not identify a record: a topic can be truncated, deleted and created again,
+or restored and continued differently. So two logs are the same only if they have the same lifecycle
+epoch, and if the last records that both have are equal. If a topic has lost all its records, its
+definition and its groups have to decide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Final, Literal
+
+import numpy as np
+from msgspec import structs
+
+from cursus import layout
+from cursus.formats.record import Record
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.interfaces import Evidence
+from cursus.replay.losses import weighty
+from cursus.replay.plan import Plan
+from inspect_db.salvage import stretches
+from inspect_db.salvage.copies import Copy
+from inspect_db.salvage.log import Log
+
+#: ``truncated`` and ``newer`` mean that the copy has a lower or a higher lifecycle epoch. A
+#: ``diverged`` log began with the same records, and an ``other`` one did not.
+Relation = Literal["same", "unproven", "other", "diverged", "truncated", "newer"]
+#: The number of records that are compared on each side of a range.
+_NEIGHBOURS: Final = 4
+#: The number of bytes that are compared at the end of a segment.
+_LAST_BYTES: Final = 4096
+_END: Final = layout.MAX_OFFSET
+#: The manifest is older than a topic, so it may also declare topics that were deleted since.
+_OLD_MANIFEST: Final = frozenset(
+    {
+        "declared_topic_partition_out_of_range",
+        "lifecycle_marker_ahead",
+        "undeclared_persisted_topic",
+    }
+)
+
+
+class Comparison:
+    """The directory beside one copy. Each answer is worked out when it is first needed."""
+
+    def __init__(self, evidence: Evidence, plan: Plan, copy: Copy) -> None:
+        self._evidence, self._plan, self.copy = evidence, plan, copy
+        self._relations: dict[str, Relation] = {}
+        #: The partitions of the copy, by topic.
+        self.keys: dict[str, list[PartitionKey]] = {}
+        for key in copy.plan.partitions:
+            self.keys.setdefault(key[0], []).append(key)
+
+    def relation(self, topic: str) -> Relation:
+        """What the copy's topic is to that of the directory."""
+        if topic not in self._relations:
+            self._relations[topic] = self._relation(topic)
+        return self._relations[topic]
+
+    def epochs(self, topic: str) -> tuple[int, int]:
+        """The lifecycle epochs of the records in the directory and in the copy."""
+        return _epoch(self._plan, topic), _epoch(self.copy.plan, topic)
+
+    @cached_property
+    def is_past(self) -> bool:
+        """Can the copy be an earlier state of this broker? Then differences were made on purpose.
+
+        Otherwise the directory is older than the copy, or has another history.
+        """
+        for topic, keys in self.keys.items():
+            relation = self.relation(topic)
+            if relation in {"newer", "diverged"}:
+                return False
+            if relation == "same" and any(map(self._is_longer, keys)):
+                return False
+        foreign = self.relation(layout.INTERNAL_TOPIC) in {"other", "unproven"}
+        return not (
+            self._plan.holds_nothing or (foreign and not self._is_hurt(layout.INTERNAL_TOPIC))
+        )
+
+    def has_all_of_the_directory(self) -> bool:
+        """Would no record be lost if the copy replaced the directory?"""
+        for key, ours in self._plan.partitions.items():
+            theirs = self.copy.plan.partitions.get(key)
+            if key[0] == layout.INTERNAL_TOPIC or not (ours.log.record_count or ours.log.damaged):
+                continue
+            if theirs is None or ours.log.damaged or self.relation(key[0]) != "same":
+                return False
+            if theirs.log.log_end < ours.log.log_end:
+                return False
+        return True
+
+    def _is_longer(self, key: PartitionKey) -> bool:
+        """A log that has lost its end is shorter than any copy, which proves nothing."""
+        ours = self._plan.partitions.get(key)
+        if ours is None or self._is_hurt(key[0]):
+            return False
+        return self.copy.plan.partitions[key].log.log_end > ours.log.next_offset
+
+    def _is_hurt(self, topic: str) -> bool:
+        return topic in self._hurt
+
+    @cached_property
+    def _hurt(self) -> set[str]:
+        found = (it for it in weighty(self._plan.findings) if "log_end" not in it.detail)
+        return {item.path.partition("/")[0] for item in found}
+
+    def _relation(self, topic: str) -> Relation:
+        ours, theirs = self.epochs(topic)
+        if ours != theirs:
+            return "truncated" if ours > theirs else "newer"
+        keys = self.keys.get(topic, [])
+        found = {self._by_records(key) for key in keys if key in self._plan.partitions}
+        for relation in ("diverged", "other"):
+            if relation in found:
+                # One partition with the same records shows a common beginning.
+                return "diverged" if "same" in found else relation
+        logs = (self.copy.plan.partitions[key].log for key in keys)
+        empty = not any(log.record_count or log.damaged for log in logs)
+        return "same" if "same" in found or empty or self._by_definition(topic) else "unproven"
+
+    def _by_records(self, key: PartitionKey) -> Relation:
+        ours, theirs = self._plan.partitions[key].log, self.copy.plan.partitions[key].log
+        if not any(it.segment.size for it in ours.segments) or not theirs.segments:
+            return "unproven"
+        if self._end_with_the_same_bytes(ours, theirs):
+            return "same"
+        one = Log(self._evidence, self._plan, key, self._plan.manifest.by_name.get(key[0]))
+        two = self.copy.log(key)
+        shared = stretches.common(one.good, two.good)
+        if not shared or one.good["estimated"].any() or two.good["estimated"].any():
+            return "unproven"
+        if first_difference(one, two, near(shared, _END, _END)) is None:
+            return "same"
+        return (
+            "other"
+            if first_difference(one, two, near(shared, 0, 0)[:1]) is not None
+            else "diverged"
+        )
+
+    def _end_with_the_same_bytes(self, ours: CheckedLog, theirs: CheckedLog) -> bool:
+        """Is the end of the shorter log at the same place in the other? This reads little."""
+        one, two = (
+            {it.segment.base: it.segment for it in log.segments if it.segment.size}
+            for log in (ours, theirs)
+        )
+        if not one or not two:
+            return False
+        base, size = min((max(side), side[max(side)].size) for side in (one, two))
+        if base not in one or base not in two:
+            return False
+        start = max(size - _LAST_BYTES, 0)
+        with (
+            suppress(OSError),
+            self._evidence.open(one[base].path) as first,
+            self.copy.evidence.open(two[base].path) as second,
+        ):
+            data = first.pread(size - start, start)
+            return any(data) and data == second.pread(size - start, start)
+        return False
+
+    def _by_definition(self, topic: str) -> bool:
+        """Is the topic the same, as far as the files of a directory without its records show?"""
+        plan = self._plan
+        ours, theirs = plan.manifest.by_name.get(topic), self.copy.plan.manifest.by_name.get(topic)
+        if ours is None or theirs is None or topic == layout.INTERNAL_TOPIC:
+            return False
+        logs = (item.log for key, item in plan.partitions.items() if key[0] == topic)
+        if not self._is_hurt(topic) or any(log.record_count for log in logs):
+            return False
+        if any(item.code in _OLD_MANIFEST for item in plan.findings):
+            return False
+        if ours.revision == theirs.revision and ours != theirs:
+            return False
+        foreign = self.relation(layout.INTERNAL_TOPIC) in {"other", "diverged"}
+        return not (foreign or any(self._groups_that_went_back(topic)))
+
+    def _groups_that_went_back(self, topic: str) -> Iterator[str]:
+        """A deletion of the topic ends the registration of its groups, or removes their offsets."""
+        ours = self._plan.consumers
+        if self._is_hurt(layout.INTERNAL_TOPIC):
+            return
+        for name, theirs in self.copy.plan.consumers.groups.items():
+            group = ours.groups.get(name)
+            if group is not None and group.epoch > theirs.epoch and topic in theirs.offsets:
+                yield name
+
+
+def _epoch(plan: Plan, topic: str) -> int:
+    """The lifecycle epoch to which the records of a topic belong."""
+    storage = plan.topics.topics.get(topic)
+    if storage is None:
+        return 1
+    if storage.definition is not None and storage.state == "live":
+        return storage.definition.lifecycle_epoch
+    return storage.marker_epoch or 1
+
+
+def near(shared: Sequence[tuple[int, int]], start: int, stop: int) -> list[int]:
+    """The shared offsets that are nearest to a range, on each side."""
+    before = [(a, min(b, start)) for a, b in shared if a < start][-_NEIGHBOURS:]
+    after = [(max(a, stop), b) for a, b in shared if b > stop][:_NEIGHBOURS]
+    lower = [offset for a, b in before for offset in range(a, b)[-_NEIGHBOURS:]]
+    upper = [offset for a, b in after for offset in range(a, b)[:_NEIGHBOURS]]
+    return lower[-_NEIGHBOURS:] + upper[:_NEIGHBOURS]
+
+
+def first_difference(one: Log, other: Log, offsets: Sequence[int]) -> int | None:
+    """The first of these shared offsets at which the two logs have different records."""
+
+    def at(log: Log) -> dict[int, Record]:
+        wanted = np.array(offsets, np.uint64)
+        first, last = log.good["offset"][:, None], stretches.last_offsets(log.good)[:, None]
+        rows = log.good[((first <= wanted) & (wanted <= last)).any(axis=1)]
+        # Damage can begin unnoticed in the last fields of a marker, which decide nothing.
+        return {
+            record.offset: structs.replace(record, control_key=b"", control_value=b"")
+            for _, record in log.records(rows[::-1])
+        }
+
+    ours, theirs = at(one), at(other)
+    return next((offset for offset in offsets if ours[offset] != theirs[offset]), None)

@@ -1,0 +1,76 @@
+"""The copies from which a salvage can take what its directory has lost."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+
+from cursus import layout
+from cursus.formats import timestamps
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
+from cursus.replay.survey import guard
+from inspect_db import sources
+from inspect_db.failure import Failure
+from inspect_db.judging import examined
+from inspect_db.renames import rotated
+from inspect_db.salvage.log import Log
+
+
+@dataclass(frozen=True)
+class Copy:
+    """A backup of the log directory, or of one of its topics. ``name`` is its absolute path.
+
+    Without a ``source``, it is the directory itself, with rotated files in the place of their logs.
+    """
+
+    name: str
+    evidence: Evidence
+    plan: Plan
+    source: sources.Source | None = None
+
+    def log(self, key: PartitionKey) -> Log:
+        """The first pass over one of its partitions."""
+        return Log(self.evidence, self.plan, key, self.plan.manifest.by_name.get(key[0]))
+
+    @cached_property
+    def changed_ns(self) -> int:
+        """The time of the last change to a file. Reading a copy can create its locks."""
+        files = (item for item in self.evidence.entries if item.type == "file")
+        data = (item for item in files if layout.file_class(item.kind) is not layout.FileClass.LOCK)
+        return max((item.mtime_ns for item in data), default=0)
+
+    @property
+    def date(self) -> str:
+        """The day of that change in UTC, such as ``2026-12-20``."""
+        moment = timestamps.from_unix_ns(self.changed_ns)
+        return timestamps.canonical(moment)[:10] if timestamps.is_writable(moment) else "undated"
+
+    @property
+    def label(self) -> str:
+        """The name and the date, for a sentence."""
+        return f"{self.name} ({self.date})"
+
+
+@contextmanager
+def opened_copies(
+    paths: Sequence[str], evidence: Evidence, plan: Plan
+) -> Iterator[tuple[Copy, ...]]:
+    """Open the rotated files of a directory, and then the named copies. Raises :class:`Failure`."""
+    with ExitStack() as stack:
+        found = [Copy(*item) for item in stack.enter_context(rotated(evidence, plan))]
+        for path in dict.fromkeys(paths):
+            source = stack.enter_context(sources.opened(path))
+            found.append(Copy(source.name, *stack.enter_context(examined(source.files())), source))
+            require_whole(source.name, found[-1].plan)
+        yield tuple(found)
+
+
+def require_whole(name: str, plan: Plan) -> None:
+    """The remains of an interrupted replacement would pass for all that is left of the data."""
+    for item in plan.manifest.findings:
+        if item.code == guard.CODE:
+            raise Failure(f"{name}: {guard.refusal(item)}")

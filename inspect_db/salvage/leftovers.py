@@ -1,0 +1,85 @@
+"""What a named copy has that the directory lacks, and that a salvage does not take."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from cursus import layout
+from cursus.formats.salvage_report import SavedGroup
+from cursus.formats.terminal import counted
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.plan import Plan
+from inspect_db.salvage.comparison import Comparison
+from inspect_db.salvage.copies import Copy
+
+Kind = Literal["absent", "truncated", "other_history", "more_records", "settings", "group"]
+_KINDS: Final[dict[str, Kind]] = {"truncated": "truncated", "same": "more_records"}
+_REASONS: Final = {
+    "same": "which the directory lacks",
+    "unproven": "but no shared record shows that it is the same log",
+    "other": "from another log with this name",
+    "diverged": "from a history that has continued differently",
+    "truncated": "from before a truncation",
+    "newer": "from after a truncation that the directory lacks",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Leftover:
+    """``text`` continues the words "COPY has". If it is ``deliberate``, nothing is lost."""
+
+    kind: Kind
+    copy: Copy
+    topic: str
+    text: str
+    deliberate: bool
+    records: int | None = None
+    group: str | None = None
+
+    def __str__(self) -> str:
+        return f"{self.copy.label} has {self.text}"
+
+
+def records_of(plan: Plan, keys: Collection[PartitionKey]) -> int:
+    """The readable records of these partitions, without markers."""
+    return sum(
+        found.log.record_count
+        + sum(run.records for scan in found.log.segments for run in scan.unreachable)
+        - len(found.transactions.markers)
+        for found in map(plan.partitions.__getitem__, keys)
+    )
+
+
+def of_topic(
+    comparison: Comparison, topic: str, unused: Callable[[PartitionKey], int] | None
+) -> Iterator[Leftover]:
+    """``unused`` counts what is left in one partition. It is ``None`` if the topic is absent."""
+    copy, keys = comparison.copy, comparison.keys[topic]
+    storage = copy.plan.topics.topics.get(topic)
+    if topic == layout.INTERNAL_TOPIC or (storage and storage.state != "live"):
+        return
+    if unused is None:
+        count = records_of(copy.plan, keys)
+        text = f'the topic "{topic}" with {counted(count, "record")}, which the directory lacks'
+        yield Leftover("absent", copy, topic, text, comparison.is_past, count)
+        return
+    relation = comparison.relation(topic)
+    count = sum(map(unused, keys)) if relation == "same" else records_of(copy.plan, keys)
+    if count:
+        text = f'{counted(count, "record")} of "{topic}", {_REASONS[relation]}'
+        # A longer copy is a problem of its partition, and an undecided expiry only a note.
+        deliberate = relation == "same" or comparison.is_past
+        yield Leftover(_KINDS.get(relation, "other_history"), copy, topic, text, deliberate, count)
+
+
+def of_settings(copy: Copy, topic: str) -> Leftover:
+    """Settings with a higher revision than those of the directory."""
+    return Leftover("settings", copy, topic, f'newer settings of "{topic}"', deliberate=False)
+
+
+def of_group(copy: Copy, group: SavedGroup) -> Leftover:
+    """A group of which the directory knows nothing, not even a deletion."""
+    text = f'the group "{group.group}", which the directory lacks'
+    return Leftover("group", copy, group.topic, text, deliberate=False, group=group.group)

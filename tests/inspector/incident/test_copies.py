@@ -1,0 +1,223 @@
+"""What a verdict and a salvage do with a copy if something whole is gone."""
+
+import gzip
+import json
+import os
+import shutil
+import time
+
+import pytest
+from support.rides import ACTIVE, FIRST, assessed, copy, figures, follow, work
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.record import Record
+from inspect_db import bootstrap, sources, verdict
+from inspect_db.cli.program import run
+from inspect_db.salvage import salvage_with_report
+
+RIDES = [f"ride-{number}" for number in range(30)]
+KEEP_ALL = {"log_retention_hours": -1}
+
+
+@pytest.fixture
+def backup(history, tmp_path):
+    """It has the first 20 rides."""
+    return copy(history / "old", tmp_path / "backup")
+
+
+def save(logs, *copies, settings=None):
+    """The report, and the saved rides."""
+    folder = logs.parent / "saved"
+    shutil.rmtree(folder, ignore_errors=True)
+    names = list(map(str, copies))
+    report = salvage_with_report(str(logs), str(folder), fill_from=names, settings=settings)
+    return report, values(folder)
+
+
+def values(folder):
+    lines = (line for path in folder.glob("rides-0.jsonl") for line in path.open("rb"))
+    return [json.loads(line)["value"] for line in lines]
+
+
+def offered(document):
+    return [(it["kind"], it["topic"] or it["group"], it["records"]) for it in document["offers"]]
+
+
+def age(folder, days):
+    for path in folder.rglob("*"):
+        os.utime(path, (time.time() - days * 86_400,) * 2)
+
+
+def remove(logs, *segments):
+    for path in segments:
+        (logs / path).unlink()
+        (logs / path).with_suffix(".index").unlink()
+
+
+def test_a_good_backup_of_a_healthy_directory_has_nothing_to_offer(logs, backup):
+    assert assessed(logs, backup)["offers"] == []
+    assert save(logs, backup)[0].complete
+
+
+@pytest.mark.parametrize(
+    ("days", "settings", "back"), [(0, None, 20), (30, KEEP_ALL, 20), (30, None, 0)]
+)
+def test_a_removed_topic_comes_back_unless_it_may_have_expired(logs, backup, days, settings, back):
+    shutil.rmtree(logs / "rides")
+    age(backup, days)
+    report, saved = save(logs, backup, settings=settings)
+    assert (saved, report.complete) == (RIDES[:back], False)
+    with sources.opened(str(logs)) as source:
+        judged = verdict.assessed(source, settings=settings, fill_from=[str(backup)])
+    document = verdict.verdict_json(judged)
+    assert figures(document).get(("rides", "recoverable")) == (("exact", 20) if back else None)
+    assert offered(document) == ([] if back else [("more_records", "rides", 20)])
+
+
+@pytest.mark.parametrize(
+    ("days", "settings", "first", "offers"),
+    [
+        (0, KEEP_ALL, 0, 10),
+        (0, None, 10, 10),
+        (30, None, 10, 0),
+        (0, {"log_retention_bytes": 100}, 10, 0),
+    ],
+    ids=["kept for ever", "unknown", "too old", "too large"],
+)
+def test_retention_decides_about_a_first_segment(logs, backup, days, settings, first, offers):
+    remove(logs, FIRST)
+    age(backup, days)
+    report, saved = save(logs, backup, settings=settings)
+    assert (saved, report.complete) == (RIDES[first:], True)
+    with sources.opened(str(logs)) as source:
+        judged = verdict.assessed(source, settings=settings, fill_from=[str(backup)])
+    assert (judged.verdict, sum(it.records for it in judged.offers)) == ("starts_clean", offers)
+
+
+def test_a_removed_topic_that_was_created_again_does_not_get_its_old_records(logs, backup):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.delete_topic("rides")
+        runtime.storage.create_topic("rides", {"partitions": 1})
+        runtime.storage.register_group("notify", "rides", 1)
+    shutil.rmtree(logs / "rides")
+    assert save(logs, backup)[1] == []
+    assert ("other_history", "rides", 20) in offered(assessed(logs, backup))
+
+
+def protect(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        policy = {"auth_policy": "acl", "read_acl": ["hr"], "write_acl": ["hr"]}
+        runtime.storage.create_topic("rides", policy)
+
+
+def access(report):
+    (found,) = (item.definition for item in report.topics if item.topic == "rides")
+    return found and found.policy.read_acl
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_manifest_in_another_encoding_keeps_its_settings(logs, encoding):
+    protect(logs)
+    path = logs / layout.MANIFEST
+    path.write_text(path.read_text(), encoding)
+    report, _ = save(logs)
+    assert (access(report), report.complete) == (("hr",), True)
+
+
+def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp_path):
+    protect(logs)
+    newer = copy(logs, tmp_path / "newer")
+    for path in newer.rglob("*"):
+        os.utime(path, (1_797_000_000,) * 2)
+    age(backup, 400)
+    (logs / layout.MANIFEST).unlink()
+    report, _ = save(logs, backup, newer)
+    assert access(report) == ("hr",)
+    assert any(f"{newer} (2026-12-11), so they may be outdated" in it for it in report.notes)
+    said = " ".join(step["text"] for step in assessed(logs, backup, newer)["way_out"])
+    assert "may be outdated" in said
+    assert "everyone" not in said
+    planned = bootstrap.plan(str(logs), fill_from=[str(newer)]).expectations.topics
+    assert [item.read_acl for item in planned if item.topic == "rides"] == [("hr",)]
+
+
+def test_lost_groups_come_back_and_their_old_offsets_are_only_offered(logs, backup, tmp_path):
+    shutil.rmtree(logs / layout.INTERNAL_TOPIC)
+    document = assessed(logs, backup)
+    assert figures(document)["notify", "read_again"] == ("at_most", 30)
+    follow({"way_out": [it for it in document["way_out"] if " recover " in (it["command"] or "")]})
+    (report,) = tmp_path.glob("*-report.json")
+    assert {"billing", "notify"} <= {it["group"] for it in json.loads(report.read_text())["groups"]}
+    (offer,) = document["offers"]
+    (dated,) = tmp_path.glob("*-salvage/positions-20??-??-??.json")
+    assert (offer["kind"], str(dated) in offer["command"]) == ("positions", True)
+    found = {it["group"]: it["offset"] for it in json.loads(dated.read_text())["positions"]}
+    assert found == {"billing": 10, "notify": 8}
+    assert not any(dated.name in (step["command"] or "") for step in document["way_out"])
+
+
+@pytest.mark.parametrize("state", ["empty", "older"])
+def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, state, capsys):
+    directory = backup
+    if state == "empty":
+        (directory := logs.parent / "new disk").mkdir()
+    else:
+        assert not save(directory, logs)[0].complete
+    assert run(["verdict", str(directory), "--fill-from", str(logs)]) == 0
+    assert "For you to decide" in capsys.readouterr().out
+    document = assessed(directory, logs)
+    assert (document["way_out"], [it["kind"] for it in document["offers"]]) == ([], ["newer_copy"])
+    follow({"way_out": document["offers"]})
+    assert save(directory)[1] == RIDES
+
+
+def test_histories_that_have_diverged_are_never_merged(logs, backup, tmp_path):
+    with BlockingRuntime.start(str(backup)) as runtime:
+        runtime.storage.publish("rides", 0, [Record(payload=b"other")])
+    report, saved = save(backup, logs)
+    assert (saved, report.complete) == ([*RIDES[:20], "other"], False)
+    document = assessed(backup, logs)
+    assert ("other_history", "rides", 30) in offered(document)
+    follow({"way_out": document["offers"]})
+    assert values(next(tmp_path.glob("*-rides-from-copy-1"))) == RIDES
+
+
+@pytest.mark.parametrize("kind", ["absent", "truncated", "other_history"])
+def test_a_deliberate_removal_is_offered_and_leaves_the_salvage_complete(logs, backup, kind):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        storage = runtime.storage
+        if kind == "truncated":
+            storage.truncate_topic("rides", storage.topics["rides"].revision)
+        else:
+            storage.delete_topic("rides")
+        if kind == "other_history":
+            storage.create_topic("rides", {"partitions": 1})
+            storage.publish("rides", 0, [Record(payload=b"other")])
+    report, saved = save(logs, backup)
+    assert (set(saved) & set(RIDES), report.complete) == (set(), True)
+    document = assessed(logs, backup)
+    assert (document["way_out"], offered(document)) == ([], [(kind, "rides", 20)])
+
+
+def test_a_group_of_which_the_directory_knows_nothing_is_offered(logs, tmp_path):
+    newer = copy(logs, tmp_path / "newer")
+    with BlockingRuntime.start(str(newer)) as runtime:
+        runtime.storage.register_group("audit", "rides", 1)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        work(runtime.storage, 30, 32)
+    commands = [it["command"] for it in assessed(logs, newer)["offers"]]
+    assert commands == ["cursus group register -- audit rides"]
+
+
+def test_the_records_that_copytruncate_has_moved_are_saved(logs):
+    """Two rotations, after each of which the broker has continued behind a hole."""
+    data = (logs / ACTIVE).read_bytes()
+    one, two = (len(data) // 10 * count for count in (3, 7))
+    (logs / f"{ACTIVE}.2.gz").write_bytes(gzip.compress(data[:one]))
+    (logs / f"{ACTIVE}.1").write_bytes(bytes(one) + data[one:two])
+    (logs / ACTIVE).write_bytes(bytes(two) + data[two:])
+    assert save(logs)[1] == RIDES
+    document = assessed(logs)
+    assert figures(document) == {("rides", "recoverable"): ("exact", 7)}
+    assert any(" recover " in (step["command"] or "") for step in document["way_out"])

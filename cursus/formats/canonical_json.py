@@ -27,6 +27,7 @@ from typing import Final, Literal
 import msgspec
 
 from cursus.findings import FormatError
+from cursus.formats.json_syntax import mistake
 
 MAX_DEPTH: Final = 64
 INT64: Final = (-(2**63), 2**63 - 1)
@@ -153,8 +154,9 @@ def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue,
     try:
         value, end = decoder.raw_decode(text)
     except json.JSONDecodeError as error:
-        at = start + len(text[: error.pos].encode("utf-8"))
-        raise JsonError("syntax", error.msg, at) from None
+        found = mistake(error)
+        at = start + len(text[: found.position].encode("utf-8"))
+        raise JsonError("syntax", found.message, at) from None
     except _DuplicateKeyError:
         raise _duplicate(data, start) from None
     except _ConstantError as error:

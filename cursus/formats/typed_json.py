@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from cursus.formats.json_syntax import Mistake, mistake
 from cursus.formats.typed_text import TOO_LITTLE_MEMORY, decode_typed
 
 _Value = TypeVar("_Value")
@@ -22,7 +23,8 @@ def decode(data: bytes, kind: type[_Value], what: str) -> _Value:
         document = json.loads(decode_typed(data), object_pairs_hook=_without_contradiction)
         return msgspec.convert(document, kind, str_keys=True)
     except json.JSONDecodeError as error:
-        cause = f"line {error.lineno}, column {error.colno}: {_cause(error)}"
+        found = mistake(error)
+        cause = f"{found.place}: {_cause(found)}"
     except MemoryError:
         raise ValueError(TOO_LITTLE_MEMORY) from None
     except RecursionError:
@@ -41,8 +43,8 @@ def _without_contradiction(members: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _cause(error: json.JSONDecodeError) -> str:
-    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :]
+def _cause(found: Mistake) -> str:
+    before, rest = found.text[: found.position].rstrip(), found.text[found.position :]
     if not rest:
         return "the file ends too early" if before else "the file is empty"
     if rest.startswith(("//", "/*", "#")):
@@ -51,4 +53,4 @@ def _cause(error: json.JSONDecodeError) -> str:
         return 'JSON needs straight double quotes (")'
     if rest[0] in "]}" and before.endswith(","):
         return "JSON does not allow a comma after the last item"
-    return error.msg
+    return found.message

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import yaml
 
+from cursus.formats.json_syntax import mistake
 from cursus.formats.typed_text import decode_typed
 from cursus.settings.table import ConfigError
 from cursus.user_files import read_limited
@@ -126,13 +127,14 @@ def _json(text: str) -> Node:
             text, object_pairs_hook=mapping, parse_int=Node, parse_float=Node, parse_constant=Node
         )
     except json.JSONDecodeError as error:
-        advice = error.msg[0].lower() + error.msg[1:].removesuffix(" at")
-        rest = text[error.pos :]
+        message, _, position = mistake(error)
+        advice = message[0].lower() + message[1:].removesuffix(" at")
+        rest = text[position:]
         if rest.startswith(("//", "/*", "#")):
             advice = "JSON has no comments"
-        elif rest.startswith(("}", "]")) and text[: error.pos].rstrip().endswith(","):
+        elif rest.startswith(("}", "]")) and text[:position].rstrip().endswith(","):
             advice = "remove the comma after the last item"
-        raise _syntax_error(text, error.pos, "JSON", advice) from None
+        raise _syntax_error(text, position, "JSON", advice) from None
     return _json_node(found)
 
 

@@ -1,0 +1,44 @@
+"""The same message and position for a JSON syntax error on every version of Python.
+
+Findings carry both, and databases and regression cases store them. The ``json`` module has changed
+them for two mistakes. This module returns what Python 3.11 says.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import NamedTuple
+
+_UNICODE_ESCAPE = re.compile(r"\\u[0-9a-fA-F]{4}")
+
+
+class Mistake(NamedTuple):
+    """A syntax error. ``position`` counts the characters of ``text``."""
+
+    message: str
+    text: str
+    position: int
+
+    @property
+    def place(self) -> str:
+        line = self.text.count("\n", 0, self.position) + 1
+        column = self.position - self.text.rfind("\n", 0, self.position)
+        return f"line {line}, column {column}"
+
+
+def mistake(error: json.JSONDecodeError) -> Mistake:
+    text = error.doc
+    if error.msg.startswith("Illegal trailing comma"):
+        bracket = len(text) - len(text[error.pos + 1 :].lstrip(" \t\n\r"))
+        expected = "value" if text[bracket] == "]" else "property name enclosed in double quotes"
+        return Mistake(f"Expecting {expected}", text, bracket)
+    if error.msg.startswith("Unterminated string") and _ends_with_unicode_escape(text):
+        return Mistake("Invalid \\uXXXX escape", text, len(text) - len("uXXXX"))
+    return Mistake(error.msg, text, error.pos)
+
+
+def _ends_with_unicode_escape(text: str) -> bool:
+    before, escape = text[:-6], text[-6:]
+    backslashes = len(before) - len(before.rstrip("\\"))
+    return backslashes % 2 == 0 and _UNICODE_ESCAPE.fullmatch(escape) is not None

@@ -7,16 +7,25 @@ BIN := $(VENV)/bin
 JOBS ?= 2
 # One more than the cores, because many tests wait for a process or a time-out.
 WORKERS ?= $(shell expr $(JOBS) + 1)
+# Without a wheel, pip would silently compile NumPy or DuckDB, which can take an hour.
+INSTALL = PIP_ONLY_BINARY=$${PIP_ONLY_BINARY:-:all:} $(BIN)/python -m pip install --quiet \
+	--disable-pip-version-check
+CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
+	found=$$($(PYTHON) --version 2>&1) || found='not found'; \
+	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
+	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
 .PHONY: setup demo browse test test-full quick test-deps lint docs fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
 $(VENV)/.ready: pyproject.toml constraints.txt
+	@$(CHECK_PYTHON)
 	@echo 'Installing into $(VENV); this takes about a minute, once.' >&2
 	@$(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		--constraint constraints.txt --editable '.[test]'
+	@$(INSTALL) --constraint constraints.txt --editable '.[test]' || { \
+		echo 'If a package has no wheel for this Python, name an older one with PYTHON=,' >&2; \
+		echo 'or let pip compile the package with PIP_ONLY_BINARY=:none:' >&2; exit 1; }
 	@touch $@
 
 demo: setup
@@ -28,8 +37,7 @@ browse: setup
 
 # A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
 test: setup
-	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --target $(VENV)/next \
-		--disable-pip-version-check datasette==1.0a41 || rm -rf $(VENV)/next
+	@test -d $(VENV)/next || $(INSTALL) --target $(VENV)/next datasette==1.0a41 || rm -rf $(VENV)/next
 	@$(MAKE) --no-print-directory lint
 	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools) $(SIZE) $(TESTS)
 
@@ -126,6 +134,7 @@ survive: setup
 
 # A smoke test with the lowest dependencies that pyproject.toml permits, and with the newest; minutes.
 dependencies:
+	@$(CHECK_PYTHON)
 	@$(PYTHON) tools/try_dependencies.py lowest
 	@$(PYTHON) tools/try_dependencies.py newest
 

@@ -90,7 +90,7 @@ def _in_child(
             child = os.fork()
             if not child:
                 _work(evidence, share, pipe, results)
-            children.callback(_end, child)
+            children.callback(end_child, child)
     except OSError:  # no more processes or descriptors are allowed
         return scan(evidence, share)
     return _received(evidence, share, pipe)
@@ -123,7 +123,8 @@ def _received(
         yield scanned
 
 
-def _end(child: int) -> None:
+def end_child(child: int) -> None:
+    """Kill a forked child, and wait for it."""
     with suppress(ProcessLookupError, ChildProcessError):  # the caller may ignore SIGCHLD
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)

@@ -34,7 +34,11 @@ class _Meter:
     def __init__(self, changed: Callable[[Stage | None], None]) -> None:
         self.changed = changed
         self.stages: list[Stage] = []
-        self.counters = memoryview(mmap.mmap(-1, 8 * _COUNTERS)).cast("q")
+        try:
+            memory = memoryview(mmap.mmap(-1, 8 * _COUNTERS))
+        except OSError:  # without shared memory, the reads of children are not counted
+            memory = memoryview(bytearray(8 * _COUNTERS))
+        self.counters = memory.cast("q")
         self.own = self.forks = 0
 
     def before_fork(self) -> None:

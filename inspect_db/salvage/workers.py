@@ -1,29 +1,34 @@
 """Save the partitions of a large directory on several cores.
 
-The workers are forked, so they share the open directory and its startup plan with the parent.
+The workers are forked, so they share the open directory and its startup plan with the parent. Each
+needs only a pair of sockets: no shared memory, no semaphore and no thread. If no worker can be
+started, the parent does the work.
 """
 
 from __future__ import annotations
 
 import os
 import signal
-import threading
+import time
+import traceback
 from collections.abc import Callable, Mapping
-from concurrent.futures import FIRST_EXCEPTION, wait
-from typing import Any, Final
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Final, NoReturn
 
-from cursus.evidence.forked_scan import MIN_SHARE, usable_processes
+from cursus.evidence.forked_scan import MIN_SHARE, end_child, usable_processes
 from cursus.evidence.progress import stage
 from cursus.formats.salvage_report import Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.failure import Failure
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
 
 #: Receives the number of bytes of logs that are done, and their total number.
 Progress = Callable[[int, int], None]
 #: Saves a partition, and passes the size of each part that it has finished to a function.
 Save = Callable[[PartitionKey, Callable[[int], None]], Salvaged]
 _LOOK_SECONDS: Final = 0.1
-_inherited: tuple[Save, Any, Any]
 
 
 def save_all(save: Save, sizes: Mapping[PartitionKey, int], progress: Progress) -> list[Salvaged]:
@@ -32,70 +37,89 @@ def save_all(save: Save, sizes: Mapping[PartitionKey, int], progress: Progress) 
     processes = min(usable_processes(), len(sizes), total // MIN_SHARE)
     done = 0
 
-    def reached(size: int) -> None:
+    def advance(size: int) -> None:
         nonlocal done
-        done = size
+        done += size
         progress(done, total)
 
-    with stage("saving", total, lambda: done):
-        if processes > 1:
-            return _in_workers(save, sizes, reached, processes)
-        return [save(key, lambda size: reached(done + size)) for key in sizes]
+    with stage("saving", total, lambda: done), ExitStack() as stack:
+        if processes > 1 and (workers := _start(save, processes, stack)):
+            return _in_workers(workers, sizes, advance)
+        return [save(key, advance) for key in sizes]
+
+
+def _start(save: Save, processes: int, stack: ExitStack) -> list[Connection]:
+    """Start as many of the workers as the system allows. None outlives ``stack``."""
+    workers: list[Connection] = []
+    with suppress(OSError, ImportError):
+        from multiprocessing.connection import Pipe
+
+        for _ in range(processes):
+            ours, theirs = Pipe()
+            stack.enter_context(ours)
+            with theirs:
+                if not (child := os.fork()):
+                    _work(save, theirs, [*workers, ours])
+            stack.callback(end_child, child)
+            workers.append(ours)
+    return workers
 
 
 def _in_workers(
-    save: Save, sizes: Mapping[PartitionKey, int], reached: Callable[[int], None], processes: int
+    workers: list[Connection], sizes: Mapping[PartitionKey, int], advance: Callable[[int], None]
 ) -> list[Salvaged]:
-    import multiprocessing
-    from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
+    from multiprocessing.connection import wait
 
-    context = multiprocessing.get_context("fork")
-    # A killed worker would keep a lock for ever, so each partition has a counter of its own.
-    done, stop = context.RawArray("q", len(sizes)), context.RawValue("b")
-    with ProcessPoolExecutor(processes, context, _begin, (save, done, stop)) as pool:
+    waiting = sorted(sizes, key=sizes.__getitem__)  # the largest is taken first
+    idle, saved = list(workers), {}
+    busy: dict[Connection, PartitionKey] = {}
+    while waiting or busy:
         try:
-            largest_first = sorted(enumerate(sizes), key=lambda item: -sizes[item[1]])
-            jobs = {key: pool.submit(_work, key, slot) for slot, key in largest_first}
-            waiting = set(jobs.values())
-            while waiting:
-                finished, waiting = wait(waiting, _LOOK_SECONDS, FIRST_EXCEPTION)
-                for job in finished:
-                    job.result()
-                reached(sum(done))
-            return [jobs[key].result() for key in sizes]
-        except BrokenProcessPool:
+            while idle and waiting:
+                worker = idle.pop()
+                busy[worker] = waiting.pop()
+                worker.send(busy[worker])
+            ready = wait(list(busy))
+            worker = next(it for it in busy if it in ready)
+            size, result = worker.recv()
+        except (EOFError, OSError):
             raise Failure("a worker was killed, perhaps for lack of memory; save again") from None
-        finally:
-            stop.value = 1
-            pool.shutdown(cancel_futures=True)
+        if isinstance(result, Exception):
+            raise result
+        advance(size)
+        if result is not None:
+            saved[busy.pop(worker)] = result
+            idle.append(worker)
+    return [saved[key] for key in sizes]
 
 
-def _begin(save: Save, done: Any, stop: Any) -> None:
-    import multiprocessing
+def _work(save: Save, parent: Connection, inherited: list[Connection]) -> NoReturn:
+    """Answer each key with pairs: the bytes that were done meanwhile, and at last the result."""
+    unsent, sent_at = 0, time.monotonic()
 
-    global _inherited  # noqa: PLW0603
-    _inherited = save, done, stop
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent sets ``stop``
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # its handler would remove an unpacked archive
-    signal.signal(signal.SIGHUP, signal.SIG_DFL)
-
-    def end_with_parent() -> None:
-        if parent := multiprocessing.parent_process():
-            parent.join()
-            os._exit(1)
-
-    threading.Thread(target=end_with_parent, daemon=True).start()
-
-
-def _work(key: PartitionKey, slot: int) -> Salvaged:
-    save, done, stop = _inherited
+    def tell(result: Salvaged | Exception | None) -> None:
+        nonlocal unsent, sent_at
+        parent.send((unsent, result))
+        unsent, sent_at = 0, time.monotonic()
 
     def advance(size: int) -> None:
-        done[slot] += size
-        if stop.value:
-            raise Failure("the salvage has stopped")
+        nonlocal unsent
+        unsent += size
+        if time.monotonic() - sent_at > _LOOK_SECONDS:
+            tell(None)
 
     try:
-        return save(key, advance)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends this process
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # its handler removes an unpacked archive
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+        for connection in inherited:
+            connection.close()  # if the parent is killed, the next message then fails
+        while True:
+            tell(save(parent.recv(), advance))
     except OSError as error:  # our subclasses cannot be sent to the parent
-        raise OSError(error.errno, error.strerror or str(error), error.filename) from None
+        tell(OSError(error.errno, error.strerror or str(error), error.filename))
+    except Exception as error:
+        error.add_note(traceback.format_exc())
+        tell(error)
+    finally:
+        os._exit(0)

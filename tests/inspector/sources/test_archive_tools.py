@@ -168,6 +168,20 @@ def test_the_advice_for_split_parts_gives_the_archive(split, data):
     assert (data.parent / "joined").read_bytes() == (data.parent / "whole").read_bytes()
 
 
+@pytest.mark.parametrize(("digits", "count"), [("-d", 120), ("-x", 20), ("-x", 250), ("", 660)])
+def test_the_advice_names_all_parts_when_the_counter_grows(digits, count, data):
+    whole = data.parent / "whole"
+    shell("seq 400000 > data/filler; tar -Scf whole data; mkdir parts")
+    shell(f"split {digits} -b {whole.stat().st_size // count} whole parts/x.")
+    parts = sorted((data.parent / "parts").iterdir())
+    (said,) = {refusal(str(it)).partition(" is one of ")[2] for it in (parts[0], parts[-1])}
+    assert said.startswith(f"{len(parts)} parts of an archive. Join")
+    shell(said.partition("name the new file: ")[2])
+    assert (data.parent / "joined").read_bytes() == whole.read_bytes()
+    parts[-2].unlink()
+    assert f"the part {parts[-2].name} is missing" in refusal(str(parts[0]))
+
+
 def test_numbered_archives_are_not_parts():
     shell("tar -Sc data | zstd > whole; head -c 5000 whole | tee day1 > day2")
     assert "ends too early" in refusal("day1")

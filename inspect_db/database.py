@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shlex
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Final
@@ -18,6 +17,7 @@ from urllib.parse import quote
 import apsw
 
 from cursus.evidence.files import open_file
+from cursus.formats import shell
 from cursus.formats.display import safe_text
 from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
@@ -142,7 +142,7 @@ def _checked_version(path: str) -> int:
     except apsw.Error as error:
         raise DatabaseFileError(
             f"{path} cannot be read ({error}); build it again: "
-            f"inspect-db build LOG_DIR -o {shlex.quote(path)}"
+            f"inspect-db build LOG_DIR -o {shell.quote(path)}"
         ) from None
     if version not in READABLE_VERSIONS:
         where = built_from(path) or "LOG_DIR"
@@ -150,8 +150,8 @@ def _checked_version(path: str) -> int:
         raise DatabaseFileError(
             f"{path} has schema version {version}, this release reads {SCHEMA_VERSION} "
             f"(and the older {older}); use the release that made it, or "
-            f"build it again: inspect-db build {shlex.quote(where)} "
-            f"-o {shlex.quote(path)}"
+            f"build it again: inspect-db build {shell.quote(where)} "
+            f"-o {shell.quote(path)}"
         )
     return version
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from shlex import quote
 from typing import TYPE_CHECKING, Final, Literal
 
 import click
@@ -16,6 +15,7 @@ from cursus.cli.records import last_records
 from cursus.cli.signals import blocking, cancelled_by_signals
 from cursus.cli.target import Target, partitions_option, run, target_options
 from cursus.cli.typed import unescaped
+from cursus.formats.shell import quote
 
 if TYPE_CHECKING:
     from cursus.client import Client, Consumer, Record

@@ -24,6 +24,7 @@ import click
 
 from cursus.cli import typed
 from cursus.cli.output import client_warnings, say, without_effect
+from cursus.formats.shell import quote
 from cursus.formats.typed_text import decode_typed
 from cursus.user_files import SETTINGS_BYTES, read_limited
 
@@ -217,7 +218,9 @@ def _profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any]:
 def _secret(path: Path) -> str:
     try:
         if stat.S_IMODE(path.stat().st_mode) & 0o077:
-            raise click.ClickException(f"{path} is readable by others; run: chmod 600 {path}")
+            raise click.ClickException(
+                f"{path} is readable by others; run: chmod 600 {quote(str(path))}"
+            )
         return decode_typed(read_limited(path, SETTINGS_BYTES)).strip()
     except ValueError as error:
         raise click.ClickException(f"cannot read the token in {path}: {error}") from None

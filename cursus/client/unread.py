@@ -5,9 +5,8 @@ Source: docs/groups-and-offsets.md.
 
 from __future__ import annotations
 
-from shlex import quote
-
 from cursus.client.answers import GroupStatus
+from cursus.formats.shell import quote
 
 
 def unread_partitions(group: GroupStatus, topic: str, partitions: int) -> str:

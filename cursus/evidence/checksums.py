@@ -7,6 +7,7 @@ does not read it.
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
@@ -62,14 +63,21 @@ def _mismatches(evidence: Evidence) -> Iterator[Finding]:
     listed: dict[str, tuple[Entry, bytes]] = {}
     try:
         for number, line in enumerate(_lines(evidence), 1):
-            item = checksum_list.decode_line(line)
-            if item is None or item[0] in listed:
-                text = f"line {number} of the checksum list is damaged"
-                yield _mismatch(layout.CHECKSUM_LIST, text)
-            elif (entry := evidence.get(item[0])) is None or entry.type != "file":
-                yield _mismatch(item[0], "the checksum list has this file, but it is missing")
+            try:
+                item = checksum_list.decode_line(line)
+            except ValueError:
+                yield _damaged(number)
+                continue
+            if item is None:
+                continue
+            entry = evidence.get(path := _below(evidence, item[0]))
+            if entry is not None and entry.type == "file":
+                if listed.setdefault(path, (entry, item[1]))[1] != item[1]:
+                    yield _mismatch(path, "the checksum list has two checksums for this file")
+            elif line.endswith(b"\n"):
+                yield _mismatch(path, "the checksum list has this file, but it is missing")
             else:
-                listed[entry.path] = entry, item[1]
+                yield _damaged(number)  # the list was probably cut off inside this name
     except (OSError, UnreadableError) as error:
         yield _unreadable(layout.CHECKSUM_LIST, error)
     for entry in evidence.entries:
@@ -86,6 +94,21 @@ def _mismatches(evidence: Evidence) -> Iterator[Finding]:
         else:
             if digest.digest() != expected:
                 yield _mismatch(entry.path, "the content differs from the checksum list")
+
+
+def _below(evidence: Evidence, name: str) -> str:
+    """Return the path of an entry for a name like ``./a//b``, or for its absolute path."""
+    path = os.path.normpath(name)
+    if not path.startswith(("/", "../")):
+        return path
+    top = os.path.realpath(evidence.log_dir)
+    folder, last = os.path.split(os.path.join(top, name))
+    whole = os.path.join(os.path.realpath(folder), last)
+    return whole.removeprefix(f"{top}/") if whole.startswith(f"{top}/") else name
+
+
+def _damaged(number: int) -> Finding:
+    return _mismatch(layout.CHECKSUM_LIST, f"line {number} of the checksum list is damaged")
 
 
 def _unreadable(path: str, error: Exception) -> Finding:

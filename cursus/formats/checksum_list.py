@@ -5,10 +5,14 @@ r"""The checksum list of a backup, in the format of ``sha256sum``. It has one li
 If a path contains a backslash, a line feed or a carriage return, they are written as ``\\``, ``\n``
 and ``\r``, and the line begins with a backslash. In binary mode, ``sha256sum`` writes ``*`` instead
 of the second space.
+
+People also make lists themselves, so the reader takes what ``sha256sum -c`` takes: comments, empty
+lines, indentation, CRLF, a single space or tab, and ``SHA256 (path) = digits``.
 """
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 from typing import Final
@@ -16,7 +20,13 @@ from typing import Final
 #: No line is longer, even with a path of 4,096 escaped bytes.
 MAX_LINE_BYTES: Final = 8_300
 
-_LINE: Final = re.compile(rb"(\\?)([0-9a-fA-F]{64}) [ *](?:\./)?([^\n\r\0]+)\r?\n")
+_START: Final = rb"[ \t]*(?P<escaped>\\?)"
+_DIGEST: Final = rb"(?P<digest>[0-9a-fA-F]{64})"
+_FORMS: Final = (
+    re.compile(_START + _DIGEST + rb"[ \t][ *]?(?P<name>[^\0]+)\0?"),
+    re.compile(_START + rb"SHA256 ?\((?P<name>[^\0]+)\)[ \t]*=[ \t]*" + _DIGEST),
+)
+_REMAINS: Final = re.compile(rb"[0-9a-fA-F]{16}|\0")
 _ESCAPES: Final = {b"\\": rb"\\", b"\n": rb"\n", b"\r": rb"\r"}
 _PLAIN: Final = {escape: plain for plain, escape in _ESCAPES.items()}
 
@@ -29,9 +39,20 @@ def encode_line(path: str, digest: bytes) -> bytes:
 
 
 def decode_line(line: bytes) -> tuple[str, bytes] | None:
-    """Return the path and the digest, or ``None`` if this is not a complete line of a list."""
-    match = _LINE.fullmatch(line)
+    """Return the path as it is written and the digest, or ``None`` if the line has none.
+
+    ``sha256sum -c`` skips every line that it cannot read. But the remains of an entry may be the
+    only sign of a missing file, so they raise ``ValueError``.
+    """
+    if len(line) > MAX_LINE_BYTES:
+        raise ValueError("the line is too long")
+    line = line.removeprefix(codecs.BOM_UTF8).removesuffix(b"\n").removesuffix(b"\r")
+    match = _FORMS[0].fullmatch(line) or _FORMS[1].fullmatch(line)
     if match is None:
+        if not line.lstrip().startswith(b"#") and _REMAINS.search(line):
+            raise ValueError("the line is damaged")
         return None
-    name = re.sub(rb"\\[\\nr]", lambda found: _PLAIN[found[0]], match[3]) if match[1] else match[3]
-    return os.fsdecode(name), bytes.fromhex(match[2].decode())
+    name = match["name"]
+    if match["escaped"]:
+        name = re.sub(rb"\\[\\nr]", lambda found: _PLAIN[found[0]], name)
+    return os.fsdecode(name), bytes.fromhex(match["digest"].decode())

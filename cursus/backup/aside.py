@@ -14,16 +14,21 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import stat
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
 from typing import Final
 
 from cursus import layout
 from cursus.backup.copying import BackupError, Copier, Owner, Progress, Source, finish
-from cursus.backup.sources import owner_of, source_of
+from cursus.backup.moving import space_of
+from cursus.backup.reserve import Reserve
+from cursus.backup.sources import is_unused_backup, owner_of, source_of
 from cursus.evidence.folder import recognise
 from cursus.formats import checksum_list
 from cursus.storage.cut import CutLostError
@@ -44,7 +49,7 @@ class Backup:
     """A finished backup. ``size`` is in bytes, with holes. ``running`` says whether a broker ran.
 
     ``left_out`` lists links and special files. ``owned`` is false if root could not give the copy
-    to the broker's account.
+    to the broker's account. ``warnings`` says what else the user must know.
     """
 
     path: str
@@ -53,13 +58,14 @@ class Backup:
     running: bool
     left_out: tuple[str, ...]
     owned: bool
+    warnings: tuple[str, ...] = ()
 
 
 def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: None) -> Backup:
     """Copy ``log_dir`` to the new directory ``target``. Raises :class:`BackupError`."""
     try:
         log_dir, target = _checked(log_dir, target)
-        _remove_abandoned(os.path.dirname(target))
+        _remove_abandoned(os.path.dirname(target), log_dir)
         for _ in range(_CUTS):
             try:
                 with _hidden_folder(os.path.dirname(target)) as hidden:
@@ -85,11 +91,34 @@ def _checked(log_dir: str, target: str) -> tuple[str, str]:
         raise _exists(target)
     parent, name = os.path.split(target.rstrip("/"))
     parent = os.path.realpath(parent)
-    if os.path.commonpath([log_dir, parent]) == log_dir:
+    if _is_in(parent, log_dir):
         raise BackupError(f"{target} is inside the log directory; choose a place outside it")
     if not os.path.isdir(parent):
         raise BackupError(f"{parent} is not a directory; create it first")
     return log_dir, os.path.join(parent, name)
+
+
+def _is_in(path: str, folder: str) -> bool:
+    """Compare identities, because a mount can give a second name to any folder below ``folder``."""
+    above = set()
+    for step in (Path(path), *Path(path).parents):
+        with suppress(OSError):
+            above.add(_identity(os.stat(step)))
+    return any(_identity(it) in above for it in chain([os.stat(folder)], _entries(folder)))
+
+
+def _identity(status: os.stat_result) -> tuple[int, int]:
+    return status.st_dev, status.st_ino
+
+
+def _entries(log_dir: str) -> Iterator[os.stat_result]:
+    """Yield the status of everything below ``log_dir``, except for the content of litter."""
+    for parent, folders, files in os.walk(log_dir):
+        for name in (*folders, *files):
+            with suppress(OSError):  # a broker may run
+                yield os.lstat(os.path.join(parent, name))
+        if parent == log_dir:
+            folders[:] = (it for it in folders if not layout.is_litter(it, directory=True))
 
 
 def _exists(target: str) -> BackupError:
@@ -103,6 +132,8 @@ def _hidden_folder(parent: str) -> Iterator[str]:
     except OSError as error:
         raise BackupError(f"cannot write in {parent}: {reason(error)}") from error
     try:
+        with suppress(AttributeError, OSError):  # the copy must not inherit an access list
+            os.removexattr(hidden, "system.posix_acl_default")
         with FileLock(os.path.join(hidden, "lock")):
             yield hidden
     finally:
@@ -120,11 +151,11 @@ def _remove(hidden: str) -> None:
     shutil.rmtree(hidden, ignore_errors=True)
 
 
-def _remove_abandoned(parent: str) -> None:
+def _remove_abandoned(parent: str, log_dir: str) -> None:
     with suppress(OSError):
         for name in os.listdir(parent):
             hidden = os.path.join(parent, name)
-            if not name.startswith(_PREFIX) or os.path.islink(hidden):
+            if not name.startswith(_PREFIX) or os.path.islink(hidden) or _is_in(log_dir, hidden):
                 continue
             with suppress(OSError, StorageLockedError):
                 # A command creates the copy only after it has taken its lock.
@@ -138,6 +169,10 @@ def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Back
     copy, manifest = os.path.join(hidden, "copy"), os.path.join(hidden, "manifest")
     os.mkdir(copy, DIRECTORY_MODE)
     with source_of(log_dir) as source:
+        reserve = None
+        if not is_unused_backup(log_dir):
+            reserve = Reserve(log_dir, os.path.dirname(target), source.reserve)
+            reserve.require(space_of(_entries(log_dir)))
         directories = [path for path, item in source.others.items() if item.type == "directory"]
         for path in directories:
             os.mkdir(os.path.join(copy, path), DIRECTORY_MODE)
@@ -148,16 +183,23 @@ def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Back
         def place(path: str) -> str:
             return manifest if path == layout.MANIFEST else os.path.join(copy, path)
 
-        digests = Copier(source, place, owner).run(progress)
-    _write_list(copy, digests, owner)
-    _finish_directories(copy, directories, source, owner)
+        before_write = reserve.require if reserve else lambda: None
+        digests = Copier(source, place, owner, before_write).run(progress)
+    if digests.pop(layout.CHECKSUM_LIST, None) is None:
+        _write_list(copy, digests, owner)
+    _finish_directories(log_dir, copy, directories, source, owner)
     if layout.MANIFEST in digests:
         os.rename(manifest, os.path.join(copy, layout.MANIFEST))
-    with _directory(copy) as descriptor:
-        sync_folder(descriptor)
+    warnings = [_finish_top(log_dir, copy, owner), reserve.warning if reserve else None]
+    if found := source.mismatch:
+        warnings.append(
+            f"{log_dir} differs from its checksum list, although no broker has run on it: "
+            f"{found.path}: {found.message}. The copy has the same difference"
+        )
     _rename(hidden, target)
     left_out = tuple(sorted(source.others.keys() - directories))
-    return Backup(target, len(digests), source.size, source.running, left_out, owned)
+    said = tuple(filter(None, warnings))
+    return Backup(target, len(digests), source.size, source.running, left_out, owned, said)
 
 
 def _can_give(path: str, owner: tuple[int, int]) -> bool:
@@ -173,15 +215,31 @@ def _write_list(copy: str, digests: Mapping[str, bytes], owner: Owner) -> None:
     with open(os.path.join(copy, layout.CHECKSUM_LIST), "xb") as file:
         file.writelines(checksum_list.encode_line(*item) for item in sorted(digests.items()))
         file.flush()
-        finish(file.fileno(), FILE_MODE, time.time_ns(), owner)
+        finish(file.fileno(), file.fileno(), FILE_MODE, time.time_ns(), owner)
         os.fsync(file.fileno())
 
 
-def _finish_directories(copy: str, paths: list[str], source: Source, owner: Owner) -> None:
+def _finish_directories(
+    log_dir: str, copy: str, paths: list[str], source: Source, owner: Owner
+) -> None:
     for path in reversed(paths):
+        status = source.others[path]
         with _directory(os.path.join(copy, path)) as descriptor:
-            finish(descriptor, source.others[path].mode, source.others[path].mtime_ns, owner)
+            finish(descriptor, os.path.join(log_dir, path), status.mode, status.mtime_ns, owner)
             sync_folder(descriptor)
+
+
+def _finish_top(log_dir: str, copy: str, owner: Owner) -> str | None:
+    """Close the copy to all who cannot enter the source. Return a warning if that is impossible."""
+    allowed = stat.S_IRWXU | stat.S_IMODE(os.stat(log_dir).st_mode)
+    with _directory(copy) as descriptor:
+        made = os.fstat(descriptor)
+        with suppress(PermissionError):  # a share with fixed modes also has a fixed owner
+            finish(descriptor, log_dir, made.st_mode & allowed, made.st_mtime_ns, owner)
+        sync_folder(descriptor)
+        if os.fstat(descriptor).st_mode & 0o077 & ~allowed:
+            return "this file system has fixed modes, so more accounts can read the copy"
+    return None
 
 
 @contextmanager

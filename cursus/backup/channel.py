@@ -33,10 +33,14 @@ _CREDENTIALS: Final = struct.Struct("iII")
 
 
 class Begun(msgspec.Struct, tag=True):
-    """The cut is taken. It has files of ``size`` bytes, and ``others`` other entries."""
+    """The cut is taken. It has files of ``size`` bytes, and ``others`` other entries.
+
+    The broker refuses writes if less than ``reserve`` bytes are free. Release 0.3.0 does not say.
+    """
 
     size: int
     others: int
+    reserve: int | None = None
 
 
 class Listed(msgspec.Struct, tag=True):

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 
 from cursus import layout
 from cursus.backup.channel import OpenFile
+from cursus.findings import Finding
 from cursus.formats.offset_index import without_entries_from
 from cursus.layout import FileKind
 from cursus.storage.durable import FILE_MODE, FileStatus, ReadableFile
@@ -51,9 +52,14 @@ class Source(Protocol):
 
     Any thread may call the methods. They raise ``CutLostError`` unless the files ``copied`` were
     intact until now.
+
+    ``reserve`` is the free space in bytes that the broker needs, if it has said so. ``mismatch`` is
+    the first difference from the checksum list of a directory on which no broker has run.
     """
 
     running: bool
+    reserve: int | None
+    mismatch: Finding | None
     size: int
     others: Mapping[str, FileStatus]
 
@@ -120,13 +126,30 @@ def _digest_of_hole(size: int) -> bytes:
     return digest.digest()
 
 
-def finish(descriptor: int, mode: int, mtime_ns: int, owner: Owner) -> None:
-    """Give a file or directory its mode, time and owner. Raises ``OSError``."""
+def finish(descriptor: int, original: int | str, mode: int, mtime_ns: int, owner: Owner) -> None:
+    """Give the copy of a file or directory its mode, time and owner. Raises ``OSError``."""
+    mode = _no_wider(mode, original, os.fstat(descriptor).st_gid if owner is None else owner[1])
     with suppress(PermissionError):  # some shares have fixed modes
-        os.fchmod(descriptor, mode & 0o777)
+        os.fchmod(descriptor, mode)
     os.utime(descriptor, ns=(mtime_ns, mtime_ns))
     if owner is not None:
         os.fchown(descriptor, *owner)
+
+
+def _no_wider(mode: int, original: int | str, group: int) -> int:
+    """Reduce ``mode``, so that a copy in ``group`` admits nobody whom ``original`` keeps out."""
+    private = mode & 0o700
+    if not mode & 0o077:
+        return private
+    with suppress(AttributeError, OSError):  # only Linux has this function
+        os.getxattr(original, "system.posix_acl_access")
+        return private  # with an access list, the mode does not say what the group may do
+    try:
+        same_group = os.stat(original).st_gid == group
+    except OSError:  # the broker has deleted the topic
+        return private
+    everybody = mode & mode >> 3 & 0o7
+    return mode & 0o777 if same_group else private | everybody << 3 | everybody
 
 
 class _StoppedError(Exception):
@@ -134,9 +157,19 @@ class _StoppedError(Exception):
 
 
 class Copier:
-    """Copies all files of ``source``. ``place`` returns where a file of the cut is written."""
+    """Copies all files of ``source``. ``place`` returns where a file of the cut is written.
 
-    def __init__(self, source: Source, place: Callable[[str], str], owner: Owner) -> None:
+    ``before_write`` can stop the copy with an exception.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        place: Callable[[str], str],
+        owner: Owner,
+        before_write: Callable[[], None],
+    ) -> None:
+        self._before_write = before_write
         self._source = source
         self._place = place
         self._owner = owner
@@ -148,7 +181,10 @@ class Copier:
         """Copy and sync the files. Return the SHA-256 of each."""
         with ThreadPoolExecutor(_THREADS) as pool:
             try:
-                working = {pool.submit(self._work, number) for number in range(_THREADS)}
+                try:
+                    working = {pool.submit(self._work, number) for number in range(_THREADS)}
+                except RuntimeError as error:
+                    raise BackupError(f"{error}; raise the limit of processes") from error
                 confirmed = time.monotonic()
                 while working:
                     ended, working = wait(working, 0.1, FIRST_EXCEPTION)
@@ -189,10 +225,12 @@ class Copier:
                 copy.seek(start)
                 for _, data in pieces(taken.file, start, end, taken.log_bytes):
                     count(data)
+                    self._before_write()
                     copy.write(data)
                 position = end
             copy.truncate(size)
-            finish(copy.fileno(), taken.status.mode, taken.status.mtime_ns, self._owner)
+            status, original = taken.status, taken.file.descriptor
+            finish(copy.fileno(), original, status.mode, status.mtime_ns, self._owner)
             os.fsync(copy.fileno())
         if not position:
             self._done[number] += size

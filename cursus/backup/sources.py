@@ -16,6 +16,9 @@ from cursus import layout
 from cursus.backup import channel
 from cursus.backup.channel import Ask, Begun, Intact, Listed, OpenFile, Refused
 from cursus.backup.copying import BackupError, Source, Taken
+from cursus.evidence.checksums import changed_backup, first_mismatch
+from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.findings import Finding
 from cursus.storage.cut import Cut, CutLostError
 from cursus.storage.durable import FILE_MODE, FileStatus, real_file_system
 from cursus.storage.errors import reason
@@ -33,7 +36,8 @@ _NO_CUT: Final = (
 def source_of(log_dir: str) -> Iterator[Source]:
     """Yield a cut of ``log_dir``. Raises :class:`BackupError`, ``CutLostError`` and ``OSError``.
 
-    If no broker is running, none can start until the block ends.
+    If no broker is running, none can start until the block ends. If the directory cannot be locked,
+    the start of a broker loses the cut.
     """
     with ExitStack() as stack:
         lock = _lock_file(log_dir)
@@ -45,17 +49,19 @@ def source_of(log_dir: str) -> Iterator[Source]:
             # A shared lock needs no write permission, and permits other backups.
             fcntl.flock(lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            source: Source = _Running(stack.enter_context(_connect(log_dir, lock)))
+            source: Source = _Running(stack.enter_context(_connect(log_dir, lock)), lock)
         else:
             source = _Stopped(log_dir, locked=True)
         yield source
 
 
 def _lock_file(log_dir: str) -> OpenFile | None:
-    """Open or create the lock file. Return ``None`` if it is missing and cannot be created."""
+    """Open or create the lock file. Return ``None`` if it is missing and stays so."""
     path = os.path.join(log_dir, layout.LOG_DIR_LOCK)
     with suppress(FileNotFoundError):
         return OpenFile.at(path)
+    if is_unused_backup(log_dir):
+        return None  # a lock file would say that a broker has outdated the list
     try:
         lock = OpenFile(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL, FILE_MODE))
     except FileExistsError:
@@ -67,6 +73,12 @@ def _lock_file(log_dir: str) -> OpenFile | None:
     with suppress(OSError):  # the broker could not open a lock file of root
         os.fchown(lock.descriptor, *owner_of(log_dir))
     return lock
+
+
+def is_unused_backup(log_dir: str) -> bool:
+    """Does the directory have a checksum list, but not the lock file that a broker creates?"""
+    listed, used = (os.path.join(log_dir, it) for it in (layout.CHECKSUM_LIST, layout.LOG_DIR_LOCK))
+    return os.path.lexists(listed) and not os.path.lexists(used)
 
 
 def owner_of(log_dir: str) -> tuple[int, int]:
@@ -106,10 +118,20 @@ def _open_below(log_dir: str, path: str) -> OpenFile:
             raise
 
 
+def _mismatch(log_dir: str) -> Finding | None:
+    try:
+        with LogDirectory.at(log_dir, held=True) as evidence:
+            found = first_mismatch(evidence)
+    except LogDirectoryError as error:
+        raise BackupError(str(error)) from error
+    return found and changed_backup([found])
+
+
 class _Stopped:
     """The files of a directory on which no broker runs."""
 
     running = False
+    reserve: int | None = None
 
     def __init__(self, log_dir: str, *, locked: bool) -> None:
         self._absent_lock = None if locked else os.path.join(log_dir, layout.LOG_DIR_LOCK)
@@ -120,14 +142,25 @@ class _Stopped:
         self.others: Mapping[str, FileStatus] = {
             path: status for path, status in listing.items() if status.type != "file"
         }
+        self.mismatch = _mismatch(log_dir) if is_unused_backup(log_dir) else None
+        self._log_dir, self._list_taken = log_dir, Lock()
 
     def take(self, copied: Sequence[str]) -> Taken | None:
         self.confirm(copied)
         found = self._cut.take()
         if found is None:
-            return None
+            wanted = self.mismatch is not None and self._list_taken.acquire(blocking=False)
+            return self._old_list() if wanted else None
         assert isinstance(found.content, OpenFile)
         return Taken(found.path, found.status, found.content, None)
+
+    def _old_list(self) -> Taken | None:
+        """A new list would vouch for the changed bytes, so the copy gets the old one."""
+        path = os.path.join(self._log_dir, layout.CHECKSUM_LIST)
+        with suppress(OSError):  # then the warning says that the list cannot be read
+            if status := real_file_system().status(path):
+                return Taken(layout.CHECKSUM_LIST, status, OpenFile.at(path), None)
+        return None
 
     def confirm(self, copied: Sequence[str]) -> None:
         if self._absent_lock is not None and os.path.lexists(self._absent_lock):
@@ -138,13 +171,14 @@ class _Running:
     """The files of a cut that a broker holds."""
 
     running = True
+    mismatch: Finding | None = None
 
-    def __init__(self, connection: socket.socket) -> None:
-        self._connection = connection
+    def __init__(self, connection: socket.socket, lock: OpenFile) -> None:
+        self._connection, self._lock = connection, lock
         self._turn = Lock()
         self._failure: Exception | None = None
         begun = _expected(self._exchange(None)[0], Begun)
-        self.size = begun.size
+        self.size, self.reserve = begun.size, begun.reserve
         listed = (_expected(self._exchange(None)[0], Listed) for _ in range(begun.others))
         self.others: Mapping[str, FileStatus] = {_path(item): item.status for item in listed}
 
@@ -176,10 +210,18 @@ class _Running:
                 except TimeoutError:
                     self._failure = BackupError("the broker does not answer")
                 except ConnectionError:
-                    self._failure = BackupError("the broker has stopped")
+                    self._failure = BackupError(self._why_closed())
                 except OSError as error:
                     self._failure = BackupError(f"the channel to the broker: {reason(error)}")
             raise self._failure
+
+    def _why_closed(self) -> str:
+        try:
+            fcntl.flock(self._lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError:
+            return "the broker has closed the channel. It is stopping, or its log has an error"
+        fcntl.flock(self._lock.descriptor, fcntl.LOCK_UN)
+        return "the broker has stopped"
 
 
 def _expected(message: object, kind: type[T]) -> T:

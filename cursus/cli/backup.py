@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import signal
 import sys
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from cursus.backup.copying import BackupError, Progress
 from cursus.cli.output import say
 from cursus.cli.signals import exit_code
 from cursus.formats.display import safe_text
+from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 
 _FAILED: Final = 1
@@ -45,11 +45,13 @@ def backup(log_dir: str, output: str) -> None:
         sys.exit(_FAILED)
     for path in made.left_out:
         say(f"warning: {path} was left out, because it is a link or a special file")
+    for warning in made.warnings:
+        say(f"warning: {warning}")
     if not made.owned:
         say("warning: this file system does not let root give the copy to the broker's account")
     broker = "a running" if made.running else "a stopped"
     click.echo(safe_text(f"Copied {counted(made.files, 'file')} of {broker} broker to {made.path}"))
-    check = f"cursus-storage backup validate --log-dir {shlex.quote(made.path)}"
+    check = f"cursus-storage backup validate --log-dir {quote(made.path)}"
     click.echo(safe_text(f"Check the copy with: {check}"))
     if made.left_out:
         sys.exit(_LEFT_OUT)

@@ -10,10 +10,11 @@ import asyncio
 import logging
 import os
 import socket
+import tempfile
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from threading import Thread
-from typing import Final
+from typing import BinaryIO, Final
 
 from cursus import layout
 from cursus.backup import channel
@@ -22,6 +23,7 @@ from cursus.backup.copying import log_bytes
 from cursus.broker.storage import Storage
 from cursus.formats.display import safe_text
 from cursus.storage.cut import Cut, CutLostError
+from cursus.storage.durable import FILE_MODE
 from cursus.storage.errors import StoreError, reason
 
 log = logging.getLogger(__name__)
@@ -92,7 +94,7 @@ class CutService:
             connection.settimeout(channel.PATIENCE_SECONDS)
             asyncio.run_coroutine_threadsafe(storage.cut(cut), self._loop).result(_CUT_SECONDS)
             log.info("a backup has begun")
-            _hand_out(cut, connection)
+            _hand_out(cut, connection, storage)
         except ConnectionError:
             pass  # the command has finished or was killed
         except CutLostError as error:
@@ -103,8 +105,14 @@ class CutService:
             _refuse(connection, "it has waited too long for its disk or for this command")
         except OSError as error:
             _refuse(connection, f"{error.filename or 'the channel'}: {reason(error)}")
-        except (StoreError, RuntimeError, CancelledError):
-            _refuse(connection, "it is shutting down")
+        except Exception as error:
+            if isinstance(error, CancelledError) or self._accepting.cancelling():
+                _refuse(connection, "it is shutting down")
+            elif isinstance(error, StoreError):
+                _refuse(connection, str(error))
+            else:
+                log.exception("a backup has failed with an unexpected error")
+                _refuse(connection, f"it had an unexpected error, which is in its log: {error!r}")
         finally:
             cut.close()
             self._connections.discard(connection)
@@ -129,12 +137,12 @@ def _refuse(connection: socket.socket, why: str, *, again: bool = False) -> None
         channel.send(connection, Refused(os.fsencode(why), again))
 
 
-def _hand_out(cut: Cut, connection: socket.socket) -> None:
+def _hand_out(cut: Cut, connection: socket.socket, storage: Storage) -> None:
     """Answer the command until it closes the connection."""
     listing = cut.listing()
     others = {path: status for path, status in listing.items() if status.type != "file"}
     size = sum(status.size for status in listing.values() if status.type == "file")
-    channel.send(connection, Begun(size, len(others)))
+    channel.send(connection, Begun(size, len(others), storage.space.reserve()))
     for path, status in others.items():
         channel.send(connection, Listed(os.fsencode(path), status))
     while True:
@@ -149,14 +157,24 @@ def _hand_out(cut: Cut, connection: socket.socket) -> None:
             channel.send(connection, Intact())
             continue
         listed = Listed(os.fsencode(found.path), found.status, log_bytes(found.path, listing))
-        with (
-            _in_memory(found.content) if isinstance(found.content, bytes) else found.content as file
-        ):
+        content = found.content
+        with _as_file(content, storage.log_dir) if isinstance(content, bytes) else content as file:
             assert isinstance(file, OpenFile)
             channel.send(connection, listed, file)
 
 
-def _in_memory(content: bytes) -> OpenFile:
-    with open(os.memfd_create("cut"), "wb") as file:
+def _as_file(content: bytes, log_dir: str) -> OpenFile:
+    with _nameless_file(log_dir) as file:
         file.write(content)
+        file.flush()
         return OpenFile(os.dup(file.fileno()))
+
+
+def _nameless_file(log_dir: str) -> BinaryIO:
+    """Some builds of Python lack ``memfd_create``, and a sandbox can forbid any of these places."""
+    with suppress(AttributeError, OSError):
+        return open(os.memfd_create("cut"), "w+b")
+    for folder in ("/dev/shm", None):
+        with suppress(OSError):
+            return tempfile.TemporaryFile(dir=folder)
+    return open(os.open(log_dir, os.O_TMPFILE | os.O_RDWR, FILE_MODE), "w+b")

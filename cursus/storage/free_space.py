@@ -23,6 +23,11 @@ _SECOND_NS: Final = 1_000_000_000
 _USUAL_WRITE: Final = 1 << 20
 
 
+def reserve_bytes(total: int, min_bytes: int, min_percent: float) -> int:
+    """Return how many bytes must stay free on a disk of ``total`` bytes."""
+    return max(min_bytes, math.ceil(total * max(min_percent, 0) / 100))
+
+
 class FreeSpaceGuard:
     """Checks the free space for the writes to one log directory."""
 
@@ -94,6 +99,11 @@ class FreeSpaceGuard:
                 minimum=minimum,
             )
 
+    def reserve(self) -> int:
+        """Return how many bytes must stay free. Any thread may call this. Raises ``OSError``."""
+        total = self._fs.total_bytes(self._log_dir)
+        return reserve_bytes(total, self._min_bytes, self._min_percent)
+
     def shortage(self) -> str | None:
         """Read the free space. Return the reason why usual writes are refused, or ``None``."""
         try:
@@ -122,9 +132,7 @@ class FreeSpaceGuard:
 
     def _ask(self, now: int) -> None:
         free = self._fs.free_bytes(self._log_dir)
-        total = self._fs.total_bytes(self._log_dir)
-        share = math.ceil(total * max(self._min_percent, 0) / 100)
-        self._asked_ns, self._minimum = now, max(self._min_bytes, share)
+        self._asked_ns, self._minimum = now, self.reserve()
         self._room = free - self._minimum - self._unwritten
         if self._room >= self._refused:
             self._refused = 0

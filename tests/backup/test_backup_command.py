@@ -9,8 +9,10 @@ import re
 import shlex
 import shutil
 import signal
+import struct
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -27,6 +29,9 @@ from cursus.cli import storage
 from cursus.client.sync import Client, Consumer, Producer
 from cursus.evidence.looking import judged
 from cursus.replay.verdict_text import briefly
+from cursus.server import cuts
+from cursus.storage.cut import CutLostError
+from cursus.storage.durable import Durable
 from cursus.storage.locks import StorageLockedError, lock_log_directory
 from inspect_db.cli.program import run
 
@@ -123,7 +128,7 @@ def change_a_payload(copy: Path) -> None:
 
 
 def cut_the_list(copy: Path) -> None:
-    os.truncate(copy / layout.CHECKSUM_LIST, 100)
+    os.truncate(copy / layout.CHECKSUM_LIST, 90)
 
 
 @pytest.mark.parametrize(
@@ -196,6 +201,7 @@ def test_a_stopped_directory_is_locked_and_copied_with_odd_names(copy, tmp_path,
     (copy / "lost+found").mkdir()
     (copy / "lost+found" / "#12").touch()
     (copy / "a link").symlink_to("/nowhere")
+    (copy / layout.CHECKSUM_LIST).unlink()
     refusals = []
 
     def start_a_broker(_done: int, _size: int) -> None:
@@ -346,6 +352,7 @@ def test_few_descriptors_cost_a_new_cut_and_a_killed_broker_leaves_nothing(
 
 @as_root
 def test_a_backup_by_root_belongs_to_the_brokers_account(copy, tmp_path) -> None:
+    (copy / layout.CHECKSUM_LIST).unlink()
     for path in copy.rglob("*"):
         os.chown(path, NOBODY, NOBODY)
     again = Path(back_up(str(copy), str(tmp_path / "again")).path)
@@ -366,18 +373,235 @@ def test_another_account_gets_no_cut_even_if_it_can_read_the_lock(broker) -> Non
     assert "only its own account or root may make a backup" in done.stderr
 
 
-def test_the_command_of_the_timer_makes_a_backup(copy, tmp_path) -> None:
+def broker_after(change: str, log_dir: Path, **settings: object) -> BrokerProcess:
+    broker = BrokerProcess(log_dir, **settings)
+    broker.program = ["-c", f"import os, sys\n{change}\nfrom cursus.cli.main import run\nrun()"]
+    return broker
+
+
+def test_a_broker_without_memfd_hands_out_files_and_names_an_unexpected_error(tmp_path) -> None:
+    change = f"""
+vars(os).pop("memfd_create", None)
+from cursus.server import cuts
+usual = cuts.log_bytes
+cuts.log_bytes = lambda *given: 1 / 0 if os.path.exists("{tmp_path}/bug") else usual(*given)
+"""
+    with broker_after(change, tmp_path / "logs") as broker:
+        create(broker, "old", 1, range(1))
+        manifest = (broker.log_dir / layout.MANIFEST).read_bytes()
+        with source_of(str(broker.log_dir)) as source:
+            create(broker, "new", 1, range(1))
+            found = {}
+            while (taken := source.take([])) is not None:
+                with taken.file as file:
+                    found[taken.path] = file.pread(taken.status.size, 0)
+        assert found[layout.MANIFEST] == manifest
+        (tmp_path / "bug").touch()
+        with pytest.raises(BackupError, match=r"unexpected error.*ZeroDivisionError"):
+            back_up(str(broker.log_dir), str(tmp_path / "copy"))
+
+
+def test_a_kept_file_needs_no_temporary_folder(tmp_path, monkeypatch) -> None:
+    def read_only(**_options: object) -> None:
+        raise OSError(errno.EROFS, "as in a container")
+
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr(tempfile, "TemporaryFile", read_only)
+    try:
+        os.close(os.open(tmp_path, os.O_TMPFILE | os.O_RDWR))
+    except OSError:
+        pytest.skip("this file system has no files without a name")
+    with cuts._as_file(b"kept", str(tmp_path)) as file:
+        assert (file.pread(9, 0), os.listdir(tmp_path)) == (b"kept", [])
+
+
+def test_a_backup_leaves_the_broker_its_reserve(tmp_path, monkeypatch) -> None:
+    mib, free = 1 << 20, []
+    monkeypatch.setattr(Durable, "total_bytes", lambda *_: 1000 * mib)
+    monkeypatch.setattr(Durable, "free_bytes", lambda *_: free.pop(0) if free[1:] else free[0])
+
+    def attempt(name: str, *readings: int) -> tuple[str, ...]:
+        free[:] = readings
+        return back_up(str(broker.log_dir), str(tmp_path / name)).warnings
+
+    settings = {"storage_min_free_bytes": 200 * mib, "storage_min_free_percent": 0}
+    with BrokerProcess(tmp_path / "logs", **settings) as broker:
+        create(broker, "rides", 1, range(100))
+        with pytest.raises(BackupError, match=r"the copy needs .* 208.0 MiB must stay free"):
+            attempt("refused", 208 * mib + 4096)
+        with pytest.raises(BackupError, match=r"disk: 207.0 MiB is free"):
+            attempt("given-up", 500 * mib, 500 * mib, 500 * mib, 207 * mib)
+        assert attempt("fits", 210 * mib) == ()
+    with pytest.raises(BackupError, match=r"72.0 MiB must stay free.*with the default settings"):
+        attempt("stopped", 72 * mib)
+    assert "a broker refuses writes there" in attempt("short-before", 30 * mib)[0]
+    assert sorted(os.listdir(tmp_path)) == ["fits", "logs", "short-before"]
+
+
+def test_a_backup_of_a_changed_backup_hides_nothing(copy, tmp_path, capsys) -> None:
+    before, intact = names(copy), (copy / LOG).read_bytes()
+    assert back_up(str(copy), str(tmp_path / "good")).warnings == ()
+    assert validate(tmp_path / "good", capsys) == ""
+    change_a_payload(copy)
+    done = command(copy, tmp_path / "bad")
+    assert (done.returncode, names(copy)) == (0, before)
+    assert re.fullmatch(f"warning: .*{LOG}: the content differs.*\n", done.stderr)
+    assert f"{LOG}: the content differs" in validate(tmp_path / "bad", capsys)
+    assert run(["salvage", str(copy), "-o", str(tmp_path / "saved")]) == 3
+    (tmp_path / "bad" / LOG).write_bytes(intact)
+    assert validate(tmp_path / "bad", capsys) == ""
+
+
+def test_a_broker_that_starts_on_a_backup_during_its_copy_is_noticed(copy) -> None:
+    with source_of(str(copy)) as source:
+        lock_log_directory(str(copy)).close()
+        with pytest.raises(CutLostError, match="a broker has started"):
+            source.take([])
+
+
+def test_no_reader_leaves_a_lock_file_in_a_backup(copy, tmp_path) -> None:
+    before, live = names(copy), tmp_path / "live"
+    live.mkdir()
+    replace = ["replace", "--log-dir", live, "--with", copy, "--archive", tmp_path / "old"]
+    subprocess.run([sys.executable, "-m", "cursus.cli.main", *replace, "--execute"], check=True)
+    assert run(["recover", str(copy), "--fill-from", str(copy), "-o", str(tmp_path / "new")]) == 0
+    assert names(copy) == before
+
+
+@pytest.mark.parametrize(("mode", "expected"), [(0o700, 0o700), (0o710, 0o710), (0o777, 0o750)])
+def test_the_copy_is_no_more_open_than_its_source(copy, tmp_path, mode, expected) -> None:
+    copy.chmod(mode)
+    umask = os.umask(0)
+    try:
+        back_up(str(copy), str(tmp_path / "again"))
+    finally:
+        os.umask(umask)
+    assert (tmp_path / "again").stat().st_mode & 0o777 == expected
+
+
+@as_root
+def test_the_rights_of_a_group_do_not_pass_to_another(copy, tmp_path) -> None:
+    for path, mode in {"": 0o750, "rides": 0o775, LOG: 0o640}.items():
+        os.chown(copy / path, -1, NOBODY)
+        (copy / path).chmod(mode)
+    again = Path(back_up(str(copy), str(tmp_path / "again")).path)
+    modes = [(again / path).stat().st_mode & 0o777 for path in ("", "rides", LOG)]
+    assert modes == [0o700, 0o755, 0o600]
+
+
+def test_access_lists_do_not_open_the_copy(copy, tmp_path) -> None:
+    owner, nobody, group, mask, others = (
+        (1, 7, 0),
+        (2, 5, NOBODY),
+        (4, 0, 0),
+        (16, 5, 0),
+        (32, 0, 0),
+    )
+    entries = (struct.pack("<HHI", *it) for it in (owner, nobody, group, mask, others))
+    only_nobody = struct.pack("<I", 2) + b"".join(entries)
+    try:
+        os.setxattr(tmp_path, "system.posix_acl_default", only_nobody)
+    except OSError:
+        pytest.skip("this file system has no access lists")
+    os.setxattr(copy / LOG, "system.posix_acl_access", only_nobody)
+    again = Path(back_up(str(copy), str(tmp_path / "again")).path)
+    assert not [it for path in (again, again / LOG) for it in os.listxattr(path) if "acl" in it]
+    assert (again / LOG).stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize("folder", ["", "rides"])
+def test_a_second_mount_does_not_lead_into_the_source(copy, tmp_path, folder) -> None:
+    (tmp_path / "mount").mkdir()
+    script = 'mount --bind "$1" "$2"; shift 2; exec "$@"'
+    inside = ["unshare", "-rm", "sh", "-ec", script, "-", copy / folder, tmp_path / "mount"]
+    if not shutil.which("unshare") or subprocess.call([*inside, "true"]):
+        pytest.skip("needs a mount namespace")
+    words = ["-m", "cursus.cli.main", "backup", "--log-dir", copy, "-o", tmp_path / "mount" / "new"]
+    done = subprocess.run([*inside, sys.executable, *words], capture_output=True, check=False)
+    assert (done.returncode, b"is inside the log directory" in done.stderr) == (1, True)
+
+
+def test_an_abandoned_copy_is_not_removed_by_its_own_backup(copy, tmp_path) -> None:
+    (hidden := tmp_path / ".cursus-backup-left").mkdir()
+    (hidden / "lock").touch()
+    back_up(str(copy.rename(hidden / "copy")), str(tmp_path / "again"))
+    assert (hidden / "copy" / LOG).read_bytes() == (tmp_path / "again" / LOG).read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("lists", "sound"),
+    [
+        ("xargs -0 sha256sum", True),
+        ("xargs -0 sha256sum --tag", True),
+        ("xargs -0 sha256sum -b | sed 's/$/\\r/' | head -c -1", True),
+        ("xargs -0 sha256sum | sed 's/  / /; s/^/ \\t/; s,\\./,.//rides/../,'", True),
+        ("xargs -0 sha256sum | sed p", True),
+        ("xargs -0 realpath -z | xargs -0 sha256sum", True),
+        ("xargs -0 sha256sum | sed 's,  \\./,  ../copy/,'", True),
+        ("(printf '# 0123456789abcdef\\nMonday\\n\\n'; xargs -0 sha256sum; echo ' ')", True),
+        ("(xargs -0 sha256sum; sha256sum < /dev/null | sed 's,-,__topic_metadata.json,')", False),
+        ("(xargs -0 sha256sum; sha256sum < /dev/null | sed 's,-,gone,')", False),
+    ],
+)
+def test_a_list_means_what_it_means_to_sha256sum(copy, lists, sound) -> None:
+    def agree() -> bool:
+        check = ["sha256sum", "--status", "-c", layout.CHECKSUM_LIST]
+        accepted = subprocess.run(check, cwd=copy, capture_output=True, check=False).returncode == 0
+        with judged(str(copy)) as (_, plan):
+            assert accepted != ("backup_checksum_mismatch" in {it.code for it in plan.findings})
+        return accepted
+
+    (copy / "rides" / "a (b) = c\\d").write_text("notes")
+    files = f"find . -type f ! -name {layout.CHECKSUM_LIST} -print0"
+    subprocess.run(
+        ["sh", "-c", f"{files} | {lists} > {layout.CHECKSUM_LIST}"], cwd=copy, check=True
+    )
+    assert agree() == sound
+    change_a_payload(copy)
+    assert not agree()
+
+
+def test_a_damaged_line_does_not_hide_a_missing_file(copy, capsys) -> None:
+    with (copy / layout.CHECKSUM_LIST).open("a") as file:
+        file.write(f"{'5' * 40}?{'5' * 23}  rides/gone.log\n")
+    assert "of the checksum list is damaged" in validate(copy, capsys)
+
+
+OLD = [f"2020-01-0{day}T030000Z" for day in range(1, 5)]
+
+
+@pytest.mark.parametrize(
+    ("keep", "spoilt", "status", "deleted"),
+    [
+        ("3", False, 0, OLD[:3]),
+        ("", False, 0, []),
+        ("0", False, 2, []),
+        ("1", True, 1, []),
+    ],
+)
+def test_the_timer_deletes_only_its_own_old_backups(copy, tmp_path, keep, spoilt, status, deleted):
     unit = (Path(__file__).parents[2] / "deploy" / "cursus-backup.service").read_text("utf-8")
+    assert not re.search(r"^Environment=", unit, re.MULTILINE)
     [line] = re.findall(r"^ExecStart=(.*)", unit.replace("\\\n", ""), re.MULTILINE)
-    (tmp_path / "nights").mkdir()
+    nights = tmp_path / "nights"
+    used, link, future = "2019-01-01T030000Z", "2019-01-02T030000Z", "2999-01-01T030000Z"
+    for name in (*OLD, used, future, "2019-01-03T030000Z.keep", "monday"):
+        (nights / name / "rides").mkdir(parents=True)
+    (nights / used / layout.LOG_DIR_LOCK).touch()
+    (nights / link).symlink_to(copy)
+    before = set(os.listdir(nights))
+    if spoilt:
+        change_a_payload(copy)
     for old, new in {
         "$$": "$",
         "%%": "%",
         "/opt/cursus/bin": Path(sys.executable).parent,
         "/var/lib/cursus": copy,
-        "/var/backups/cursus": tmp_path / "nights",
+        "/var/backups/cursus": nights,
     }.items():
         line = line.replace(old, str(new))
-    subprocess.run(shlex.split(line), check=True, capture_output=True)
-    [made] = (tmp_path / "nights").iterdir()
-    assert (made / LOG).read_bytes() == (copy / LOG).read_bytes()
+    env = os.environ | {"KEEP_BACKUPS": keep}
+    done = subprocess.run(shlex.split(line), env=env, capture_output=True, check=False)
+    assert (done.returncode, sorted(before - set(os.listdir(nights)))) == (status, deleted)
+    [made] = set(os.listdir(nights)) - before
+    assert (nights / made / LOG).read_bytes() == (copy / LOG).read_bytes()

@@ -32,10 +32,12 @@ def backup(log_dir: str, output: str) -> None:
     """Copy a log directory from one point in time, whether its broker runs or not.
 
     The copy has everything that was acknowledged before the command began, and a list of checksums.
-    Run the command on the broker's machine, as the broker's account or as root. Example:
+    Run the command on the broker's machine, as the broker's account or as root. Check the copy
+    with `cursus-storage backup validate`, and put it into service with `cursus replace`. Example:
 
     \b
         cursus backup --log-dir /var/lib/cursus -o /var/backups/cursus/monday
+        cursus-storage backup validate --log-dir /var/backups/cursus/monday
     """
     try:
         with _cleaning_up(), _progress() as progress:

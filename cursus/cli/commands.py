@@ -26,15 +26,22 @@ class _Modules(UserDict[str, Any]):
 
 
 class Commands(click.Group):
-    """A group of commands. ``lines`` contains the help line of each command, in output order."""
+    """A group of commands. ``tasks`` has the headings of the help, with a line for each command."""
 
     def __init__(
-        self, *, lines: Mapping[str, str], load: Callable[[str], click.Command], **more: Any
+        self,
+        *,
+        tasks: Mapping[str, Mapping[str, str]],
+        load: Callable[[str], click.Command],
+        **more: Any,
     ) -> None:
+        lines = {name: line for task in tasks.values() for name, line in task.items()}
         super().__init__(commands=_Modules(lines, load), **more)
-        self._lines = lines
+        self._tasks = tasks
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Print the list of commands without importing their modules."""
-        with formatter.section("Commands"):
-            formatter.write_dl(list(self._lines.items()))
+        width = max(map(len, self.commands))
+        for heading, lines in self._tasks.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), line) for name, line in lines.items()])

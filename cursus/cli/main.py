@@ -18,22 +18,28 @@ from cursus import __version__
 from cursus.cli.commands import Commands
 from cursus.cli.output import ReaderGoneError
 
-#: The commands and their help lines. Each command has the same name as its module.
-COMMANDS: Final = {
-    "serve": "Run the broker.",
-    "topic": "Create, change, list and delete topics.",
-    "produce": "Send lines, files or JSON lines.",
-    "consume": "Print the records of a topic.",
-    "group": "List, describe and register consumer groups.",
-    "offset": "Print or change the committed offsets of a group.",
-    "backup": "Copy a log directory, even while its broker runs.",
-    "replace": "Put a recovery or a backup in place of a log directory.",
-    "restore": "Send a salvage to a new broker.",
-    "aggregate": "Append and read events and snapshots of aggregates.",
-    "txn": "Show and abort transactions.",
-    "ping": "Check whether clients can connect to a broker.",
-    "perf": "Measure the speed of a broker.",
-    "completion": "Print the completion script for a shell.",
+#: The commands and their help lines, by task. Each command has the same name as its module.
+TASKS: Final = {
+    "Run a broker": {
+        "serve": "Run the broker.",
+        "ping": "Check whether clients can connect to a broker.",
+        "perf": "Measure the speed of a broker.",
+    },
+    "Write and read": {
+        "topic": "Create, change, list and delete topics.",
+        "produce": "Send lines, files or JSON lines.",
+        "consume": "Print the records of a topic.",
+        "group": "List, describe and register consumer groups.",
+        "offset": "Print or change the committed offsets of a group.",
+        "aggregate": "Append and read events and snapshots of aggregates.",
+        "txn": "Show and abort transactions.",
+    },
+    "Back up and recover": {
+        "backup": "Copy a log directory, even while its broker runs.",
+        "replace": "Put a recovery or a backup in place of a log directory.",
+        "restore": "Send a salvage to a new broker.",
+    },
+    "Set up a shell": {"completion": "Print the completion script for a shell."},
 }
 _INTERRUPTED, _PIPE_CLOSED = 130, 141
 
@@ -43,10 +49,17 @@ def _load(name: str) -> click.Command:
     return found
 
 
-@click.group(cls=Commands, lines=COMMANDS, load=_load)
+@click.group(
+    cls=Commands, tasks=TASKS, load=_load, context_settings={"help_option_names": ["-h", "--help"]}
+)
 @click.version_option(__version__, prog_name="cursus")
 def main() -> None:
-    """Run a Cursus broker, or send commands to one."""
+    """Run a Cursus broker, or send commands to one.
+
+    \b
+    `inspect-db` examines and recovers the storage of a broker.
+    `cursus-storage` validates backups and archives orphaned topics.
+    """
 
 
 def run() -> int:

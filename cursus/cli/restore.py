@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show
 from cursus.cli.signals import cancelled_by_signals
 from cursus.cli.target import REFUSED, Target, run, target_options
+from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 
 if TYPE_CHECKING:
@@ -58,6 +58,8 @@ def restore(
     as_json: bool,
 ) -> None:
     """Send the output of `inspect-db salvage` to a new broker.
+
+    It takes a salvage, not a backup. `cursus replace` puts a backup into service.
 
     The command creates the topics and groups, sends the records and aggregate snapshots, and reads
     them back. It refuses topics that hold other records. After an interruption, repeat it: no
@@ -249,7 +251,7 @@ def _finish(plan: Plan, file: Path) -> None:
         say(
             "no offsets were committed, so groups read all records again; to skip what they have "
             "read, outside the supported bootstrap: "
-            f"cursus offset reset --from {shlex.quote(str(file))}"
+            f"cursus offset reset --from {quote(str(file))}"
         )
     elif plan.positions is None:
         say("no file of positions was written, because the salvage has no reliable offsets")

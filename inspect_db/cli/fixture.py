@@ -1,4 +1,4 @@
-"""``inspect-db fixture``: turn a log directory into a regression test, and run such tests."""
+"""``inspect-db fixture``: turn a log directory into a regression case, and run such cases."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @click.group("fixture")
 def command() -> None:
-    """Turn a log directory into a regression test, and run such tests.
+    """Turn a log directory into a regression case, and run such cases.
 
     \b
     Example:
@@ -34,12 +34,14 @@ def command() -> None:
 @click.argument("log_dir", type=PATH)
 @click.argument("name")
 @click.option(
+    "-o",
     "--into",
+    "into",
     default="fixtures",
     show_default=True,
     metavar="DIR",
     type=PATH,
-    help="Directory of the fixtures.",
+    help="Directory of the cases.",
 )
 @click.option(
     "--reduce",
@@ -71,9 +73,9 @@ def new(
     as_of: int,
     config: StartupConfig,
 ) -> None:
-    """Copy LOG_DIR into a new fixture NAME, and write a draft of case.json.
+    """Copy LOG_DIR into a new regression case NAME, and write a draft of case.json.
 
-    LOG_DIR can also be an archive. Without --redact, the fixture contains the payloads of the
+    LOG_DIR can also be an archive. Without --redact, the case contains the payloads of the
     records. The draft contains the current output of the inspector. Check every line of the draft
     and correct it, because the current output may be wrong.
 
@@ -107,10 +109,10 @@ def new(
 @click.argument("directory", metavar="DIR", type=PATH)
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
 def check(directory: str, as_json: bool) -> int:
-    """Run every fixture in DIR, at any depth.
+    """Run every regression case in DIR, at any depth.
 
-    Each fixture is examined in a fresh copy and compared with its case.json. The exit code is 0 if
-    all fixtures pass, and 1 otherwise. A draft fails until it has been reviewed.
+    Each case is examined in a fresh copy and compared with its case.json. The exit code is 0 if
+    all cases pass, and 1 otherwise. A draft fails until it has been reviewed.
 
     \b
     Example:

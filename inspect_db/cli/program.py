@@ -24,29 +24,39 @@ from inspect_db.cli import completion
 from inspect_db.cli.output import say
 from inspect_db.failure import Failure
 
-#: The description of each command in the help.
-COMMANDS: Final = {
-    "verdict": "Check whether a broker would start on a log directory.",
-    "findings": "List all findings with their files and positions.",
-    "inventory": "List the files of a log directory and their kinds.",
-    "dump": "Decode one file, record by record.",
-    "build": "Load a log directory into a SQLite database.",
-    "watch": "Keep a database up to date while a broker runs.",
-    "queries": "List the named queries.",
-    "query": "Run a named query, or any SQL, on a database.",
-    "shell": "Open a read-only SQL shell on a database.",
-    "serve": "Show a database in a browser.",
-    "metadata": "Print a metadata.json file for Datasette.",
-    "digest": "Print a digest of the content of a database.",
-    "diff": "Show what changes if one copy replaces another.",
-    "export": "Write the tables of a database as Parquet files.",
-    "fleet": "Examine many brokers or backups at once.",
-    "recover": "Build a new log directory from a damaged or older one.",
-    "salvage": "Save every record that can still be read.",
-    "bootstrap-plan": "Print the steps to delete all data and restart the broker.",
-    "bootstrap-check": "Check a new broker before and after a restart.",
-    "fixture": "Turn a log directory into a regression test, and run it.",
-    "completion": "Print the completion script for a shell.",
+#: The description of each command in the help, by task.
+TASKS: Final = {
+    "Check a log directory": {
+        "verdict": "Check whether a broker would start on a log directory.",
+        "findings": "List all findings with their files and positions.",
+        "inventory": "List the files of a log directory and their kinds.",
+        "dump": "Decode one file, record by record.",
+    },
+    "Recover": {
+        "recover": "Build a new log directory from a damaged or older one.",
+        "salvage": "Save every record that can still be read.",
+        "bootstrap-plan": "Print the steps to delete all data and restart the broker.",
+        "bootstrap-check": "Check a new broker before and after a restart.",
+    },
+    "Ask in SQL, or browse": {
+        "build": "Load a log directory into a SQLite database.",
+        "watch": "Keep a database up to date while a broker runs.",
+        "queries": "List the named queries.",
+        "query": "Run a named query, or any SQL, on a database.",
+        "shell": "Open a read-only SQL shell on a database.",
+        "serve": "Show a database in a browser.",
+        "metadata": "Print a metadata.json file for Datasette.",
+    },
+    "Compare copies and brokers": {
+        "diff": "Show what changes if one copy replaces another.",
+        "digest": "Print a digest of the content of a database.",
+        "export": "Write the tables of a database as Parquet files.",
+        "fleet": "Examine many brokers or backups at once.",
+    },
+    "Test and set up": {
+        "fixture": "Turn a log directory into a regression case, and run it.",
+        "completion": "Print the completion script for a shell.",
+    },
 }
 INTERRUPTED: Final = 130
 CLOSED_PIPE: Final = 141
@@ -70,7 +80,7 @@ class _Commands(Commands):
 @click.version_option(__version__, prog_name="inspect-db")
 @click.group(
     cls=_Commands,
-    lines=COMMANDS,
+    tasks=TASKS,
     load=_load,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
 )
@@ -79,6 +89,10 @@ def cli() -> None:
 
     LOG_DIR is the log directory of a broker. The broker may be running. The commands
     never write, create or lock files in LOG_DIR, and do not follow symbolic links.
+
+    \b
+    `cursus` runs a broker, and backs up or replaces a log directory.
+    `cursus-storage` validates backups and archives orphaned topics.
 
     \b
     Example:

@@ -161,7 +161,7 @@ def show() -> int:
         shell.run("inspect-db fixture new damaged-length-bit-flip flip --into cases --reduce")
         print("\nRecover. ", end="")
         wrong = judge(where, moments)
-        print("\nStorage of release 0.1.0 needs a clean bootstrap, which begins with a salvage:\n")
+        print("\nThe original's 0.1.0 needs a clean bootstrap, which begins with a salvage:\n")
         shell.run(f"inspect-db verdict {FIRST_RELEASE}", lines=4)
         shell.run(f"inspect-db salvage {FIRST_RELEASE} -o saved 2>&1 | tail -1")
         print("\nA broker keeps records, offsets and events, even when it is killed.\n")

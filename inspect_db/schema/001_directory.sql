@@ -200,7 +200,7 @@ create table _later_records ( -- The additional fields of records that later rel
 create view records ( -- Every record of the segment files.
     topic, -- Name of the topic.
     partition, -- Number of the partition.
-    record_offset, -- Offset of the record. Release 0.1.0 did not store offsets, so it is null for its records after a loss in their partition.
+    record_offset, -- Offset of the record. The original's 0.1.0 did not store offsets, so it is null for its records after a loss in their partition.
     state, -- State of the record: `live` (consumers receive the record), `unreachable` (the record follows an error in a live segment), or `deleted` (the segment of the record is marked as deleted).
     key, -- Key, or null.
     payload, -- The first bytes of the payload, if the database was built with `--payload-bytes`.

@@ -22,7 +22,7 @@ from cursus.storage.log_settings import LogSettings
 from inspect_db.verdict import action_json, finding_json, lost_json, outcome_json, verdict_json
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted([*ROOT.glob("docs/*.md"), ROOT / "README.md", ROOT / "CONTRIBUTING.md"])
+PAGES = sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("*.md"), *ROOT.glob("deploy/*.md")])
 #: A code is raised by its name as a literal.
 SOURCE = "\n".join(
     path.read_text("utf-8")
@@ -79,6 +79,15 @@ def test_links_between_pages_lead_somewhere(page: Path) -> None:
             headings = re.findall(r"^#+ (.*)", target.read_text("utf-8").lower(), re.M)
             anchors = {re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings}
             assert anchor in anchors, f"{page.name} links to {name}#{anchor}"
+
+
+def test_the_navigation_of_the_site_and_the_readme_lead_to_every_page() -> None:
+    pages = {str(page.relative_to(ROOT)) for page in PAGES}
+    specification = {f"docs/spec/{page.name}" for page in ROOT.glob("docs/spec/*.md")}
+    listed = re.findall(r"^ +- (?:.*: )?(\S+\.md)$", (ROOT / "mkdocs.yml").read_text("utf-8"), re.M)
+    assert sorted(listed) == sorted(pages | specification)
+    linked = re.findall(r"\]\(([^)#]+)\)", (ROOT / "README.md").read_text("utf-8"))
+    assert pages - set(linked) == {"README.md"}
 
 
 def test_the_table_of_upkeep_has_every_setting_with_its_default() -> None:

@@ -1,0 +1,26 @@
+"""A hook for MkDocs that gives the site the layout of the checkout.
+
+The pages in docs/ link to the README, the changelog and deploy/, which MkDocs would not publish.
+With the same layout, every link works unchanged, both in the site and as plain Markdown.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+
+ROOT = Path(__file__).resolve().parent.parent
+PUBLISHED = ("*.md", "LICENSE", "deploy/*", "docs/**/*.md", "docs/images/*", "docs/examples/*.py")
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Keep the files of the theme, and name all others from the top of the checkout."""
+    theme = [file for file in files if file.src_dir != config.docs_dir]
+    paths = sorted(path for pattern in PUBLISHED for path in ROOT.glob(pattern))
+    ours = [
+        File(str(path.relative_to(ROOT)), str(ROOT), config.site_dir, config.use_directory_urls)
+        for path in paths
+    ]
+    return Files([*theme, *ours])

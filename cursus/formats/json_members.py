@@ -10,7 +10,6 @@ Source: docs/spec/README.md, decisions 16, 30 and 31.
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final, Literal, get_args
@@ -18,7 +17,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 import msgspec
 
 from cursus.findings import FormatError
-from cursus.formats import timestamps
+from cursus.formats import base64_text, timestamps
 from cursus.formats.canonical_json import INT64, UINT64, JsonValue, Number, Writable
 from cursus.layout import name_order
 
@@ -194,8 +193,8 @@ class Reader:
 
     def _bytes(self, value: str, name: str) -> bytes:
         try:
-            return base64.b64decode(value, validate=True)
-        except (binascii.Error, ValueError):
+            return base64_text.decode(value)
+        except ValueError:
             raise self._wrong(name, "base64") from None
 
     def _wrong(self, name: str, wanted: str) -> FormatError:

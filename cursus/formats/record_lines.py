@@ -12,15 +12,15 @@ written as a JSON string. Other bytes are written as ``{"base64":"…"}``, so no
 
 from __future__ import annotations
 
-import binascii
 import codecs
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
 import msgspec
 
+from cursus.formats import base64_text
 from cursus.formats.typed_text import encoding_of
 
 
@@ -69,10 +69,7 @@ def raw(value: Data) -> bytes:
     """Convert a JSON value back to bytes. Raises ``ValueError``."""
     if isinstance(value, str):
         return value.encode("utf-8", "surrogatepass")
-    try:
-        return b64decode(value.base64, validate=True)
-    except binascii.Error as error:
-        raise ValueError(f"base64: {error}") from None
+    return base64_text.decode(value.base64)
 
 
 def encode(line: RecordLine) -> bytes:

@@ -1,0 +1,18 @@
+"""Decode Base64 in the same way on every version of Python."""
+
+from __future__ import annotations
+
+import base64
+
+
+def decode(text: str) -> bytes:
+    """Raises ``ValueError`` for missing padding, and for characters outside the alphabet.
+
+    Python 3.11 ignores padding after a complete group of four characters, and later versions refuse
+    it. It is ignored here, so that a file does not become invalid through an upgrade of Python.
+    """
+    digits = text.rstrip("=")
+    try:
+        return base64.b64decode(digits if digits and len(digits) % 4 == 0 else text, validate=True)
+    except ValueError:
+        raise ValueError("base64: invalid characters, length or padding") from None

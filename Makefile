@@ -8,14 +8,14 @@ JOBS ?= 2
 # One more than the cores, because many tests wait for a process or a time-out.
 WORKERS ?= $(shell expr $(JOBS) + 1)
 # Without a wheel, pip would silently compile NumPy or DuckDB, which can take an hour.
-INSTALL = PIP_ONLY_BINARY=$${PIP_ONLY_BINARY:-:all:} $(BIN)/python -m pip install --quiet \
-	--disable-pip-version-check
+WHEELS = PIP_ONLY_BINARY=$${PIP_ONLY_BINARY:-:all:}
+INSTALL = -m pip install --quiet --disable-pip-version-check
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	found=$$($(PYTHON) --version 2>&1) || found='not found'; \
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test test-full quick test-deps lint docs fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test test-full quick test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
@@ -23,7 +23,7 @@ $(VENV)/.ready: pyproject.toml constraints.txt
 	@$(CHECK_PYTHON)
 	@echo 'Installing into $(VENV); this takes about a minute, once.' >&2
 	@$(PYTHON) -m venv $(VENV)
-	@$(INSTALL) --constraint constraints.txt --editable '.[test]' || { \
+	@$(WHEELS) $(BIN)/python $(INSTALL) --constraint constraints.txt --editable '.[test]' || { \
 		echo 'If a package has no wheel for this Python, name an older one with PYTHON=,' >&2; \
 		echo 'or let pip compile the package with PIP_ONLY_BINARY=:none:' >&2; exit 1; }
 	@touch $@
@@ -37,7 +37,8 @@ browse: setup
 
 # A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
 test: setup
-	@test -d $(VENV)/next || $(INSTALL) --target $(VENV)/next datasette==1.0a41 || rm -rf $(VENV)/next
+	@test -d $(VENV)/next || $(WHEELS) $(BIN)/python $(INSTALL) --target $(VENV)/next \
+		datasette==1.0a41 || rm -rf $(VENV)/next
 	@$(MAKE) --no-print-directory lint
 	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools) $(SIZE) $(TESTS)
 
@@ -76,6 +77,18 @@ lint: setup
 # Generate the reference pages in docs/. A test fails when they are out of date.
 docs: setup
 	@$(BIN)/python tools/generate_docs.py
+
+# The manual as a site with navigation and search. A broken link fails the build. The generator has
+# an environment of its own, which nothing else needs.
+site: $(VENV)/site/.ready
+	@NO_MKDOCS_2_WARNING=1 $(VENV)/site/bin/mkdocs build
+	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
+
+$(VENV)/site/.ready: constraints.txt
+	@$(CHECK_PYTHON)
+	@$(PYTHON) -m venv $(VENV)/site
+	@$(VENV)/site/bin/python $(INSTALL) --constraint constraints.txt mkdocs mkdocs-material
+	@touch $@
 
 # A million mutations of log directories, and a hundred thousand directories whose parts
 # contradict each other; hours. CONTRADICTIONS=N starts another number of them.

@@ -11,7 +11,7 @@ import io
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -117,6 +117,11 @@ def rotated(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str, Evidence
                 name = os.path.join(evidence.log_dir, renames[0].found)
                 found.append((name, view, startup.plan(view, None, plan.as_of)))
         yield found
+
+
+def without(evidence: Evidence, gone: Collection[str], renames: Sequence[Rename]) -> Evidence:
+    """The directory after the files in ``gone`` have left it, and then the renames are undone."""
+    return _Undone(evidence, renames, {}, frozenset(gone))
 
 
 def _is_confirmed(rename: Rename, after: Plan) -> bool:
@@ -340,7 +345,11 @@ class _Undone:
     """Implements ``Evidence``."""
 
     def __init__(
-        self, evidence: Evidence, renames: Sequence[Rename], unpacked: Mapping[Rename, str]
+        self,
+        evidence: Evidence,
+        renames: Sequence[Rename],
+        unpacked: Mapping[Rename, str],
+        gone: Collection[str] = (),
     ) -> None:
         self._real = evidence
         self.log_dir, self.in_use = evidence.log_dir, evidence.in_use
@@ -348,7 +357,7 @@ class _Undone:
         self._sources: dict[str, str] = {}
         originals = {item.found: item.original for item in renames}
         kept, moved = {}, {}
-        for entry in evidence.entries:
+        for entry in (item for item in evidence.entries if item.path not in gone):
             top = entry.path
             while top and top not in originals:
                 top = os.path.dirname(top)

@@ -41,7 +41,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, text
+from inspect_db.incident import causes, conflicts, machine, text
 from inspect_db.incident.result import Assessment, Impact, Incident, Offer
 from inspect_db.judging import Judgement, examined, judge
 from inspect_db.sources import Source
@@ -81,6 +81,8 @@ def assessed(
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
         found, offers = _explained(evidence, plan, config, settings or {}, fill_from, config_file)
+        if not evidence.location.is_copy:
+            offers = (*machine.offers(evidence, plan, settings or {}), *offers)
         return replace(Judgement.of(plan), assessment=found, offers=offers)
 
 
@@ -98,7 +100,9 @@ def _explained(
     config_file: str | None,
 ) -> tuple[Assessment, tuple[Offer, ...]]:
     try:
-        if not (fill_from or causes.incidents_of(plan, ())):
+        if not (
+            fill_from or causes.incidents_of(plan, ()) or conflicts.named_like_copies(evidence)
+        ):
             return Assessment(), ()
         from inspect_db.incident.assess import assess
         from inspect_db.incident.way_out import CommandContext
@@ -236,6 +240,8 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
         yield verdict_text.answer(judged, has_impact=bool(found and found.impact))
         if found and (cost := text.answer(found)):
             yield cost
+        if reminder := text.reminder(judged.offers):
+            yield reminder
 
 
 def _height(line: str, columns: int) -> int:
@@ -257,8 +263,10 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
         if judged.built_at is not None and judged.verdict != "starts_clean":
             yield from ("", text.NOT_STORED)
         return
-    yield from text.lines(found, everything=everything)
-    yield from text.of_offers(judged.offers, everything=everything)
+    first = [item for item in judged.offers if item.kind in machine.KINDS]
+    yield from text.lines(found, everything=everything, first=first)
+    others = [item for item in judged.offers if item.kind not in machine.KINDS]
+    yield from text.of_offers(others, everything=everything)
     if everything or any(item.kind == "unknown" for item in found.incidents):
         for line in verdict_text.details(judged, everything=everything):
             yield _REFERRAL.sub(r"\1 way out above", line) if found.way_out else line

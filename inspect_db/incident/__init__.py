@@ -12,6 +12,8 @@ reads files again only if records may be lost. docs/recovery-contract.md has the
     impact     the figures for partitions, groups and aggregates
     way_out    the commands
     offers     what the named copies have, and the way out does not take
+    machine    the permissions and the free space, which are no facts about the files
+    conflicts  the conflict copies of sync tools
     assess     chooses the route, and joins the answers
     text       the answers for people
 """

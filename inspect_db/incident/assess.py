@@ -14,7 +14,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.formats.salvage_report import SavedGroup
-from cursus.replay import release
+from cursus.replay import release, startup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import weighty
@@ -23,16 +23,17 @@ from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey import guard
 from inspect_db import aggregate_gaps, bootstrap
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, history, impact, way_out
+from inspect_db.incident import causes, conflicts, history, impact, way_out
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import UNKNOWN, Count, Loss, loss_of
 from inspect_db.incident.offers import offers
 from inspect_db.incident.result import Assessment, Impact, Incident, Offer, Step
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.recovery.route import START, STOP
-from inspect_db.renames import Rename, undone
+from inspect_db.renames import Rename, undone, without
 from inspect_db.salvage import Directory, definitions, opened_copies
 from inspect_db.salvage.log import Log
+from inspect_db.salvage.problems import has_no_manifest
 
 #: A broker starts with these findings, but its consumers stop, fail, or get an offset twice.
 _UNUSABLE: Final = frozenset(
@@ -74,6 +75,39 @@ def assess(
         damage = filter(release.is_proven, plan.findings)
         item = next(chain(damage, filter(release.later_format, plan.findings)))
         return Assessment(causes.incidents_of(plan, ()), (), (Step(item.action),)), ()
+    if conflicts.named_like_copies(evidence):
+        with undone(evidence, plan, config) as (_, _, renamed):
+            copies = conflicts.compared(evidence, {item.found for item in renamed})
+        if copies:
+            return _without_conflicts(evidence, plan, config, at, copies)
+    return _assess(evidence, plan, config, at)
+
+
+def _without_conflicts(
+    evidence: Evidence,
+    plan: Plan,
+    config: StartupConfig | None,
+    at: CommandContext,
+    copies: Sequence[conflicts.Conflict],
+) -> tuple[Assessment, tuple[Offer, ...]]:
+    """Conflict copies leave first, and the rest of the route is that of the directory after it."""
+    longer = [Rename(it.path, it.original) for it in copies if it.relation == "longer"]
+    view = without(evidence, conflicts.leaving(copies), longer)
+    rest, offered = _assess(view, startup.plan(view, config, plan.as_of), config, at)
+    steps = [step for step in rest.way_out if step != STOP]
+    if at.archived:
+        steps = [conflicts.step(copies, at.log_dir, None), *steps]
+    else:
+        if way_out.REPEAT not in steps and not any(it.command == START.command for it in steps):
+            steps.insert(sum(not step.owner for step in steps), START)
+        steps = [STOP, conflicts.step(copies, at.log_dir, at.new_path("conflicts")), *steps]
+    incidents = (conflicts.incident(copies), *rest.incidents)
+    return Assessment(incidents, (*conflicts.impact(copies), *rest.impact), tuple(steps)), offered
+
+
+def _assess(
+    evidence: Evidence, plan: Plan, config: StartupConfig | None, at: CommandContext
+) -> tuple[Assessment, tuple[Offer, ...]]:
     with (
         undone(evidence, plan, config) as (view, after, renamed),
         opened_copies(at.fill_from, view, after) as copies,
@@ -224,7 +258,13 @@ class _Case:
             if (key := (found.topic, found.partition)) in self.losses:
                 proven = {gap.key: gap.last for gap in sorted(found.gaps, key=lambda it: it.last)}
                 yield from impact.of_aggregates(losses[key], proven)
-        if self.open_ended:
+        undeclared = False
+        if definitions.declared_topics(self.evidence, plan) is None and not has_no_manifest(plan):
+            # Only the manifest shows which topics and partitions existed.
+            copies = [item.copy.plan for item in self.salvage.named]
+            yield from (absent := list(impact.of_lost_manifest(plan, self.keys, copies)))
+            undeclared = bool(absent or self.salvage.undefined)
+        if self.open_ended or undeclared:
             yield from impact.row("possibly_missing", UNKNOWN)
             yield from impact.row("never_read", UNKNOWN)
             if any(topic.event_sourcing for topic in plan.manifest.by_name.values()):

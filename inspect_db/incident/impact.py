@@ -7,10 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from cursus.formats.topic_pattern import topic_matches
+from cursus import layout
+from cursus.formats.topic_pattern import is_pattern, topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
-from inspect_db.incident.losses import Count, Loss
+from inspect_db.incident.losses import UNKNOWN, Count, Loss
 from inspect_db.incident.result import Impact, Measure
 
 
@@ -59,6 +60,17 @@ def of_partition(loss: Loss, *, restored: bool) -> Iterator[Impact]:
     if restored:
         yield from row("left_out", loss.left_out(), **subject)
     yield from row("recoverable", Count(loss.filled, loss.filled), **subject)
+
+
+def of_lost_manifest(
+    plan: Plan, keys: Sequence[PartitionKey], copies: Sequence[Plan]
+) -> Iterator[Impact]:
+    """The topics without files that a group, a copy or the remains of the manifest still name."""
+    read = (group.topic for group in plan.consumers.groups.values() if not is_pattern(group.topic))
+    copied = (topic for copy in copies for topic in copy.manifest.by_name)
+    named = {*plan.manifest.names_as_evidence, *read, *copied} - {layout.INTERNAL_TOPIC}
+    for topic in sorted(named.difference(topic for topic, _ in keys)):
+        yield from row("possibly_missing", UNKNOWN, topic=topic)
 
 
 def of_aggregates(loss: Loss, proven: Mapping[bytes, int]) -> Iterator[Impact]:

@@ -88,7 +88,10 @@ class Loss:
 def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale: bool) -> Loss:
     """``stale`` means that other files show that the partition may be an older copy."""
     log, loss = directory.log(key), Loss(key)
-    events = bool(log.definition and log.definition.event_sourcing) and not log.older
+    checked = directory.plan.partitions.get(key)
+    # Without a definition, a recovery takes a topic with the files of aggregates for one of events.
+    shown = log.definition or (checked and checked.aggregates)
+    events = bool(shown and shown.event_sourcing) and not log.older
 
     def see(folder: str, item: Record, offset: int | None) -> None:
         if folder:
@@ -119,15 +122,16 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     loss.undecided = sorted(offset for offset in loss.undecided if not _in_hole(loss, offset))
     loss.markers = _markers(log, loss, found, commits)
     loss.beyond = _beyond(log, loss, stale=stale)
-    checked = directory.plan.partitions.get(key)
     # The records and markers of unfinished commits are not lost, because the journal has them.
     states = directory.plan.journal.transactions.values()
     due = found.from_journal + sum(
         it.state == "committing" and key in it.partitions() for it in states
     )
-    if (further := max([implied, *log.longer.values()]) - loss.end - due) > 0 and not loss.markers:
-        loss.beyond = Count(further, None)
-    elif stale and checked and not loss.holes and not loss.filled:
+    further = max([implied, *log.longer.values()]) - loss.end - due
+    if further > 0 and not loss.markers:
+        # In a log with transactions, any of the later offsets can be a marker.
+        loss.beyond = UNKNOWN if found.markers or commits.get(key) else Count(further, None)
+    if stale and checked and not (loss.beyond.low or loss.holes or loss.filled):
         loss.beyond = Count(_unwritten(checked, commits), None)
     return loss
 

@@ -14,6 +14,7 @@ Kind = Literal[
     "missing",
     "different_times",
     "orphan",
+    "conflict_copies",
     "unfinished_replace",
     "unknown",
 ]

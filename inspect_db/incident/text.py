@@ -37,6 +37,7 @@ _TOTALS: Final = {
     "possibly_missing": "possibly missing",
     "recoverable": "recovered",
 }
+_FIRST: Final = {"space": "free space", "permissions": "correct the permissions"}
 NO_IMPACT: Final = "No file shows a lost or repeated record."
 _NAME: Final = 60
 
@@ -101,10 +102,8 @@ def figure(item: Impact) -> str:
     return f"{bound}{item.records:,}"
 
 
-def lines(found: Assessment, *, everything: bool) -> Iterator[str]:
-    """The three sections, each after an empty line."""
-    if not found.incidents:
-        return
+def lines(found: Assessment, *, everything: bool, first: Sequence[Offer] = ()) -> Iterator[str]:
+    """The sections, each after an empty line. The way out needs the corrections in ``first``."""
     # The notice about another release is the first line of the verdict.
     if told := [item for item in found.incidents if item.kind != "other_release"]:
         yield from ("", "What happened")
@@ -118,6 +117,8 @@ def lines(found: Assessment, *, everything: bool) -> Iterator[str]:
             yield f"  … and {len(found.impact) - ROWS:,} more (--all shows them)"
     elif is_harmless(found):
         yield from ("", "Impact, after the way out", f"  {NO_IMPACT}")
+    if first:
+        yield from ("", "Before a broker runs here", *_offered(first))
     if found.way_out:
         yield from ("", "Way out")
     for number, step in enumerate(found.way_out, 1):
@@ -131,12 +132,25 @@ def of_offers(offers: Sequence[Offer], *, everything: bool) -> Iterator[str]:
     """The section with the commands that no script may run unasked, after an empty line."""
     if offers:
         yield from ("", "For you to decide")
-    for item in offers if everything else offers[:OFFERS]:
+    yield from _offered(offers if everything else offers[:OFFERS])
+    if not everything and len(offers) > OFFERS:
+        yield f"  … and {len(offers) - OFFERS:,} more (--all shows them)"
+
+
+def _offered(offers: Sequence[Offer]) -> Iterator[str]:
+    for item in offers:
         yield f"  - {safe_text(item.text)}"
         if item.command is not None:
             yield Command(f"      {item.command}")
-    if not everything and len(offers) > OFFERS:
-        yield f"  … and {len(offers) - OFFERS:,} more (--all shows them)"
+
+
+def reminder(offers: Sequence[Offer]) -> str:
+    """One line about the offers, for the end of a page whose beginning has left the screen."""
+    kinds = {item.kind for item in offers}
+    due = [words for kind, words in _FIRST.items() if kind in kinds]
+    said = [f"Before a broker runs here, {' and '.join(due)}."] * bool(due)
+    said += ['A copy has more: see "For you to decide".'] * any(item.copy for item in offers)
+    return " ".join(said)
 
 
 def answer(found: Assessment) -> str:

@@ -46,7 +46,7 @@ create table recovery_actions ( -- Changes that a broker would make to the direc
 
 create table incidents ( -- What happened to the log directory. The table is empty if no file shows an incident, or if `build.schema_version` is below 6.
     number integer primary key, -- Order of the rows.
-    kind text not null, -- `crash`, `other_release`, `damaged_bytes`, `renamed`, `missing`, `different_times`, `orphan`, `unfinished_replace`, or `unknown`.
+    kind text not null, -- `crash`, `other_release`, `damaged_bytes`, `renamed`, `missing`, `different_times`, `orphan`, `conflict_copies`, `unfinished_replace`, or `unknown`.
     text any not null -- What happened, and the evidence for it.
 ) strict;
 

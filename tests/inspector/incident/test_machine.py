@@ -1,0 +1,64 @@
+"""Permissions and free space: facts about this account and this machine, not about the files."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+from support.rides import ACTIVE, FIRST, assessed, files
+
+from cursus import layout
+from inspect_db.cli.program import run
+
+
+def take_away(logs, *names):
+    """As after a copy by root. Another account can only take away its own right."""
+    if os.geteuid() == 0:
+        for path in {logs, *logs.rglob("*")} - {logs / name for name in names}:
+            os.chown(path, 65534, 65534)
+    for name in names:
+        (logs / name).chmod((logs / name).stat().st_mode & 0o555 | 0o044)
+
+
+@pytest.mark.parametrize("names", [[layout.JOURNAL], [ACTIVE, "carts", "rides", ".cursus.lock"]])
+def test_the_offered_command_gives_the_broker_its_files(logs, history, names, capsys):
+    take_away(logs, *names)
+    document = assessed(logs)
+    assert (document["verdict"], document["way_out"]) == ("starts_clean", [])
+    (offer,) = document["offers"]
+    assert offer["kind"] == "permissions"
+    assert run(["verdict", "--strict", str(logs)]) == 0
+    assert offer["command"] in capsys.readouterr().out
+    subprocess.run(["sh", "-c", offer["command"]], check=True)
+    for found in ((logs / name).stat() for name in names):
+        assert (found.st_uid, found.st_mode & 0o600) == (logs.stat().st_uid, 0o600)
+    assert files(logs) == files(history / "new")
+    assert assessed(logs)["offers"] == []
+
+
+def test_a_broker_need_not_write_a_closed_segment(logs):
+    take_away(logs, FIRST, layout.MANIFEST)
+    assert assessed(logs)["offers"] == []
+
+
+def test_space_is_freed_before_the_start(logs, tmp_path, capsys):
+    (logs / ACTIVE).write_bytes((logs / ACTIVE).read_bytes() + b"\0")
+    (tmp_path / "c.json").write_text(json.dumps({"storage_min_free_bytes": 1 << 60}))
+    assert run(["verdict", str(logs), "--config", "c.json"]) == 3
+    text = " ".join(capsys.readouterr().out.split())
+    assert text.index("Free space first") < text.index("systemctl start")
+
+
+def test_a_disk_that_is_really_full(tmp_path):
+    unshare = ["unshare", "-m" if os.geteuid() == 0 else "-rm", "sh", "-c"]
+    mount = f"mount -t tmpfs -o size=128k tmpfs {tmp_path}"
+    if not shutil.which("unshare") or subprocess.run([*unshare, mount], check=False).returncode:
+        pytest.skip("this account may not mount a file system")
+    fill = f"head -c 200000 /dev/zero > {tmp_path}/.keep"
+    ask = f"{sys.executable} -m inspect_db verdict {tmp_path} --json"
+    done = subprocess.run([*unshare, f"{mount}; {fill}; {ask}"], capture_output=True, check=True)
+    (offer,) = json.loads(done.stdout)["offers"]
+    assert offer["kind"] == "space"
+    assert offer["text"].startswith("The disk is full: it has 0 bytes free")

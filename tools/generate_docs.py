@@ -39,7 +39,7 @@ Commands print data on stdout and messages on stderr. Each has `-h` or `--help`.
 | 4 | `inspect-db verdict` | A broker starts, but data is missing. |
 | 5 | `inspect-db verdict` | A broker refuses to start. |
 | 6 | `inspect-db verdict`, `diff` | Undetermined: not everything could be read or compared. |
-| 129, 130, 143 | all | SIGHUP, Ctrl-C or SIGTERM interrupted the command. `cursus serve` and `inspect-db watch` end with 0 after the last two. |
+| 129, 130, 143 | all | SIGHUP, Ctrl-C or SIGTERM interrupted the command. But both `serve` commands and `watch` end with 0 after Ctrl-C, and `cursus serve` and `watch` also after SIGTERM. |
 | 141 | `cursus`, `inspect-db` | The program that read the output has exited. |
 
 `inspect-db fleet verdict` and `fleet export` have the code of their [worst

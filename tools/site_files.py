@@ -10,6 +10,7 @@ from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parent.parent
 PUBLISHED = ("*.md", "LICENSE", "deploy/*", "docs/**/*.md", "docs/images/*", "docs/examples/*.py")
@@ -24,3 +25,11 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         for path in paths
     ]
     return Files([*theme, *ours])
+
+
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    """Rank the search. Otherwise the specification, which uses each word most often, comes first."""
+    name = page.file.src_uri
+    boost = 0.2 if name.startswith("docs/spec/") else 4 if name == "docs/glossary.md" else 1
+    page.meta["search"] = {"boost": boost}
+    return markdown

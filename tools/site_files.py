@@ -28,7 +28,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Rank the search. Otherwise the specification, which uses each word most often, comes first."""
+    """Rank the search. Otherwise the specification comes first, as it uses each term most."""
     name = page.file.src_uri
     boost = 0.2 if name.startswith("docs/spec/") else 4 if name == "docs/glossary.md" else 1
     page.meta["search"] = {"boost": boost}

@@ -58,10 +58,10 @@ def named_like_copies(evidence: Evidence) -> dict[str, str]:
 
 
 def compared(evidence: Evidence, renamed: Collection[str]) -> list[Conflict]:
-    """Compare each copy with its original. The files in ``renamed`` get their old names back."""
+    """Compare each copy with its original. Without one, a file in ``renamed`` takes its place."""
     copies: dict[str, list[str]] = defaultdict(list)
     for path, original in named_like_copies(evidence).items():
-        if path not in renamed:
+        if evidence.get(original) is not None or path not in renamed:
             copies[original].append(path)
     found = []
     for original, paths in copies.items():

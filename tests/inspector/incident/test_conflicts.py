@@ -39,6 +39,8 @@ def test_a_copy_that_continues_its_original_takes_its_place(logs, history):
     for name in (layout.JOURNAL, "payments/" + layout.segment_log(0, 0)):
         (logs / name).rename(conflict(logs / name))
         shutil.copy(history / "old" / name, logs / name)
+    shutil.copy(logs / FIRST, conflict(logs / FIRST))
+    (logs / FIRST).write_bytes(b"")
     document = assessed(logs)
     assert (kinds(document), document["impact"]) == (["conflict_copies"], [])
     follow(document)

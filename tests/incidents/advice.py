@@ -2,29 +2,35 @@
 
 import argparse
 import json
+import subprocess
 import tempfile
 from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from itertools import groupby
+from multiprocessing import get_context
 from pathlib import Path
 
 from incidents import advice_laws as laws
+from incidents import copy_laws
 from incidents.days import live
-from incidents.mishaps import Mishap
+from incidents.mishaps import WEIGHTS, Mishap
 from incidents.recovery import Operator, carry_on
 
 PER_HISTORY = 25
 RECORDS = ("lost", "recoverable", "missing_versions")
 GROUPS = ("read_again", "never_read")
+MACHINE = ("permissions", "space")
 
 
-def run(seeds, show=False) -> tuple[Counter, list[str]]:
+def run(seeds, show=False, only=WEIGHTS) -> tuple[Counter, list[str]]:
     """Count the outcomes, and describe each incident that breaks a law."""
     counts, broken = Counter(), []
     for number, group in groupby(seeds, lambda seed: seed // PER_HISTORY):
         with tempfile.TemporaryDirectory() as name:
             days = live(number, Path(name) / "logs")
         for seed in group:
-            mishap = Mishap(seed, days)
+            mishap = Mishap(seed, days, only)
             story = f"seed {seed}, " + "; ".join(accident.story for accident in mishap.accidents)
             with tempfile.TemporaryDirectory() as name:
                 operator = Operator(Path(name), mishap)
@@ -43,6 +49,10 @@ def run(seeds, show=False) -> tuple[Counter, list[str]]:
 
 def _check(mishap, operator, counts, story):
     verdict = json.loads(operator.verdict())
+    yield from copy_laws.the_verdict_is_about_the_files(verdict, operator)
+    yield from copy_laws.a_salvage_knows_what_it_lacks(mishap, operator)
+    if mishap.full or mishap.forbidden:
+        yield from copy_laws.the_machine_is_corrected_first(mishap, verdict, operator)
     impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
     hidden = [item for item in mishap.accidents if not item.trace(mishap.traces)]
     # Only an accident that costs something and leaves no trace excuses a wrong impact.
@@ -65,6 +75,13 @@ def _check(mishap, operator, counts, story):
         yield from laws.no_figure_is_needlessly_unknown(mishap, impact)
     results = operator.follow(verdict["way_out"])
     counts.update(filter(None, [operator.killed]))
+    offers = [item for item in verdict["offers"] if item["kind"] not in MACHINE]
+    counts.update(f"offers: {item['kind']}" for item in verdict["offers"])
+    # Some offers change the broker's data, and the way out is judged without them.
+    if changing := any((item["command"] or "").startswith("cursus ") for item in offers):
+        results[True] = operator.work / "unasked"
+        subprocess.run(["cp", "-a", operator.logs, results[True]], check=True)
+    gains = operator.accept(offers)
     for with_owner, logs in results.items():
         outcome = carry_on(logs, mishap.ledger)
         found = [
@@ -80,6 +97,10 @@ def _check(mishap, operator, counts, story):
             found += laws.the_cost_without_the_owner_is_true(mishap, outcome, impact, step)
         if with_owner:
             found += laws.harmless_accidents_cost_nothing(mishap, outcome)
+            accepted = carry_on(operator.logs, mishap.ledger) if changing else outcome
+            found += copy_laws.nothing_in_a_copy_is_lost(mishap, accepted, gains)
+            found += copy_laws.offers_cost_nothing(mishap, outcome, accepted)
+            found += copy_laws.the_way_out_takes_what_is_lost(mishap, outcome, accepted, verdict)
         yield from found
 
 
@@ -88,8 +109,15 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--count", type=int, default=500)
     parser.add_argument("--show", action="store_true", help="print each accident and its verdict")
+    parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
     options = parser.parse_args()
-    counts, broken = run(range(options.first, options.first + options.count), options.show)
+    seeds = range(options.first, options.first + options.count)
+    parts = [list(part) for _, part in groupby(seeds, lambda seed: seed // PER_HISTORY)]
+    counts, broken = Counter(), []
+    with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:
+        for more, stories in pool.map(partial(run, show=options.show), parts):
+            counts.update(more)
+            broken += stories
     print(*(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")
     named = counts["named correctly"] / max(counts["with a trace"], 1)
     figures = sum(count for name, count in counts.items() if name.startswith("figures"))

@@ -1,5 +1,6 @@
 """What a verdict promises about its way out. Each law yields a text for each violation."""
 
+import os
 import re
 from collections import Counter, defaultdict
 from math import inf
@@ -32,7 +33,7 @@ def all_commands_agree(verdict, operator):
             yield "the verdict counts a loss, but the fleet is clean"
         if operator.is_ready():
             yield "the verdict counts a loss, but the backup is ready"
-    elif (verdict["verdict"], verdict["incidents"]) == ("starts_clean", []):
+    elif (verdict["verdict"], verdict["incidents"]) == ("starts_clean", []) and os.listdir(logs):
         with TemporaryDirectory() as folder:
             if not salvage_with_report(logs, f"{folder}/saved").complete:
                 yield "it starts clean without an incident, but its salvage is incomplete"
@@ -44,6 +45,7 @@ def nothing_is_invented(mishap, outcome):
     for entry in outcome.served:
         if entry not in ledger.records:
             there = entry.value.encode() in mishap.traces.log(f"{entry.topic}/")
+            there |= entry in mishap.older.records
             if not (there and entry in ledger.removed):
                 yield f"serves a record that the ledger does not have: {entry}"
     if len(set(outcome.served)) < len(outcome.served):
@@ -181,5 +183,11 @@ def no_figure_is_needlessly_unknown(mishap, impact):
     """The records in a log limit what a group can read again, and checkpoints limit a hole."""
     bounded = all(accident.bounded for accident in mishap.accidents)
     for row in impact:
+        if (
+            not mishap.traces.has_manifest()
+            and row["measure"] != "read_again"
+            and (row["partition"] is None and row["group"] is None)
+        ):
+            continue  # only the manifest shows which topics and partitions existed
         if row["precision"] == "unknown" and (bounded or row["measure"] == "read_again"):
             yield f"{row['measure']} of {row['group'] or row['topic']} is unknown, but has a bound"

@@ -18,8 +18,8 @@ TOPICS = {
     "rides": {"partitions": 2},
     "payments": {"partitions": 2},
     "trips": {"partitions": 1, "event_sourcing": True},
-    "offers": {"partitions": 1},
-    "clicks": {"partitions": 1, "retention_bytes": 1500},
+    "offers": {"partitions": 1, "partitioner": "round_robin"},
+    "clicks": {"partitions": 1, "retention_bytes": 1500, "auth_policy": "acl", "read_acl": ["ads"]},
 }
 GROUPS = {"billing": "rides", "notify": "rides", "audit": "payments", "mail": "offers"}
 AGGREGATES = [f"trip-{number}" for number in range(5)]

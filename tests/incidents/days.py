@@ -1,6 +1,7 @@
 """Three days of the application, with a backup after each of the first two."""
 
 import random
+import tempfile
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -12,7 +13,7 @@ from cursus.broker.settings import Settings
 from cursus.storage.durable import Durable
 from cursus.storage.log_settings import LogSettings
 from incidents.application import AGGREGATES, Application, Ledger
-from incidents.history import Files, copy_of
+from incidents.history import Files, copy_of, put
 
 OFFSETS, JOURNAL = "__consumer_offsets", "__transaction_state.journal"
 #: Small offset indexes, because the printed commands copy and compare every byte.
@@ -80,6 +81,23 @@ def live(seed: int, root: Path) -> Days:
                     step()
         days.stops.append(Moment(copy_of(root), app.ledger))
     return days
+
+
+def continued(start: Moment, rng, work) -> Moment:
+    """What a broker makes of a directory while ``work`` gets the application."""
+    with tempfile.TemporaryDirectory() as name:
+        put(start.files, Path(name))
+        with BlockingRuntime.start(name, SETTINGS) as runtime:
+            work(app := Application(runtime.storage, rng, start.ledger, serial=5_000))
+        return Moment(copy_of(Path(name)), app.ledger)
+
+
+def another_day(app):
+    """Less work than on a usual day, or as much."""
+    app.set_up()
+    steps = list(_work(app))
+    for step in steps[: app.rng.choice([4, len(steps) // 3, len(steps)])]:
+        step()
 
 
 def _work(app):

@@ -1,13 +1,15 @@
 """One or two accidents to the directory of the application, and the backups that its owner has."""
 
 import gzip
+import os
 import random
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
 from incidents import traces
-from incidents.days import JOURNAL, OFFSETS, Days
+from incidents.application import Ledger
+from incidents.days import JOURNAL, OFFSETS, Days, another_day, continued
 from incidents.laws import MANIFEST
 
 #: The accidents of the first seeds, so that few seeds cover the common ones.
@@ -15,23 +17,33 @@ FIRST = [
     "old_offsets",
     "rename_folder",
     "zero_backed_up",
-    "zero_commits",
+    "lose_offsets",
     "kill_in_commit",
     "zero_events",
-    "rename_log",
+    "delete_topic",
     "copy_while_running",
     "leave_orphan",
-    "zero_records",
+    "conflict_copies",
 ]
 #: In the order in which they can follow each other, with their weights.
 WEIGHTS = {
     "kill": 2,
     "kill_in_commit": 2,
     "copy_while_running": 3,
+    "empty_disk": 1,
+    "older_directory": 2,
+    "diverge": 2,
+    "delete_topic": 2,
+    "truncate_topic": 2,
     "old_offsets": 2,
     "old_part": 2,
     "leave_orphan": 1,
     "lose": 3,
+    "lose_topic": 3,
+    "lose_manifest": 2,
+    "mark_manifest": 1,
+    "lose_offsets": 2,
+    "copytruncate": 2,
     "zero_backed_up": 3,
     "zero_records": 3,
     "zero_commits": 2,
@@ -40,26 +52,46 @@ WEIGHTS = {
     "rename_log": 2,
     "rename_folder": 2,
     "rename_file": 1,
+    "conflict_copies": 2,
+    "forbid_writing": 1,
+    "fill_disk": 1,
 }
-ENDINGS = {"kill", "kill_in_commit", "copy_while_running"}
+#: Each of these decides which directory the other accidents happen to.
+ENDINGS = {*list(WEIGHTS)[: list(WEIGHTS).index("old_offsets")]}
+#: Syncthing, Dropbox, Nextcloud, OneDrive and Google Drive.
+CONFLICTS = [
+    ".sync-conflict-20260304-101112-K3XQ7ZD",
+    " (Ann's conflicted copy 2026-03-04)",
+    " (conflicted copy 2026-03-04 101112)",
+    "-DESKTOP-4F7Q2",
+    " (1)",
+]
 
 
 class Accident(NamedTuple):
     """``names`` has the kinds that are true of it, and the first is its proper name.
 
     ``trace`` tells from the files after all accidents whether they show this one. A ``harmless``
-    accident must cost nothing.
+    accident must cost nothing. If it happens alone, the way out itself brings back what the copies
+    have of the topics in ``restores``, and there is an offer of the kind ``offer``.
     """
 
     story: str
     names: tuple[str, ...]
     trace: Callable[[traces.Traces], bool] = lambda _: True
     harmless: bool = False
+    restores: tuple[str, ...] = ()
+    offer: str | None = None
 
     @property
     def bounded(self):
         """Do the files still show where each log ended?"""
-        return self.names[0] in {"crash", "renamed", "orphan", "damaged_bytes"}
+        return self.harmless or self.names[0] in {"orphan", "damaged_bytes"}
+
+
+def unseen(story, name, **more):
+    """An accident after which the files are fine."""
+    return Accident(story, (name,), lambda _: False, **more)
 
 
 def interruption(rng):
@@ -73,36 +105,56 @@ class NoFileError(Exception):
 
 
 class Mishap:
-    """``files`` is the directory afterwards, and ``ledger`` is what it should hold."""
+    """``files`` is the directory afterwards, and ``ledger`` is what it should hold.
 
-    def __init__(self, seed: int, days: Days):
+    ``copies`` are the backups that the operator names. ``only`` limits the accidents.
+    """
+
+    def __init__(self, seed: int, days: Days, only=WEIGHTS):
         self.rng = rng = random.Random(f"mishap {seed}")
         self.days, self.accidents = days, []
+        weights = {name: weight for name, weight in WEIGHTS.items() if name in only}
         while not self.accidents:
-            self.touched, self.moves = set(), []
+            self.touched, self.moves, self.conflicts = set(), [], None
+            #: The file that the broker cannot write, and whether its disk is full.
+            self.forbidden, self.full = None, False
+            #: The topics that somebody has deleted or truncated after the last backup.
+            self.emptied, self.older = set(), Ledger()
             self.ledger, self.files = days.stops[-1].ledger, dict(days.stops[-1].files)
-            self.backups = [days.stops[n].files for n in rng.choice([[], [], [0], [1], [1, 0]])]
-            chosen = [FIRST[seed]] if seed < len(FIRST) else self.choose()
+            self.copies = [days.stops[n] for n in rng.choice([[], [], [0], [1], [1, 0]])]
+            self.frames = traces.frames_by_value(self.files)
+            chosen = [FIRST[seed]] if seed < len(FIRST) else self.choose(weights)
             with suppress(NoFileError):
                 self.accidents = [self.happen(name) for name in chosen]
         self.interruption = interruption(random.Random(f"interruption {seed}"))
         self.traces = traces.Traces(self.files, self.ledger)
-        self.unmoved, self.frames = dict(self.files), traces.frames_by_value(days.stops[-1].files)
+        self.unmoved = dict(self.files)
         for old, new in self.moves:
             self.move(old, new)
+        if self.conflicts:
+            self.duplicate(*self.conflicts)
+
+    @property
+    def backups(self):
+        return [copy.files for copy in self.copies]
 
     def happen(self, name):
         """A later accident can remove a trace of this one, but it cannot add one."""
+        if not self.files and name != "fill_disk":
+            raise NoFileError
         accident = getattr(self, name)()
         if accident.trace(traces.Traces(self.files, self.ledger)):
             return accident
         return accident._replace(trace=lambda _: False)
 
-    def choose(self):
+    def choose(self, weights):
         while True:
-            drawn = self.rng.choices([*WEIGHTS], [*WEIGHTS.values()], k=self.rng.randint(1, 2))
+            drawn = self.rng.choices([*weights], [*weights.values()], k=self.rng.randint(1, 2))
             if len(ENDINGS.intersection(drawn)) < 2:
-                return [name for name in WEIGHTS if name in drawn]
+                return [name for name in weights if name in drawn]
+
+    def have_a_copy(self):
+        self.copies = self.copies or [self.days.stops[self.rng.randrange(2)]]
 
     def pick(self, names):
         """One of ``names`` that is untouched, because a second accident would hide the first."""
@@ -161,10 +213,60 @@ class Mishap:
         # The copy has the unfinished work of a broker that never shut down, as after a crash.
         return Accident(story, ("different_times", "crash"), traces.Traces.disagree)
 
+    # -- a whole directory that is fine, but not the right one -----------------------------
+
+    def empty_disk(self):
+        self.files, day = {}, self.rng.randrange(3)
+        self.copies = [self.days.stops[day]]
+        return unseen(f"a new disk beside backup {day}", "another directory")
+
+    def older_directory(self):
+        day = self.rng.randrange(2)
+        self.files, self.older = dict(self.days.stops[day].files), self.days.stops[day].ledger
+        self.copies = [self.days.stops[self.rng.randint(day + 1, 2)]]
+        return unseen(f"went back to backup {day} beside a newer copy", "another directory")
+
+    def diverge(self):
+        """A backup was put into service, and then the old disk turned up."""
+        self.go_on(self.days.stops[1], another_day)
+        self.copies = [self.days.stops[2]]
+        return unseen("continued backup 1 beside the old disk", "another history", harmless=True)
+
+    def delete_topic(self):
+        return self.remove("deleted", lambda storage, topic: storage.delete_topic(topic))
+
+    def truncate_topic(self):
+        def truncate(storage, topic):
+            storage.truncate_topic(topic, storage.topics[topic].revision)
+
+        return self.remove("truncated", truncate)
+
+    def remove(self, verb, request):
+        """A mistake that the broker carries out. The application may start again afterwards."""
+        topic, again = self.rng.choice(["rides", "trips", "offers"]), self.rng.random() < 0.5
+
+        def work(app):
+            request(app.storage, topic)
+            app.remove(topic)
+            if topic == "trips":
+                app.ledger.snapshots.clear()
+            if again:
+                app.set_up()
+                app.append() if topic == "trips" else app.publish(topic)
+
+        self.go_on(self.days.stops[2], work)
+        self.copies, self.emptied = [self.days.stops[self.rng.randint(1, 2)]], {topic}
+        story = f"{verb} {topic}" + " and used it again" * again
+        return unseen(story, "on purpose", harmless=True)
+
+    def go_on(self, start, work):
+        self.files, self.ledger, *_ = continued(start, self.rng, work)
+        self.frames |= traces.frames_by_value(self.files)
+
     # -- parts from a backup ---------------------------------------------------------------
 
     def replace(self, part, day):
-        self.files = {name: file for name, file in self.files.items() if not name.startswith(part)}
+        self.drop(part)
         older = self.days.stops[day].files
         self.files |= {name: file for name, file in older.items() if name.startswith(part)}
         return f"took {part} from backup {day}"
@@ -196,11 +298,48 @@ class Mishap:
         log = self.rng.choice(self.logs("rides", "payments", "trips", "offers", OFFSETS))
         segment, partition = log.removesuffix("log"), log.partition("_segment")[0]
         parts = [log, segment, partition, log.partition("/")[0] + "/", JOURNAL, MANIFEST]
-        part = self.pick(parts)
-        self.files = {name: file for name, file in self.files.items() if not name.startswith(part)}
+        part = self.drop(self.pick(parts))
         if part in {log, segment}:
             return Accident(f"lost {part}*", ("missing",), lambda seen: seen.misses_segment(log))
         return Accident(f"lost {part}*", ("missing",))
+
+    def drop(self, part):
+        self.files = {name: file for name, file in self.files.items() if not name.startswith(part)}
+        return part
+
+    def lose_topic(self):
+        self.have_a_copy()
+        folders = {name.partition("/")[0] + "/" for name in self.logs("rides", "pay", "trips", "o")}
+        topic = self.drop(self.pick(folders))[:-1]
+        return Accident(f"removed the folder {topic}", ("missing",), restores=(topic,))
+
+    def lose_manifest(self):
+        self.have_a_copy()
+        self.drop(self.pick([MANIFEST]))
+        return Accident("removed the manifest", ("missing",), restores=(MANIFEST,))
+
+    def mark_manifest(self):
+        data, size = self.files[self.pick([MANIFEST])]
+        self.files[MANIFEST] = (b"\xef\xbb\xbf" + data, size + 3)
+        story = "saved the manifest with a byte order mark"
+        return Accident(story, ("damaged_bytes",), harmless=True, restores=(MANIFEST,))
+
+    def lose_offsets(self):
+        self.have_a_copy()
+        self.drop(self.pick([f"{OFFSETS}/"]))
+        story = f"removed the folder {OFFSETS}"
+        return Accident(story, ("missing",), restores=(OFFSETS,), offer="positions")
+
+    def copytruncate(self):
+        """logrotate copies and empties an active log. The broker goes on at its old position."""
+        logs = sorted(self.logs("rides", "payments", "trips", "offers", least=0))
+        active = {name.partition("_segment")[0]: name for name in logs}.values()
+        ends = {name: [end for _, end in traces.frames(self.files[name][0])] for name in active}
+        name = self.pick(name for name in active if len(ends[name]) > 1)
+        size, cut = self.files[name][1], self.rng.choice(ends[name][:-1])
+        self.moves.append((name, cut))
+        story = f"rotated {name} with copytruncate at byte {cut} of {size}"
+        return Accident(story, ("damaged_bytes", "renamed"), harmless=True)
 
     # -- bad sectors -----------------------------------------------------------------------
 
@@ -222,7 +361,7 @@ class Mishap:
 
     def zero_backed_up(self):
         backup = self.days.stops[1].files
-        self.backups = [backup]
+        self.copies = [self.days.stops[1], *(it for it in self.copies if it is self.days.stops[2])]
         logs = self.logs("rides", "payments")
         name = self.pick(name for name in logs if len(backup.get(name, [b""])[0]) > 1024)
         return self.zero(name, backup[name][1] - 512, blocks=2)
@@ -260,6 +399,10 @@ class Mishap:
         return self.rename(name, f"{name}.bak")
 
     def move(self, old, new):
+        if isinstance(new, int):  # only the bytes before this position
+            data, size = self.files[old]
+            self.files |= {f"{old}.1": (data[:new], new), old: (bytes(new) + data[new:], size)}
+            return
         for name in list(self.files):
             if name == old or (old.endswith("/") and name.startswith(old)):
                 data, _ = file = self.files.pop(name)
@@ -267,3 +410,36 @@ class Mishap:
                     data = gzip.compress(data, mtime=0)
                     file = (data, len(data))
                 self.files[new + name.removeprefix(old)] = file
+
+    # -- the files are fine ----------------------------------------------------------------
+
+    def conflict_copies(self):
+        self.conflicts = self.rng.choice(CONFLICTS), self.rng.randint(1, 4)
+        story = "a sync tool left copies with {!r} of {} logs".format(*self.conflicts)
+        return Accident(story, ("conflict_copies",), harmless=True)
+
+    def duplicate(self, mark, count):
+        """Each log was seen at two moments, and either version can have kept the name."""
+        logs = self.logs("")
+        others = [name for name in self.files if name.endswith((".hwm", MANIFEST, JOURNAL))]
+        for name in (*self.rng.sample(logs, count), *self.rng.sample(others, count - 1)):
+            versions = [self.files[name]] * 2
+            if name in logs:
+                data = versions[0][0]
+                cut = self.rng.choice([0, *(end for _, end in traces.frames(data))])
+                versions[self.rng.randrange(2)] = (data[:cut], cut)
+            self.files[name], self.files[mark.join(os.path.splitext(name))] = versions
+
+    def forbid_writing(self):
+        opened = [name for name in self.files if name in {JOURNAL, ".cursus.lock"}]
+        moved = [old for old, _ in self.moves]
+        folders = {name.partition("/")[0] + "/" for name in self.logs("rides", "trips", OFFSETS)}
+        self.forbidden = self.rng.choice(
+            [it for it in sorted({*opened, *folders}) if it not in moved]
+        )
+        story = f"took away the right to write {self.forbidden}"
+        return unseen(story, "permissions", harmless=True, offer="permissions")
+
+    def fill_disk(self):
+        self.full = True
+        return unseen("filled the disk", "space", harmless=True, offer="space")

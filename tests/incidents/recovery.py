@@ -21,10 +21,13 @@ from cursus.broker.blocking import BlockingRuntime
 from incidents.application import AGGREGATES, GROUPS, Application, Entry
 from incidents.days import OFFSETS, SETTINGS
 from incidents.history import copy_of, put
+from incidents.laws import MANIFEST
 from incidents.service import systemctl
 
 #: More records than any partition had, so that a group that is too far ahead skips all it can.
 NEW_RECORDS = 70
+#: If root runs the campaign, the broker's directory can belong to this account.
+NOBODY = 65534
 
 
 class Operator:
@@ -42,18 +45,39 @@ class Operator:
         settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
         settings |= {"log_index_size_bytes": 1 << 20}
         settings |= {"storage_min_free_bytes": 0, "storage_min_free_percent": 0}
-        (work / "cursus.json").write_text(json.dumps(settings))
+        self.settings = settings
+        # To a broker, a disk is full when its reserve is all that is left.
+        self.configure(storage_min_free_bytes=mishap.full << 60)
+        if mishap.forbidden:
+            self._forbid(self.logs / mishap.forbidden)
         self.environment = os.environ | {
             "PATH": f"{systemctl()}:{warm_commands()}:{os.environ['PATH']}",
             "SERVICE_CONFIG": str(work / "cursus.json"),
             "CURSUS_BROKER": f"127.0.0.1:{self.ports['broker']}",
         }
 
+    def configure(self, **changes):
+        (self.work / "cursus.json").write_text(json.dumps(self.settings | changes))
+
+    def _forbid(self, path):
+        """As after a copy by root. Another account can only take away its own right."""
+        if os.geteuid():
+            path.chmod(path.stat().st_mode & ~0o222)
+        else:
+            for other in {self.logs, *self.logs.rglob("*")} - {path}:
+                os.chown(other, NOBODY, NOBODY)
+
+    def unwritable(self):
+        """The paths that the owner of the directory cannot write."""
+        owner = self.logs.stat().st_uid
+        found = {path: path.stat() for path in self.logs.rglob("*")}
+        return [path for path, it in found.items() if it.st_uid != owner or not it.st_mode & 0o200]
+
     def _backup(self, number, files):
-        """The first backup is an archive, and the second is a directory."""
+        """About half of the backups are archives."""
         path = self.work / f"backup {number}"
         put(files, path)
-        if number:
+        if (number + len(files)) % 2:
             return path
         with tarfile.open(f"{path}.tar.gz", "w:gz", compresslevel=1) as archive:
             archive.add(path, "logs")
@@ -101,6 +125,25 @@ class Operator:
             self.run("systemctl stop cursus")
         return results
 
+    def accept(self, offers) -> "Gains":
+        """Run the offered commands, after the way out."""
+        before = set(self.work.glob("*/salvage.json"))
+        try:
+            for command in filter(None, (offer["command"] for offer in offers)):
+                if command.startswith("cursus "):
+                    offline = command.startswith("cursus replace")
+                    self.run(f"systemctl {'stop' if offline else 'start'} cursus")
+                self.run(command)
+        finally:
+            self.run("systemctl stop cursus")
+        gains = Gains(set(), [])
+        for report in set(self.work.glob("*/salvage.json")) - before:
+            topics = json.loads(report.read_text())["topics"]
+            gains.definitions += [item["definition"] for item in topics if item["definition"]]
+            for file in report.parent.glob("*.jsonl"):
+                gains.values |= {json.loads(it)["value"] for it in file.read_text().splitlines()}
+        return gains
+
     def _interrupt(self, step, rest):
         """Kill a command some time after its first write. Return the steps that follow."""
         victim, self.victim = self.victim, None
@@ -137,6 +180,14 @@ class Operator:
 
 
 @dataclass
+class Gains:
+    """The values of the records, and the definitions of the topics, that offers have saved."""
+
+    values: set[str]
+    definitions: list[dict]
+
+
+@dataclass
 class Outcome:
     """What the application finds after the way out, and what happens when it continues."""
 
@@ -147,6 +198,13 @@ class Outcome:
     received: dict[str, list[Entry]]
     #: The number of rides that were paid more than once.
     paid_twice: int
+    #: The topics in the manifest and the groups, before the application creates what is missing.
+    definitions: list[dict]
+    groups: set[str]
+
+
+def definitions_in(manifest: bytes) -> list[dict]:
+    return [item for item in json.loads(manifest)["topics"] if item["name"] != OFFSETS]
 
 
 def carry_on(logs: Path, ledger) -> Outcome:
@@ -155,6 +213,7 @@ def carry_on(logs: Path, ledger) -> Outcome:
         app = Application(runtime.storage, random.Random(0), ledger, serial=10_000)
         places = [where for where in app.storage.partitions if where[0] != OFFSETS]
         served = [entry for where in sorted(places) for entry, _ in app.served(*where)]
+        definitions, groups = definitions_in((logs / MANIFEST).read_bytes()), {*app.storage.groups}
         app.set_up()
         snapshots = {}
         for key in AGGREGATES:
@@ -168,4 +227,5 @@ def carry_on(logs: Path, ledger) -> Outcome:
             app.read(group)
     paid = Counter(entry.key for entry in app.ledger.records if entry.topic == "payments")
     twice = sum(count > 1 for count in paid.values())
-    return Outcome(served, snapshots, set(app.ledger.records), app.received, twice)
+    published = set(app.ledger.records)
+    return Outcome(served, snapshots, published, app.received, twice, definitions, groups)

@@ -56,6 +56,9 @@ class Traces:
     def declares(self, topic):
         return f'"{topic}"'.encode() in self.files.get(MANIFEST, b"")
 
+    def has_manifest(self):
+        return b"\0" not in self.files.get(MANIFEST, b"\0")
+
     def unfinished(self):
         """Is the last commit decided, but not finished?"""
         return bool(self.states) and b'"state":"committing"' in self.states[-1]

@@ -18,6 +18,8 @@ from typing import Final
 import apsw
 
 from inspect_db.schema import script
+from inspect_db.schema.coverage import coverage_of, lacking
+from inspect_db.schema.partial import restrict
 
 
 def _from_2(copy: apsw.Connection) -> None:
@@ -50,7 +52,11 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     ours = _objects(copy, "view").keys() & {*tables, *views}
     for name in ours:
         # A table that a user has dropped is an error. Below, it would come back empty.
-        copy.execute(f"select * from {name} limit 0")
+        try:
+            copy.execute(f"select * from {name} limit 0")
+        except apsw.SQLError as error:
+            if lacking(error) is None:
+                raise
     for name in ours:
         copy.execute(f"drop view {name}")
     for older, step in _STEPS.items():
@@ -67,6 +73,8 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     copy.execute(script("compat", "columns.sql"))
     copy.execute(script("load", "totals.sql"))
     copy.execute("commit")
+    if coverage := coverage_of(copy):
+        restrict(copy, coverage)  # what the evidence lacked has come back as empty tables
     copy.pragma("analysis_limit", 1000)
     copy.execute("analyze")
 

@@ -25,7 +25,7 @@ def compare(first: str, second: str, as_of: int) -> Comparison:
         changes = list(files.changes(pair))
         # Everything else follows from the files. Only the options and the release of a build could
         # still cause a difference.
-        if changes or pair.notes:
+        if (changes or pair.notes) and pair.decoded_alike:
             of_records = list(records.changes(pair))
             changes += [*of_records, *state.changes(pair, of_records)]
         changes.sort(key=lambda change: SUBJECTS.index(change.subject))

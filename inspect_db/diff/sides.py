@@ -12,6 +12,7 @@ import apsw
 
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
+from cursus.replay.release import Release
 from inspect_db import sources
 from inspect_db.database import reading
 from inspect_db.judging import judge, stored_judgement
@@ -62,6 +63,10 @@ class Side:
         return self.coverage is None or table in self.coverage.tables
 
 
+def _schema(side: Side) -> int:
+    return int(side.schema)
+
+
 class Pair:
     """Both sides, and the notes on what could not be compared."""
 
@@ -86,6 +91,18 @@ class Pair:
                 )
             for path, reason in side.hidden.items():
                 self.note(f"the content of {path} in {side.label}: {reason}")
+        if not self.decoded_alike:
+            self.note(
+                "records, topics, groups, transactions and findings: another release wrote these "
+                f"files, and the release that built {min(self.sides, key=_schema).label} decoded "
+                "less of them; build that database again"
+            )
+
+    @property
+    def decoded_alike(self) -> bool:
+        """Would equal files give equal rows? Each schema decodes more of other releases' files."""
+        newer = max(self.sides, key=_schema)
+        return self.a.schema == self.b.schema or Release.of(newer.judged.findings).age == "current"
 
     def note(self, text: str) -> None:
         """Record what could not be compared, and why."""

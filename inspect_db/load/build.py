@@ -27,9 +27,9 @@ from inspect_db.failure import Failure
 from inspect_db.load.fill import fill
 from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
-from inspect_db.load.partial import restrict
 from inspect_db.load.writer import open_for_writing
 from inspect_db.schema.coverage import coverage_of
+from inspect_db.schema.partial import restrict
 
 #: A file system counts as full if it has no more than this number of free bytes.
 _ENOUGH: Final = 1 << 20

@@ -1,6 +1,6 @@
 """Fill a database from the JSON reports of ``cursus-storage``.
 
-Columns that the reports lack get placeholders here. :mod:`inspect_db.load.partial` clears them.
+Columns that the reports lack get placeholders here. :mod:`inspect_db.schema.partial` clears them.
 """
 
 from __future__ import annotations

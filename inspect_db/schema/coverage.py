@@ -2,7 +2,7 @@
 
 An empty table would read as "there are none". So each table that the evidence cannot fill is
 replaced by a view that fails with a message, in every SQLite client. Columns that the evidence does
-not have are null. :mod:`inspect_db.load.partial` makes both changes.
+not have are null. :mod:`inspect_db.schema.partial` makes both changes.
 
 Tables and named queries are listed if they *are* known. So a new one is refused until somebody has
 checked it. The first finding of the database records what the evidence was.

@@ -1,4 +1,4 @@
-"""Remove from a new database everything that its evidence cannot prove.
+"""Remove from a new or converted database everything that its evidence cannot prove.
 
 See :mod:`inspect_db.schema.coverage`.
 """
@@ -10,15 +10,15 @@ from collections.abc import Collection
 
 import apsw
 
+from inspect_db.schema import hidden_tables, schema_objects
 from inspect_db.schema.coverage import Coverage
 
 
 def restrict(connection: apsw.Connection, coverage: Coverage) -> None:
     """Replace unknown tables by views that fail, and set unknown columns to null."""
-    found = connection.execute(
-        "select type, name, sql from sqlite_schema "
-        "where type in ('table', 'view') and name not like 'sqlite%'"
-    ).fetchall()
+    ours = {*schema_objects(), *hidden_tables()}  # a user may have added others
+    listed = connection.execute("select type, name, sql from sqlite_schema")
+    found = [row for row in listed if row[1] in ours]
     connection.execute("begin")
     for kind, name, sql in ((str(kind), str(name), str(sql)) for kind, name, sql in found):
         unknown = coverage.unknown.get(name, ())

@@ -3,9 +3,9 @@
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
-expectations, an export and a backup go to ``tests/released/VERSION``, and the databases of a new
-schema to ``tests/released/databases``. Then replace the three texts in ``case.json`` that begin
-with DRAFT.
+expectations, an export, a backup and a database of each kind (``record_databases.py``) go to
+``tests/released/VERSION``, and the larger databases of a new schema to
+``tests/released/databases``. Then replace the three texts in ``case.json`` that begin with DRAFT.
 """
 
 from __future__ import annotations
@@ -108,6 +108,7 @@ def main(version: str) -> None:
         back_up(f"{scratch}/logs", f"{scratch}/backup")
         for name in ("exports", "backup"):
             shutil.make_archive(str(kept / name), "xztar", scratch, name)
+    subprocess.run([sys.executable, ROOT / "tools" / "record_databases.py", version], check=True)
     databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"
     if not databases.exists():
         databases.mkdir()

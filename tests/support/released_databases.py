@@ -2,6 +2,8 @@
 
 import json
 import lzma
+import subprocess
+import tarfile
 from functools import cache
 from pathlib import Path
 
@@ -29,3 +31,29 @@ def stored(schema, name):
 @cache
 def recorded(schema, name):
     return json.loads(content(schema, name, "json"))
+
+
+#: The releases with a database of each kind (tools/record_databases.py).
+RELEASES = sorted(path.parent.name for path in STORED.parent.glob("*/databases.tar.xz"))
+
+
+@cache
+def kinds_of(release):
+    """The folder with the databases of a release, and with their evidence."""
+    folder = database_help.temporary_folder("cursus-released-")
+    archive = STORED.parent / release / "databases.tar.xz"
+    subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", folder], check=True)
+    return folder
+
+
+@cache
+def said_by(release):
+    return json.loads((kinds_of(release) / "answers.json").read_bytes())
+
+
+def _kinds(release):
+    with tarfile.open(STORED.parent / release / "databases.tar.xz") as archive:
+        return [Path(name).stem for name in archive.getnames() if name.endswith(".db")]
+
+
+KINDS = [(release, kind) for release in RELEASES for kind in _kinds(release)]

@@ -1,0 +1,134 @@
+"""A database of each source and option gives the answers and refusals that its release gave."""
+
+import json
+import re
+import shutil
+import sqlite3
+from contextlib import closing
+
+import pytest
+from support.released_databases import KINDS, RELEASES, kinds_of, said_by
+
+import inspect_db
+from cursus.formats import timestamps
+from inspect_db import diff, digest
+from inspect_db.cli.output import write_reply
+from inspect_db.failure import Failure
+from inspect_db.schema import schema_objects
+from inspect_db.sql import catalogue, session
+
+AS_OF = "2027-01-01T00:00:00Z"
+BEFORE_0_3 = {"244212b", "0.2.0"}
+DIRECTORIES = {"directory", "hash", "orphan", "older-release", "later-release"}
+#: Columns of schema 2 that have another form today. docs/older-databases.md gives the reasons.
+OTHER_FORM = {"built_at", "as_of", "updated_at", "canonical", "shape_id", "detail"}
+#: Its answers that were wrong for this evidence.
+CORRECTED = {
+    "records-internal": {"query keys_with_most_versions"},
+    "older-release": {
+        *("table topics", "table partitions", "table transaction_partitions"),
+        *("query topics", "query partitions"),
+    },
+    "orphan": {
+        *("table records", "query keys_with_most_versions", "query records_of_key"),
+        "query orphan_directories",
+    },
+}
+#: One database of each schema, and those of 0.2.0 that are hardest to convert.
+SAMPLE = {("0.2.0", kind) for kind in ("topic", "orphan-report", "older-release")}
+SAMPLE |= {("8a1d6e4", "payload-bytes"), ("244212b", "hash"), ("0.3.0", "incremental-archive")}
+
+
+def case(pair):
+    return pytest.param(*pair, marks=() if pair in SAMPLE else pytest.mark.full_size)
+
+
+def answer(connection, words, capsys):
+    """What `inspect-db query DATABASE WORDS --json` prints, without opening the file again."""
+    name, *rest = words
+    question = rest.pop() if name == "--sql" else catalogue.get(name, deprecated_columns=True)
+    values = dict(word.removeprefix("-p").split("=") for word in rest)
+    capsys.readouterr()
+    try:
+        write_reply(session.ask(connection, question, values), "json")
+    except Failure as refusal:
+        return {"refusal": str(refusal)}
+    return {"rows": json.loads(capsys.readouterr().out)}
+
+
+def test_every_release_has_databases():
+    assert {"8a1d6e4", "244212b", "0.2.0", "0.3.0"} <= set(RELEASES)
+
+
+def is_replaced(kind, name, then, now):
+    """Has an answer of schema 2 deliberately changed as a whole?"""
+    if not then.get("rows") and re.search("has no group|--records all", now.get("refusal", "")):
+        return True  # it gave no rows where the truth was unknown
+    other = "table (cm_|check_q)|query (group_lives|space)$"
+    return bool(re.match(other, name)) or name in CORRECTED.get(kind, ())
+
+
+def values(said, columns):
+    if "refusal" in said:
+        return "refused"
+    return sorted(([row[column] for column in columns] for row in said["rows"]), key=repr)
+
+
+@pytest.mark.parametrize(("release", "kind"), list(map(case, KINDS)))
+def test_it_gives_the_recorded_answers_and_refusals(release, kind, capsys):
+    path, said = str(kinds_of(release) / f"{kind}.db"), said_by(release)[kind]
+    assert len(said["answers"]) > 70
+    with session.questioned(path, None, {}) as connection:
+        assert digest.digest(connection) == said["digest"]
+        for name, then in said["answers"].items():
+            now = answer(connection, then["words"], capsys)
+            columns = {column for row in then.get("rows", ()) for column in row}
+            if release == "8a1d6e4":
+                if is_replaced(kind, name, then, now):
+                    continue
+                columns -= OTHER_FORM
+            elif (kind, name) == ("older-release", "query unread") and release in BEFORE_0_3:
+                # The groups that only the older release knew were missing.
+                groups = {row["group_name"] for row in then["rows"]}
+                now = {"rows": [row for row in now["rows"] if row["group_name"] in groups]}
+            assert values(now, sorted(columns)) == values(then, sorted(columns)), name
+
+
+def refused(path):
+    """The tables and views of today's schema that a database cannot answer for."""
+    found = set()
+    with inspect_db.open(path) as database:
+        for table in schema_objects():
+            try:
+                database.sql(f"select count(*) from {table}")
+            except Failure:
+                found.add(table)
+    return found
+
+
+@pytest.mark.parametrize("kind", ["topic", "consumer-offsets", "consumer-report", "orphan-report"])
+def test_a_converted_part_refuses_what_a_new_build_refuses(kind, tmp_path):
+    folder, old = kinds_of("0.2.0"), tmp_path / "old.db"
+    old.write_bytes((folder / f"{kind}.db").read_bytes())
+    with closing(sqlite3.connect(old)) as connection:
+        connection.execute("create table notes as select 'mine'")
+    inspect_db.build(folder / said_by("0.2.0")[kind]["build"].split()[0], tmp_path / "new.db")
+    assert refused(old) == refused(tmp_path / "new.db") > {"transactions"}
+    with inspect_db.open(old) as database:
+        assert database.sql("select * from notes").rows == [("mine",)]
+
+
+@pytest.mark.parametrize(("release", "kind"), [case(it) for it in KINDS if it[1] in DIRECTORIES])
+def test_it_does_not_differ_from_its_unchanged_directory(release, kind):
+    folder = kinds_of(release)
+    logs = folder / said_by(release)[kind]["build"].split()[0]
+    found = diff.compare(str(folder / f"{kind}.db"), str(logs), timestamps.parse(AS_OF))
+    assert not found.changes
+
+
+def test_a_changed_file_of_older_storage_is_still_a_difference(tmp_path):
+    logs = shutil.copytree(kinds_of("0.2.0") / "older", tmp_path / "older")
+    (logs / "__consumer_offsets" / "partition_0.hwm").write_text("123456\n")
+    found = diff.compare(str(kinds_of("0.2.0") / "older-release.db"), str(logs), 0)
+    assert [item.key for item in found.changes] == [{"path": "__consumer_offsets/partition_0.hwm"}]
+    assert any("decoded less" in note for note in found.not_compared)

@@ -7,6 +7,7 @@ case is used.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from inspect_db.opened import Database
 
 _FOLDERS = pytest.StashKey[list[Path]]()
+#: The cases that become tests.
+_SELECTED = pytest.StashKey[list[Path]]()
 _NOT_CHECKED = "cursus_not_checked"
 
 
@@ -49,6 +52,19 @@ def pytest_configure(config: pytest.Config) -> None:
         except Failure as error:
             raise pytest.UsageError(f"Cursus cases: {error}") from None
         config.stash[_FOLDERS] = list(dict.fromkeys(found))
+    # pytest refuses `DIR::NAME` as an argument, but that is the ID of a case.
+    named = {word: case for word in config.args if (case := _case_with_id(config, word))}
+    if named:
+        _require_inspector()
+        config.args[:] = [word for word in config.args if word not in named]
+    config.stash[_SELECTED] = list(dict.fromkeys(named.values())) or config.stash[_FOLDERS]
+
+
+def _case_with_id(config: pytest.Config, word: str) -> Path | None:
+    """pytest prints IDs relative to the working directory in some places, and else to its root."""
+    above, _, name = word.partition("::")
+    found = (base / above / name for base in (config.invocation_params.dir, config.rootpath))
+    return next((it.resolve() for it in found if name and os.path.isfile(it / "case.json")), None)
 
 
 def _require_inspector() -> None:
@@ -65,7 +81,7 @@ def _require_inspector() -> None:
 def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
     """Add the cases, wherever they are and whichever other tests were collected."""
     root = session.config.rootpath
-    for folder in session.config.stash[_FOLDERS]:
+    for folder in session.config.stash[_SELECTED]:
         above = folder.parent
         place = above.relative_to(root) if above.is_relative_to(root) else above
         item = CaseItem.from_parent(
@@ -73,9 +89,9 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
         )
         session.ihook.pytest_itemcollected(item=item)
         items.append(item)
-    if session.config.stash[_FOLDERS]:
+    if session.config.stash[_SELECTED]:
         # The terminal counts the tests in the reports of collectors.
-        cases: list[Any] = items[-len(session.config.stash[_FOLDERS]) :]
+        cases: list[Any] = items[-len(session.config.stash[_SELECTED]) :]
         session.ihook.pytest_collectreport(report=pytest.CollectReport("", "passed", None, cases))
 
 

@@ -14,8 +14,10 @@ from contextlib import ExitStack, closing, contextmanager
 from typing import Any, Final
 
 from cursus.formats import timestamps
+from cursus.replay.partial import REPORTS
 from inspect_db import sources
-from inspect_db.database import open_database
+from inspect_db.bootstrap.steps import quote
+from inspect_db.database import built_from, open_database, reading
 from inspect_db.failure import Failure
 from inspect_db.reading import open_directory
 
@@ -60,6 +62,16 @@ def _built(source: sources.Source, stack: ExitStack) -> str:
     except BuildError as error:
         raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
     return path
+
+
+def evidence_option(database: str) -> str | None:
+    """The option that shows the payloads of a database, if its evidence is on this machine."""
+    log_dir = built_from(database)
+    if log_dir is None or not (os.path.isdir(log_dir) or sources.archive_on(log_dir)):
+        return None
+    with reading(database) as rows:
+        of_reports = rows.execute("select 1 from findings where code = ?", (REPORTS,)).fetchall()
+    return None if of_reports else f"--evidence {quote(log_dir)}"
 
 
 def require_datasette() -> None:

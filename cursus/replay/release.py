@@ -27,15 +27,14 @@ _UNCERTAIN: Final = (
     "Keep the directory as it is. A later release wrote it, so this may be either damage or a "
     "feature of that release. Check the directory with the tools of that release."
 )
-_BOOTSTRAP: Final = (
-    "Nothing converts this directory, so do not add, move or remove single files. The one "
-    "supported way on is a clean bootstrap, and `inspect-db bootstrap-plan` prints its commands. "
-    "They archive the directory, save its records, delete all data in it, and send the saved "
-    "records to a new broker. Groups then read from the beginning."
+OLDER_FORMAT: Final = (
+    "Nothing converts this directory, so do not add, move or remove single files. Follow the way "
+    "out that `inspect-db verdict` prints for the whole log directory. It recovers the records "
+    "into a new directory, and then replaces the old one."
 )
-_OLDER_DAMAGE: Final = (
-    "Keep the file as it is. `inspect-db salvage` saves the records that can still be read, and "
-    "reports what is lost. Look for those records in a backup before the clean bootstrap."
+OLDER_DAMAGE: Final = (
+    "Keep the file as it is. Follow the way out that `inspect-db verdict` prints for the whole log "
+    "directory. If you have a backup, name it with `--fill-from`."
 )
 #: Findings about the inspection itself. Their advice is right for every release.
 _OF_THE_READING: Final = frozenset(
@@ -158,7 +157,7 @@ def as_older(generations: Collection[str], item: Finding) -> Finding:
     detail = {**item.detail, "older_release": tuple(generations)}
     expected = item.code in _OF_OLDER_FORMATS or "older_format" in item.detail
     if expected or (item.code in _WITHOUT_MANIFEST and not has_manifest(generations)):
-        return replace(item, action=_BOOTSTRAP, detail={"older_format": item.code, **detail})
+        return replace(item, action=OLDER_FORMAT, detail={"older_format": item.code, **detail})
     if item.code in _OF_THE_READING or item.effect == "unknown" or item.severity == "info":
         return item
-    return replace(item, action=_OLDER_DAMAGE, detail=detail)
+    return replace(item, action=OLDER_DAMAGE, detail=detail)

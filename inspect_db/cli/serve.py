@@ -78,6 +78,9 @@ def _serve(
         shown = f"[{host}]" if ":" in host else host
         page = f"http://{shown}:{waiting.getsockname()[1]}{serving.home(datasette)}"
         say(f"serving {named} at {page} (Ctrl-C ends it)")
+        if evidence is None and (option := serving.evidence_option(name)):
+            say("To see payloads, start it again with this option:")
+            click.echo(f"  {option}", err=True)  # not wrapped, so that it can be copied
         config = uvicorn.Config(
             datasette.app(), log_level="warning", lifespan="on", server_header=False
         )

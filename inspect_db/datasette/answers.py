@@ -30,7 +30,7 @@ from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.addresses import Addresses, addresses_in, decode, typed_name
 from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.show import FILTERS, finalize, short
-from inspect_db.documents import Object, partial_note
+from inspect_db.documents import Object, lacks_manifest, partial_note
 from inspect_db.documents.listing import Choice, ChoiceError
 from inspect_db.documents.nearest import nearest
 from inspect_db.documents.page_keys import add_old_keys
@@ -161,6 +161,7 @@ class Page:
             twin=self._twin(),
             changed=self.changed,
             asked=self.query,
+            lacks_manifest=cache(lambda: lacks_manifest(self.rows)),
             **more,
         )
 

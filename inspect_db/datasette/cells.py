@@ -14,6 +14,7 @@ from typing import Any, Final
 from markupsafe import Markup, escape
 
 from cursus.formats.display import safe_bytes, safe_text
+from cursus.formats.terminal import counted
 from inspect_db.datasette.addresses import Addresses
 
 #: Maximum length of a name in a table, in characters. The linked page shows the whole name.
@@ -25,12 +26,14 @@ _BYTES: Final = {
     *("read_bytes", "unreachable_bytes", "damaged_bytes", "deleted_bytes"),
 }
 _DIGESTS: Final = {"content", "sha256"}
-#: Columns with binary data that is not a name. Datasette offers the data for download.
+#: Columns with binary data that is not a name. In a query, Datasette offers it for download.
 _BLOBS: Final = {"payload", "inventory"}
+#: The number of bytes of a binary payload that a table shows.
+_FIRST_BYTES: Final = 16
 
 
 def render(
-    row: Any, value: Any, column: str, addresses: Addresses, limit: int | None
+    row: Any, value: Any, column: str, table: str | None, addresses: Addresses, limit: int | None
 ) -> Markup | None:
     """Render a cell as markup. Return ``None`` if Datasette should render it."""
     if isinstance(value, Mapping):  # a foreign key and the label of the row that it refers to
@@ -44,10 +47,22 @@ def render(
     if isinstance(value, bytes):
         if column in _DIGESTS:
             return Markup("<code>{}</code>").format(value.hex())
-        return None if column in _BLOBS or column.startswith("payload(") else _span(value, limit)
+        if column in _BLOBS or column.startswith("payload("):
+            return None if table is None else _blob(_Row(row), value, column, addresses)
+        return _span(value, limit)
     if isinstance(value, int):
         return _number(column, value)
     return _span(value, limit) if isinstance(value, str) else None
+
+
+def _blob(row: _Row, value: bytes, column: str, addresses: Addresses) -> Markup:
+    """Datasette's link for a download needs a primary key, which a view does not have."""
+    text = f"<Binary: {counted(len(value), 'byte')}>"
+    if column == "inventory":
+        return _anchor(addresses.page("inventory.json"), text)
+    text = f"{text} {value[:_FIRST_BYTES].hex(' ')}{'…' * (len(value) > _FIRST_BYTES)}"
+    address = _position(row, row["position"], addresses)
+    return escape(text) if address is None else _anchor(address, text)
 
 
 def _number(column: str, value: int) -> Markup:

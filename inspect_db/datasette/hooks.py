@@ -101,7 +101,7 @@ def render_cell(
         return None
     limit = datasette.setting("truncate_cells_html") or None
     own = addresses_in(datasette, datasette.databases[database])
-    return cells.render(row, value, column, own, limit)
+    return cells.render(row, value, column, table, own, limit)
 
 
 @hookimpl

@@ -95,6 +95,12 @@ def prose(text: Any) -> Markup:
     return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", str(escape(safe_text(str(text))))))
 
 
+def command(text: str) -> Markup:
+    """A shell command that wraps between its words, and not at the hyphens of an option."""
+    word = Markup('<span class="word">{}</span>')
+    return Markup(" ").join(word.format(it) for it in safe_text(text).split(" "))
+
+
 def payload(item: Mapping[str, Any], form: str) -> Markup:
     """The beginning of a payload as ``text``, indented ``json`` or ``hex``.
 
@@ -183,6 +189,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "count": count,
     "sentence": sentence,
     "prose": prose,
+    "command": command,
     "payload": payload,
     # What a form shows is escaped already, and must not be escaped a second time.
     "typed": lambda value: escape(as_typed(value or "")),

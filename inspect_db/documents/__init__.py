@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
+from inspect_db.compat import advice
 from inspect_db.reading import Rows
 from inspect_db.schema.columns import NUMBERS, kind
 from inspect_db.schema.coverage import coverage_of, lacking
@@ -34,13 +35,18 @@ def plain(column: str, value: Any) -> Any:
 
 
 def objects(rows: Rows, sql: str, values: Sequence[Any] = ()) -> list[Object]:
-    """Run a query, and return its rows as objects."""
+    """Run a query, and return its rows as objects. A finding gets today's advice."""
     cursor = rows.execute(sql, values)
     columns = [item[0] for item in cursor.description]
-    return [
+    found = [
         {column: plain(column, value) for column, value in zip(columns, row, strict=True)}
         for row in cursor.fetchall()
     ]
+    if found and {"code", "action"} <= set(columns):
+        schema = total(rows, "select schema_version from build")
+        for item in found:
+            item["action"] = advice.current(item["code"], item["action"], schema)
+    return found
 
 
 def first(rows: Rows, sql: str, values: Sequence[Any] = ()) -> Object | None:
@@ -68,6 +74,12 @@ def partial_note(rows: Rows) -> Object:
     """The key ``partial``, if the database was not built from a whole log directory."""
     coverage = coverage_of(rows)
     return {} if coverage is None else {"partial": coverage.note}
+
+
+def lacks_manifest(rows: Rows) -> bool:
+    """Without a manifest, no topic is declared, and so none can be called an orphan."""
+    sql = "select count(*) from findings where code = 'manifest_missing_with_persisted_topics'"
+    return bool(total(rows, sql))
 
 
 def recovered(rows: Rows) -> bool | None:

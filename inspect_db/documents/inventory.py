@@ -15,6 +15,7 @@ from inspect_db.documents import (
     findings_where,
     first,
     if_known,
+    lacks_manifest,
     objects,
     total,
 )
@@ -93,7 +94,8 @@ def _parts(rows: Rows, topic: SqlName) -> Object:
 
 def strays(rows: Rows, limit: int = LINES) -> Object:
     """The orphaned directories, and the declared topics that lack partitions."""
-    source = f"from topics as t join _topic_totals as s using (topic) where {_STRAY}"
+    stray = "false" if lacks_manifest(rows) else _STRAY
+    source = f"from topics as t join _topic_totals as s using (topic) where {stray}"
     return {
         "strays": objects(
             rows,

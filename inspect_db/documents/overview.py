@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from inspect_db.compat.advice import has_old_way_out
 from inspect_db.documents import (
     FINDING,
     LINES,
@@ -19,7 +20,7 @@ from inspect_db.documents import (
     recovered,
     total,
 )
-from inspect_db.documents.groups import GROUPS
+from inspect_db.documents.groups import GROUPS, historical
 from inspect_db.documents.inventory import strays
 from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.topics import TOPICS
@@ -62,6 +63,7 @@ def overview(rows: Rows) -> Object:
         "sentence": sentence,
         "release": stored_release(rows).notice or None,
         **_assessment(assessed),
+        "way_out_is_outdated": bool(assessed and assessed.way_out) and has_old_way_out(rows),
         "steps": findings.steps(rows),
         "first_cause": _first_cause(rows),
         **findings.found(rows),
@@ -78,6 +80,7 @@ def overview(rows: Rows) -> Object:
         "most_lag": if_known(
             lambda: _top(rows, replace(GROUPS, where=f"s.lag > 0 and not {_UNUSED}"))
         ),
+        "historical": historical(rows),
         "troubled_groups": if_known(
             lambda: _top(rows, replace(GROUPS, where=GROUPS.filters["troubled"]))
         ),

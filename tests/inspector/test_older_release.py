@@ -16,7 +16,7 @@ from inspect_db import fixtures, verdict
 from inspect_db.judging import judge
 
 BUILT = {
-    "v010": "release 0.1.0 of December 2025",
+    "v010": "0.1.0 of December 2025",
     "jan08": "January 2026",
     "mar": "January to April 2026",
     "apr": "April or May 2026",
@@ -39,7 +39,7 @@ def test_the_verdict_and_the_lag_are_those_of_the_ground_truth(name, tmp_path):
     inspect_db.build(logs, tmp_path / "a.db")
     text = page(logs)
     assert re.match(rf"{OLDER}: .*{BUILT[build]}.*\. This is not damage\.\n", text)
-    assert text.count("What to do") == text.count("clean bootstrap") == 1
+    assert text.count("What to do") == text.count("Nothing converts") == 1
     assert not re.search("At risk|later release|manifest again|Also found", text)
     assert ("the keys of records" in text) == name.startswith(("jan08", "mar", "apr"))
     assert ("the settings of topics" in text) == (not build.startswith("aug"))

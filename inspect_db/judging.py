@@ -7,6 +7,7 @@ runs. A database contains the result that was computed when the database was bui
 from __future__ import annotations
 
 import json
+import logging
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -25,6 +26,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
 from inspect_db import sources
+from inspect_db.compat import advice
 from inspect_db.database import reading
 from inspect_db.failure import Failure
 from inspect_db.incident.result import Assessment, Impact, Incident, Offer, Step
@@ -107,6 +109,8 @@ def judge(
                 stored = stored_judgement(rows)
                 if stored.holds_nothing:
                     _require_stored_log_directory(rows, stored.log_dir)
+                if stored.assessment and advice.has_old_way_out(rows):
+                    logging.getLogger(__name__).warning(advice.OLD_WAY_OUT)
                 return stored
         if source.reports is not None:
             from inspect_db.sources.report_replay import replay
@@ -255,7 +259,8 @@ def _outcomes(detail: str) -> tuple[FileOutcome, ...]:
 
 
 def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
-    """Findings in the order in which a broker would find them."""
+    """Findings in the order in which a broker would find them, with today's advice."""
+    (schema,) = rows.execute("select schema_version from build").fetchone()
     found = rows.execute(
         "select code, path, severity, effect, step, message, action, position, length, "
         "detail, lost_bytes, lost_records, lost_first_offset, lost_last_offset "
@@ -270,7 +275,7 @@ def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
             effect=effect,
             step=step,
             message=from_name(message),
-            action=action,
+            action=advice.current(code, action, schema),
             position=at,
             length=length,
             lost=Lost(*map(from_number_or_none, lost)) if known else None,

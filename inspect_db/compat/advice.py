@@ -14,6 +14,11 @@ from inspect_db.schema import Rows
 
 _FOLLOW: Final = "Follow the way out that `inspect-db verdict` prints for the whole log directory."
 
+OLD_WAY_OUT: Final = (
+    "note: version 0.3.0 built this database, and its way out is out of date. Keep the directory "
+    "as it is, and run `inspect-db verdict` of this release on it."
+)
+
 
 def current(code: str, stored: str, schema_version: int) -> str:
     """The advice for a finding, or the usual advice for its code."""
@@ -29,4 +34,5 @@ def current(code: str, stored: str, schema_version: int) -> str:
 
 def has_old_way_out(rows: Rows) -> bool:
     """Version 0.3.0 stored a way out that empties the directory before it restores anything."""
-    return bool(rows.execute("select 1 from build where tool_version = '0.3.0'").fetchall())
+    sql = "select 1 from build, way_out where tool_version = '0.3.0'"
+    return bool(rows.execute(sql).fetchall())

@@ -63,7 +63,7 @@ def overview(rows: Rows) -> Object:
         "sentence": sentence,
         "release": stored_release(rows).notice or None,
         **_assessment(assessed),
-        "way_out_is_outdated": bool(assessed and assessed.way_out) and has_old_way_out(rows),
+        "way_out_is_outdated": assessed is not None and has_old_way_out(rows),
         "steps": findings.steps(rows),
         "first_cause": _first_cause(rows),
         **findings.found(rows),

@@ -52,7 +52,8 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
                 assert list(old.execute(sql)) == database_help.rows(stored(schema, name), sql)
                 continue
             columns = [it for it in item.columns if schema > 2 or it not in NOT_IN_SCHEMA_2]
-            columns = [it for it in columns if schema > 5 or it != "doubt"]
+            if schema < 6 or name == OLDER:  # 0.3.0 missed that its offsets predate the journal
+                columns = [it for it in columns if it != "doubt"]
             if table == "snapshot_runs":  # in a converted database, each snapshot is a run
                 columns = ["sum(last_revision - first_revision + 1)", "min(first_committed_at)"]
             sql = f"select {', '.join(columns)} from {table}"

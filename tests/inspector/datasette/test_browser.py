@@ -317,3 +317,21 @@ def test_a_server_that_cannot_listen_says_so(tmp_path: Path) -> None:
     )
     assert (missing.returncode, missing.stderr.count("\n")) == (1, 1)
     assert "no such file" in missing.stderr.lower()
+
+
+def test_a_phone_shows_whole_options_and_columns_and_the_editor(chromium, refused):
+    with chromium.new_context(viewport={"width": 390, "height": 844}) as context:
+        page = context.new_page()
+        page.goto(refused)
+        steps = httpx.get(f"{refused}verdict.json").json()["way_out"]
+        copied = page.locator(".way-out pre").evaluate_all(
+            "all => all.map(it => (getSelection().selectAllChildren(it), `${getSelection()}`))"
+        )
+        assert copied == [step["command"] for step in steps if step["command"]]
+        options = page.locator(".way-out .word").filter(has_text=re.compile("^--"))
+        (height,) = {option.bounding_box()["height"] for option in options.all()}
+        assert height < 25  # one line
+        clipped = "all => all.filter(it => it.scrollWidth > it.clientWidth).length"
+        assert page.locator(".wide").evaluate_all(clipped) == 0
+        page.get_by_role("link", name="SQL", exact=True).click()
+        assert page.locator("form.sql").bounding_box()["y"] < 844

@@ -292,9 +292,9 @@ def test_make_browse_serves_a_capture_and_leaves_nothing(tmp_path: Path) -> None
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as process:
         assert process.stderr is not None
-        lines = [process.stderr.readline(), process.stderr.readline()]
-        match = re.search(r"at (http://127\.0\.0\.1:\d+/-/cursus)", lines[1])
-        assert match, lines
+        line = next(line for line in process.stderr if line.startswith("serving "))
+        match = re.search(r"at (http://127\.0\.0\.1:\d+/-/cursus)", line)
+        assert match, line
         page = httpx.get(f"{match[1]}/empty-manifest/")
         (database,) = httpx.get(f"{match[1]}/../databases.json").json()
         metadata = httpx.get(f"{match[1]}/../metadata.json").text

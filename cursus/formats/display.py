@@ -15,6 +15,7 @@ import re
 from typing import Final
 
 _SHORT: Final = {"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\"}
+_ESCAPE: Final = re.compile(r"\\(?:([nrt\\])|x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
 #: Characters that are escaped even though Python considers them printable: invisible letters,
 #: variation selectors, and a space at the start or end. The backslash is also escaped, so that no
 #: text can imitate an escape.
@@ -75,6 +76,21 @@ def _escape(character: str) -> str:
     if code < 0x10000:
         return f"\\u{code:04x}"
     return f"\\U{code:08x}"
+
+
+def unescaped(text: str) -> str:
+    """The inverse of :func:`safe_text`. A backslash that begins no escape remains a backslash."""
+    return _ESCAPE.sub(_unescape, text)
+
+
+def _unescape(match: re.Match[str]) -> str:
+    short, byte, four, eight = match.groups()
+    if short:
+        return next(character for character, escape in _SHORT.items() if escape == match[0])
+    code = int(byte or four or eight, 16)
+    if byte and code >= 0x80:
+        return chr(0xDC00 + code)  # a byte that is not UTF-8
+    return chr(code) if code <= 0x10FFFF else match.group()
 
 
 def strict_json(value: object, indent: int | None = None) -> str:

@@ -32,6 +32,14 @@ _PATTERN: Final = re.compile(
     r"([0-9]{4})-([0-9]{2})-([0-9]{2})T([0-9]{2}):([0-9]{2}):([0-9]{2})(?:[.,]([0-9]{1,64}))?"
     r"(?:Z|([+-])([0-9]{2}):([0-9]{2}))"
 )
+#: A URL turns the ``+`` of a zone into a space.
+_TYPED: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d)(:\d\d(?:[.,]\d+)?)?"
+    r"(?: ?(?:Z|UTC|GMT)| ?([+-]| (?=\d\d:?\d\d))(\d\d)(?::?(\d\d))?)"
+)
+_MONTHS: Final = "JAN|FEB|MAR|APR|MAY|JUN|JUL|AUG|SEP|OCT|NOV|DEC"
+#: The browser's pages show times like this, always in UTC.
+_ON_PAGES: Final = re.compile(rf"(\d\d?) ({_MONTHS}) (\d{{4}}), (\d\d:\d\d(?::\d\d)?)(?: UTC)?")
 _EPOCH_SECONDS: Final = date(1970, 1, 1).toordinal() * _DAY - _DAY
 
 
@@ -60,10 +68,18 @@ def parse(text: str) -> int:
 def parse_typed(text: str) -> int:
     """Parse a time that a person typed: RFC 3339, or a date for the start of that day in UTC.
 
-    A space can replace the ``T``. Raises ``ValueError`` with a message that shows both forms. A
-    time of day without a zone is refused, because it could mean local time or UTC.
+    A space can replace the ``T``, the seconds can be omitted, and a zone can be ``+0200``, ``+02``
+    or ``UTC``. Raises ``ValueError`` with a message that shows both forms. A time of day without a
+    zone is refused, because it could mean local time or UTC.
     """
-    spelled = text.strip().upper().replace(" ", "T", 1)
+    spelled = text.strip().upper()
+    if shown := _ON_PAGES.fullmatch(spelled):
+        month = _MONTHS.split("|").index(shown[2]) + 1
+        spelled = f"{shown[3]}-{month:02d}-{shown[1]:0>2}T{shown[4]}Z"
+    if typed := _TYPED.fullmatch(spelled):
+        day, clock, seconds, sign, hours, minutes = typed.groups()
+        zone = f"{'-' if sign == '-' else '+'}{hours or '00'}:{minutes or '00'}"
+        spelled = f"{day}T{clock}{seconds or ':00'}{zone}"
     try:
         return parse(spelled if "T" in spelled else f"{spelled}T00:00:00Z")
     except ValueError:

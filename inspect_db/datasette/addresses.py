@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from cursus.formats.display import safe_text
+from cursus.formats.display import safe_text, unescaped
 from inspect_db.documents import if_known
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, from_name, name
@@ -99,26 +99,13 @@ def _by_digest(rows: Rows, kind: str, digest: str) -> SqlName | None:
 
 # -- names in forms ---------------------------------------------------------------------------
 
-_ESCAPE: Final = re.compile(r"\\(?:([nrt\\])|x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
-_SHORT: Final = {"n": "\n", "r": "\r", "t": "\t", "\\": "\\"}
-
 
 def typed_name(text: str) -> SqlName:
     """Convert ``text``, which a user typed in a form, to a stored name.
 
     A backslash that does not begin an escape remains a backslash.
     """
-    return name(_ESCAPE.sub(_unescape, text))
-
-
-def _unescape(match: re.Match[str]) -> str:
-    short, byte, four, eight = match.groups()
-    if short:
-        return _SHORT[short]
-    code = int(byte or four or eight, 16)
-    if byte and code >= 0x80:
-        return chr(0xDC00 + code)  # a byte that is not UTF-8
-    return chr(code) if code <= 0x10FFFF else match.group()
+    return name(unescaped(text))
 
 
 def as_typed(value: SqlName) -> str:

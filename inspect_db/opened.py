@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from datetime import datetime
 from types import TracebackType
 from typing import Any, Self
 
 from inspect_db.judging import Judgement, stored_judgement
-from inspect_db.sql.catalogue import get, moment
+from inspect_db.sql.catalogue import moment, query_or_table
+from inspect_db.sql.plain import Time, plain
 from inspect_db.sql.session import Reply, ask, questioned
-from inspect_db.values import SIGNED_MAX, SqlValue, number
+from inspect_db.sql.words import column_keys
+from inspect_db.values import SIGNED_MAX, SqlName, SqlValue, number
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +28,9 @@ class Answer:
     notes: tuple[str, ...] = ()
 
     def dicts(self) -> list[dict[str, SqlValue]]:
-        """The rows as dictionaries."""
-        return [dict(zip(self.columns, row, strict=True)) for row in self.rows]
+        """The rows as dictionaries. Of two columns with one name, the first becomes ``name:1``."""
+        keys = column_keys(self.columns)
+        return [dict(zip(keys, row, strict=True)) for row in self.rows]
 
 
 class Database:
@@ -46,16 +48,17 @@ class Database:
         self._connection = self._open.enter_context(questioned(path, evidence, attached))
 
     def query(self, name: str, /, **given: object) -> Answer:
-        """Run a named query with parameters."""
-        values = {key: _text(value) for key, value in given.items() if value is not None}
-        return _read(ask(self._connection, get(name), values))
+        """Run a named query with parameters, or read a table with values of its columns."""
+        found = {key: plain(key, value) for key, value in given.items()}
+        values = {key: _text(value) for key, value in found.items() if value is not None}
+        return _read(ask(self._connection, query_or_table(name), values))
 
     def sql(self, statement: str, /, **values: Any) -> Answer:
         """Run one SQL statement. ``values`` contains the values of its ``:parameters``.
 
-        Integers above 2**63-1 and ``datetime`` values are converted to their stored form.
+        Integers above 2**63-1, times, and values of NumPy and pandas get their stored form.
         """
-        stored = {key: _stored(key, value) for key, value in values.items()}
+        stored = {key: _stored(key, plain(key, value)) for key, value in values.items()}
         return _read(ask(self._connection, statement, stored, typed=False))
 
     @property
@@ -84,10 +87,12 @@ def _read(reply: Reply) -> Answer:
 
 
 def _stored(key: str, value: Any) -> Any:
-    if isinstance(value, datetime):
-        return moment(f"parameter {key}", value.isoformat())
+    if isinstance(value, Time):
+        return moment(f"parameter {key}", value)
     return number(value) if isinstance(value, int) and value > SIGNED_MAX else value
 
 
-def _text(value: object) -> str:
-    return value.isoformat() if isinstance(value, datetime) else str(value)
+def _text(value: object) -> SqlName:
+    if isinstance(value, float) and value.is_integer():  # a DataFrame turns integers into floats
+        value = int(value)
+    return value if isinstance(value, bytes) else str(value)

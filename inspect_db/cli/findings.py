@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -10,7 +11,7 @@ import click
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
 from inspect_db.cli.options import as_of_option, config_option, evidence_argument, judgement_of
-from inspect_db.cli.output import Format, format_options, say, show, write_rows
+from inspect_db.cli.output import Format, format_options, say, show, terminal_width, write_rows
 
 if TYPE_CHECKING:
     from cursus.findings import Finding
@@ -25,8 +26,10 @@ if TYPE_CHECKING:
 def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of: int) -> None:
     """List all findings with their files and positions.
 
-    The findings are in the order in which a broker would detect them. LOG_DIR can also be an
-    archive, a topic folder, JSON reports of `cursus-storage`, or a database.
+    The findings are in the order in which a broker would detect them. A terminal shows errors and
+    warnings first, and counts repeated notes. A pipe lists them all.
+
+    LOG_DIR can also be an archive, a topic folder, JSON reports of `cursus-storage`, or a database.
 
     \b
     Example:
@@ -39,9 +42,25 @@ def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of
         rows = (tuple(verdict.finding_row(item).values()) for item in found)
         write_rows(verdict.FINDING_COLUMNS, rows, form)
         return
-    for item in found:
-        show(_lines(item))
+    if terminal_width(sys.stdout) is None:
+        show(line for item in found for line in _lines(item))
+    else:
+        show(_summary(found))
     say(counted(len(found), "finding"))
+
+
+def _summary(found: Sequence[Finding]) -> Iterator[str]:
+    """Errors and warnings in full, and then the notes. A repeated note has one line."""
+    for severity in ("error", "warning"):
+        yield from (line for item in found if item.severity == severity for line in _lines(item))
+    notes: dict[str, list[Finding]] = {}
+    for item in found:
+        if item.severity == "info":
+            notes.setdefault(item.code, []).append(item)
+    for first, *more in sorted(notes.values(), key=lambda items: len(items) > 1):
+        yield from [f"{next(_lines(first))} ({len(more) + 1:,} times)"] if more else _lines(first)
+    if any(len(items) > 1 for items in notes.values()):
+        yield "A pipe, such as `| less`, lists each of the repeated notes."
 
 
 def _lines(item: Finding) -> Iterator[str]:

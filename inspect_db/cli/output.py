@@ -133,11 +133,12 @@ def write_rows(
     out: IO[str] | None = None,
     *,
     whole: str = "--wide",
+    answer: Sequence[str] = (),
 ) -> int:
     """Write a result, and return the number of rows. All formats except tables are streamed.
 
     ``whole`` is the command-line option that shows the complete table. If the table is too wide for
-    the terminal, a message mentions this option.
+    the terminal, a message mentions this option. The columns in ``answer`` are omitted last.
     """
     out = out or sys.stdout
     if form == "csv":
@@ -149,16 +150,16 @@ def write_rows(
     if width is None or _whole_width(_widths(columns, table)) <= width:
         _write_table(columns, table, out)
         return len(table)
-    fitting, shown = _fitted(columns, table, width)
-    _write_table(fitting, shown, out)
-    missing = ", ".join(columns[len(fitting) :])
+    kept, shown = _fitted(columns, table, width, answer)
+    _write_table([columns[at] for at in kept], shown, out)
+    missing = ", ".join(name for at, name in enumerate(columns) if at not in kept)
     say(f"not shown: {missing} ({whole} shows all)" if missing else f"({whole} shows whole values)")
     return len(table)
 
 
 def write_reply(reply: Reply, form: Format, *, whole: str = "--wide") -> int:
     """Write the rows of an answer and then its notes. Return the number of rows."""
-    count = write_rows(reply.columns, reply.rows, form, whole=whole)
+    count = write_rows(reply.columns, reply.rows, form, whole=whole, answer=reply.answer)
     sys.stdout.flush()  # the notes follow the table, even in a pipe
     for note in reply.notes:
         say(f"note: {note}")
@@ -168,10 +169,13 @@ def write_reply(reply: Reply, form: Format, *, whole: str = "--wide") -> int:
 def _write_objects(
     columns: Sequence[str], rows: Iterable[Row], out: IO[str], *, array: bool
 ) -> int:
+    from inspect_db.sql.words import column_keys
+
+    keys = column_keys(columns)
     lead, between, end = ("[\n  ", ",\n  ", "\n]\n") if array else ("", "\n", "\n")
     count = 0
     for row in rows:
-        values = {name: _plain(value) for name, value in zip(columns, row, strict=True)}
+        values = {name: _plain(value) for name, value in zip(keys, row, strict=True)}
         out.write((between if count else lead) + strict_json(values))
         count += 1
     out.write(end if count else "[]\n" if array else "")
@@ -229,21 +233,24 @@ def _whole_width(widths: Sequence[int]) -> int:
 
 
 def _fitted(
-    columns: Sequence[str], table: Sequence[Sequence[str]], width: int
-) -> tuple[Sequence[str], Sequence[Sequence[str]]]:
-    """The part of a table that fits into ``width`` characters.
+    columns: Sequence[str], table: Sequence[Sequence[str]], width: int, answer: Sequence[str]
+) -> tuple[list[int], Sequence[Sequence[str]]]:
+    """The numbers of the columns that fit into ``width`` characters, and their cells.
 
     Times are shown without fractions of seconds, segment numbers without leading zeros, and long
-    values without their middle. If the table is still too wide, the last columns are omitted.
+    values without their middle. If the table is still too wide, the last columns are omitted,
+    except those of the ``answer``.
     """
     table = [[_ZEROS.sub("…", _FRACTION.sub("Z", cell)) for cell in row] for row in table]
     wanted = _widths(columns, table)
-    given = [_SHORTEST if each > _LONG else each for each in wanted]
-    while len(given) > 1 and _whole_width(given) > width:
-        given.pop()
-    for _ in range(width - _whole_width(given)):
+    order = sorted(range(len(columns)), key=lambda at: at > 0 and columns[at] not in answer)
+    given = {at: _SHORTEST if wanted[at] > _LONG else wanted[at] for at in order}
+    while len(given) > 1 and _whole_width([*given.values()]) > width:
+        given.popitem()
+    kept = sorted(given)
+    for _ in range(width - _whole_width([*given.values()])):
         # The narrowest of the shortened columns gets the remaining space.
-        short = [at for at, each in enumerate(given) if each < wanted[at]]
+        short = [at for at in kept if given[at] < wanted[at]]
         if short:
             given[min(short, key=given.__getitem__)] += 1
-    return columns[: len(given)], [list(map(shortened, row, given)) for row in table]
+    return kept, [[shortened(row[at], given[at]) for at in kept] for row in table]

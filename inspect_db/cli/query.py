@@ -54,9 +54,12 @@ def command(
 ) -> None:
     """Run a named query, or any SQL, on a database.
 
-    `inspect-db queries` lists the named queries. This command never changes the
-    database. On a terminal, the last columns of a wide table are omitted. Use
-    `--wide` or a pipe to get all columns.
+    `inspect-db queries` lists the named queries. NAME can also be a table or view,
+    and -p then selects rows by the value of a column. Instead of DATABASE, you can
+    name a log directory or archive. The command then builds a temporary database.
+
+    This command never changes the database. On a terminal, some columns of a wide
+    table are omitted. Use `--wide` or a pipe to get all columns.
 
     With `--sql`, a parameter such as 42 or 007 is compared with numbers as a number,
     and with names and keys as text. A time is written as for `--as-of`: 2026-09-15
@@ -66,18 +69,23 @@ def command(
     \b
     Examples:
       inspect-db query DATABASE unread -p group=billing
+      inspect-db query /var/lib/cursus files -p topic=orders
       inspect-db query DATABASE backup_offsets -p backup=OLDER_DATABASE
       inspect-db query DATABASE --sql "select path, size from files"
     """
     if (name is None) == (sql is None):
         raise click.UsageError("give either the name of a query or --sql")
     values = parameters(given)
-    from inspect_db.sql.catalogue import get
-    from inspect_db.sql.session import ask, ask_each, questioned
+    from inspect_db.cli.asked import Asked
+    from inspect_db.sql.catalogue import query_or_table
+    from inspect_db.sql.session import Question, ask, ask_each
 
-    with questioned(database, evidence, parameters(attached)) as connection:
-        for_programs = form in {"json", "jsonl", "csv"}
-        question = (sql or "") if name is None else get(name, deprecated_columns=for_programs)
+    for_programs = form in {"json", "jsonl", "csv"}
+    question: Question = sql or ""
+    if name is not None:
+        question = query_or_table(name, deprecated_columns=for_programs)
+    with Asked(database, evidence, parameters(attached)) as asked:
+        connection = asked.connection(question)
         if form in {"json", "csv"}:
             write_reply(ask(connection, question, values), form)
             return

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import sys
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -18,13 +19,14 @@ from inspect_db.cli.queries import describe, list_queries
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
-    import apsw
+    from inspect_db.cli.asked import Asked
+    from inspect_db.sql.session import Question
 
 _COMMANDS: Final = {
     ".tables": "List the tables and views.",
     ".schema NAME": "Describe a table or view and its columns.",
     ".queries [NAME]": "List the named queries, or describe one.",
-    ".query NAME name=value": "Run a named query.",
+    ".query NAME name=value": "Run a named query, or show a table.",
     ".wide": "Show all columns of wide tables, or again only what fits.",
     ".help": "Show this list.",
     "exit": "Leave the shell. Ctrl-D does the same.",
@@ -40,6 +42,7 @@ _SQL_WORDS: Final = (
     *("null", "join", "left", "on", "as"),
 )
 _NO_STATEMENT: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
+_PARAMETER: Final = re.compile(r"(?<!\s)\s+(-p\s+)?(\w+)=")
 _AFTER_SEMICOLON: Final = re.compile(r"(?<=;)")
 #: Spaces, dashes and quotes from word processors and web pages. SQLite takes them for letters.
 _TYPOGRAPHIC: Final = re.compile("[\u00a0\u2000-\u200b\u2013\u2014\u2018-\u201e\u202f\u3000]")
@@ -53,7 +56,8 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     """Open a read-only SQL shell on a database.
 
     The Tab key completes tables, columns and queries. `.help` lists the commands
-    of the shell.
+    of the shell. Instead of DATABASE, you can name a log directory or archive. The
+    shell then builds a temporary database.
 
     The exit code is 1 if a statement from a pipe or a file fails, otherwise 0.
 
@@ -61,10 +65,11 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     Example:
       inspect-db shell DATABASE --evidence /var/lib/cursus
     """
-    from inspect_db.sql.session import questioned
+    from inspect_db.cli.asked import Asked
 
-    with questioned(database, evidence, parameters(attached)) as connection:
-        shell = Shell(connection)
+    with Asked(database, evidence, parameters(attached)) as asked:
+        asked.connection()
+        shell = Shell(asked)
         if not sys.stdin.isatty():
             shell.run(_piped())
             return int(shell.failed)
@@ -79,10 +84,10 @@ class Shell:
     ``statement`` has the lines of an unfinished statement. ``failed`` is true after an error.
     """
 
-    def __init__(self, connection: apsw.Connection) -> None:
+    def __init__(self, asked: Asked) -> None:
         self.statement = ""
         self.failed = False
-        self._connection = connection
+        self._asked = asked
         self._form: Format = "table"
 
     def run(self, lines: Iterator[str]) -> None:
@@ -120,13 +125,12 @@ class Shell:
     def _answer(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
         from inspect_db.sql.catalogue import QueryError
-        from inspect_db.sql.session import ask
 
         try:
             if text.startswith("."):
-                self._command(*text.split())
+                self._command(text)
             else:
-                write_reply(ask(self._connection, text, {}, typed=False), self._form, whole=".wide")
+                self._ask(text, {})
         except (QueryError, click.UsageError) as error:
             say(f"error: {error}{_pasted(text)}")
             self.failed = True
@@ -135,10 +139,17 @@ class Shell:
                 raise
             say("interrupted")
 
-    def _command(self, name: str, *words: str) -> None:
-        from inspect_db.schema import schema_objects
-        from inspect_db.sql import catalogue, session
+    def _ask(self, question: Question, values: Mapping[str, str]) -> None:
+        from inspect_db.sql.session import ask
 
+        reply = ask(self._asked.connection(question), question, values, typed=False)
+        write_reply(reply, self._form, whole=".wide")
+
+    def _command(self, line: str) -> None:
+        from inspect_db.schema import schema_objects
+        from inspect_db.sql import catalogue
+
+        name, *words = line.split()
         match name, *words:
             case (".tables",):
                 show_list((item.name, item.comment) for item in schema_objects().values())
@@ -150,10 +161,12 @@ class Shell:
             case ".queries", query:
                 describe(catalogue.get(query))
             case ".query", query, *given:
-                # Messages and descriptions show a parameter as the command takes it, with -p.
-                values = parameters([word for word in given if word != "-p"])
-                reply = session.ask(self._connection, catalogue.get(query), values)
-                write_reply(reply, self._form, whole=".wide")
+                question = catalogue.query_or_table(query)
+                if isinstance(question, catalogue.Table):
+                    known = [*schema_objects()[query].columns, "group", "transaction"]
+                else:
+                    known = [item.name for item in question.parameters]
+                self._ask(question, _values(line.split(None, 2)[2], known) if given else {})
             case (".wide",):
                 self._form = "table" if self._form == "wide" else "wide"
                 say("all columns" if self._form == "wide" else "only what fits")
@@ -163,6 +176,23 @@ class Shell:
                 raise click.UsageError(".schema needs the name of a table or view; see .tables")
             case _:
                 raise click.UsageError(f"no command {name}; .help lists the commands")
+
+
+def _values(text: str, known: Sequence[str]) -> dict[str, str]:
+    """Parse the parameters of ``.query``. A value can have spaces, as it has in a table.
+
+    A value ends before the next word that looks like a parameter. Messages and descriptions show a
+    parameter as the command takes it, so it can have a ``-p``.
+    """
+    given: list[str] = []
+    start, text = 0, f" {text}"
+    for found in _PARAMETER.finditer(text):
+        if not found.start() or found[1] or get_close_matches(found[2][:80], known):
+            given.append(text[start : found.start()])
+            start = found.start(2)
+        else:
+            say(f"note: there is no parameter {found[2][:80]}, so it is part of the previous value")
+    return parameters([it.lstrip() for it in (*given, text[start:]) if it])
 
 
 def completion_words() -> list[str]:

@@ -11,19 +11,20 @@ import sqlite3
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
-from typing import Any
+from typing import Any, Final
 
 from cursus.formats.display import safe_text, strict_json
 from inspect_db.database import reading
 from inspect_db.datasette import metadata
-from inspect_db.datasette.addresses import QUERY, typed_name
+from inspect_db.datasette.addresses import QUERY
 from inspect_db.datasette.csv_files import Send
 from inspect_db.schema import Rows
 from inspect_db.schema.coverage import coverage_of, statement_refusal
 from inspect_db.sql import checks, notes
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
-from inspect_db.sql.parameters import Adapted, adapted
-from inspect_db.values import from_name
+from inspect_db.sql.parameters import Adapted, prepared
+
+_CUT: Final = "only the first {:,} rows are included. `inspect-db query` prints all rows."
 
 
 @dataclass
@@ -31,11 +32,13 @@ class Remarks:
     """What a response says besides its rows.
 
     ``named`` is true for a named query, and ``lack`` is why the database cannot answer it.
+    ``cut`` is the number of rows in a download that lacks the remaining rows.
     """
 
     notes: list[str] = field(default_factory=list)
     named: bool = False
     lack: str | None = None
+    cut: int | None = None
 
 
 def named(
@@ -62,8 +65,8 @@ def named(
     if blank and not export:  # the reader has only opened the form
         remarks.notes.append(f"enter {' and '.join(blank)} to get an answer.")
         return Adapted(f"select * from ({query.sql}\n) limit 0", {}), _nulls(query)
-    query, values = checks.checked(rows, query, given)
-    remarks.notes += notes.on_query(rows, query, values)
+    query, values, said = checks.checked(rows, query, given, escaped=True)
+    remarks.notes += [*said, *notes.on_query(rows, query, values)]
     return Adapted(query.sql, {}), values
 
 
@@ -82,16 +85,16 @@ def _given(forms: list[NamedQuery], form: Mapping[str, str], remarks: Remarks) -
         if key.startswith("_") or not text:
             continue
         if key in known or get_close_matches(key[:80].lower(), known):
-            given[key] = from_name(typed_name(text))
+            given[key] = text
         else:
             remarks.notes.append(f"query {forms[0].name} has no parameter {key[:80]!r}")
     return given
 
 
-def statement(sql: str, values: Any, *, typed: bool) -> tuple[Adapted, Any]:
-    """Any other statement and its values. Raises :class:`QueryError`."""
-    if isinstance(values, Mapping) and values:
-        return adapted(sql, dict(values.items()), typed=typed), values
+def statement(rows: Rows, sql: str, values: Any, *, typed: bool) -> tuple[Adapted, Any]:
+    """Any other statement and its values."""
+    if isinstance(values, Mapping) and (values or typed):
+        return prepared(rows, sql, dict(values.items()), typed=typed)
     return Adapted(sql, {}), {} if values is None else values
 
 
@@ -119,7 +122,7 @@ def _is_ours(rows: Rows) -> bool:
     return True
 
 
-def remarking(send: Send, remarks: Remarks, *, in_body: bool) -> Send:
+def remarking(send: Send, remarks: Remarks, *, in_body: bool, csv: bool) -> Send:
     """Wrap the ASGI function ``send``, so that it adds the remarks to a download."""
 
     async def sent(message: Any) -> None:
@@ -127,7 +130,14 @@ def remarking(send: Send, remarks: Remarks, *, in_body: bool) -> Send:
         if message["type"] == "http.response.start":
             in_body = in_body and message["status"] == 200 and bool(remarks.notes or remarks.lack)
             kept = [it for it in message["headers"] if not in_body or it[0] != b"content-length"]
-            texts = (safe_text(text, 1000) for text in remarks.notes[:8])
+            texts = [safe_text(text, 1000) for text in remarks.notes[:8]]
+            if remarks.cut is not None:
+                texts.append(_CUT.format(remarks.cut))
+            if remarks.cut is not None and csv:
+                # People see no headers, and another line would break the programs that read CSV.
+                name = b'attachment; filename="incomplete-first-%d-rows.csv"' % remarks.cut
+                kept = [it for it in kept if it[0].lower() != b"content-disposition"]
+                kept.append((b"content-disposition", name))
             added = [(b"cursus-note", it.encode("ascii", "backslashreplace")) for it in texts]
             message = {**message, "headers": [*kept, *added]}
         elif in_body and not message.get("more_body"):

@@ -26,6 +26,7 @@ from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Any, Final, Literal
 
 from datasette import Forbidden
@@ -41,12 +42,15 @@ from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import lacking
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.parameters import Adapted
+from inspect_db.sql.words import column_keys
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
 ANSWER: Final = 8 << 20
 #: Maximum size in bytes of the values in all unsent responses. The same values need more memory as
 #: JSON.
 ALL_ANSWERS: Final = 24 << 20
+#: What a number, and each row, counts towards these limits in a long download.
+_VALUE: Final = 16
 #: Number of SQLite instructions between two checks of the time limit.
 _INSTRUCTIONS: Final = 10_000
 
@@ -84,6 +88,7 @@ class Cost:
     ``query`` is true if the page can report that rows were omitted. On other pages, a response that
     is too large is an error. ``table`` is the requested table or named query, and ``export`` is
     true if the client asks for JSON or CSV. ``row`` is true if it asks for one row by its key.
+    ``shape`` is the ``_shape`` of JSON, and empty for the default.
     """
 
     lane: Lane
@@ -93,9 +98,15 @@ class Cost:
     export: bool = False
     database: str | None = None
     row: bool = False
+    shape: str | None = None
     held: int = 0
     ended: bool = False
     remarks: asking.Remarks = field(default_factory=asking.Remarks)
+
+    @property
+    def statement(self) -> bool:
+        """Is the request for SQL or a named query? These have no next page, unlike a table."""
+        return self.query and (self.table in {"", "-"} or self.table.startswith(QUERY))
 
 
 class _Memory:
@@ -148,10 +159,13 @@ def counted(cost: Cost) -> Iterator[None]:
         _memory.give_back(cost)
 
 
-def _fetch(cursor: sqlite3.Cursor, most: int | None, cost: Cost | None) -> tuple[list[Any], bool]:
+def _fetch(
+    cursor: sqlite3.Cursor, most: int | None, cost: Cost | None, whole: bool
+) -> tuple[list[Any], bool]:
     """Return the rows of a query, and whether there are more rows.
 
-    ``most`` is the maximum number of rows to return.
+    ``most`` is the maximum number of rows to return. A download that should be ``whole`` continues
+    after that, until it reaches the limit of size or time.
     """
     rows: list[Any] = []
     held = 0
@@ -168,6 +182,18 @@ def _fetch(cursor: sqlite3.Cursor, most: int | None, cost: Cost | None) -> tuple
             break
         rows.append(row)
         held += size
+    if cut and whole:
+        try:
+            for more in chain([row], cursor):
+                held += sum(len(it) if isinstance(it, str | bytes) else _VALUE for it in more)
+                if held + _VALUE * len(rows) > ANSWER:
+                    break
+                rows.append(more)
+            else:
+                cut = False
+        except sqlite3.OperationalError as error:
+            if error.args != ("interrupted",):
+                raise
     if cost is not None and not _memory.take(cost, held):
         raise BadRequest("The server is sending other large answers. Ask again, or for fewer rows.")
     return rows, cut
@@ -181,13 +207,19 @@ def _as_text(row: Any) -> Any:
     return CustomRow(row.keys(), dict(zip(row.keys(), texts, strict=True)))
 
 
-def _as_written(statement: Adapted, results: Results) -> Results:
-    """Give the columns the names that they had before the statement was adapted."""
+def _as_written(statement: Adapted, results: Results, *, keyed: bool) -> Results:
+    """Give the columns the names that they had before the statement was adapted.
+
+    If the rows become JSON objects, they are ``keyed``, and each column needs its own name.
+    """
     columns = [item[0] for item in results.description or ()]
     names = list(statement.named(columns))
+    names = column_keys(names) if keyed else names
     if names == columns:
         return results
-    rows = [CustomRow(names, dict(zip(names, row, strict=True))) for row in results.rows]
+    rows = results.rows
+    if keyed:
+        rows = [CustomRow(names, dict(zip(names, row, strict=True))) for row in rows]
     return Results(rows, results.truncated, [(name,) for name in names])
 
 
@@ -399,16 +431,21 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         if most == (page_size or setting("default_page_size")):
             most += 1  # Datasette reads one more row to find out whether there is another page
         cost = _current.get()
+        download = truncate and cost is not None and cost.export and cost.statement
+        whole = download and cost is not None and cost.csv and setting("allow_csv_stream")
+        # Datasette 1.0, which has `allowed`, returns objects by default.
+        objects = {"objects", "object", "array", *[""] * hasattr(self.ds, "allowed")}
+        keyed = cost is not None and cost.shape in objects
 
         def run(connection: sqlite3.Connection, statement: Adapted, values: Any) -> Results:
             # Close the cursor here. Otherwise, the garbage collector could close the cursor in
             # another thread, and that thread would have to wait for the next query of this
             # connection.
             with closing(connection.execute(statement.sql, values)) as cursor:
-                rows, cut = _fetch(cursor, most if truncate and most else None, cost)
+                rows, cut = _fetch(cursor, most if truncate and most else None, cost, whole)
                 if cost is not None and cost.csv and not cost.query:
                     rows = list(map(_as_text, rows))
-                return _as_written(statement, Results(rows, cut, cursor.description))
+                return _as_written(statement, Results(rows, cut, cursor.description), keyed=keyed)
 
         # Only the statement whose rows the client gets is truncated. Others count or sample.
         shown = truncate and cost is not None and cost.lane != "page"
@@ -424,7 +461,9 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 if found is not None:
                     return run(connection, *found)
             from_client = cost.lane == "sql" and cost.table in {"", "-"}
-            results = run(connection, *asking.statement(sql, params, typed=from_client))
+            statement, values = asking.statement(connection, sql, params, typed=from_client)
+            remarks.notes += statement.notes
+            results = run(connection, statement, values)
             if shown and from_client:
                 asking.require_known(connection, str(self.path), sql)
             return results
@@ -438,6 +477,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             if shown and cost is not None:
                 # Notes come from tables, so a reader gets them only with permission.
                 cost.remarks.lack = remarks.lack
+                cost.remarks.cut = len(results.rows) if download and results.truncated else None
                 if not remarks.named:
                     with suppress(Forbidden):
                         remarks.notes += await self.execute_fn(partial(asking.notes_on, sql=sql))

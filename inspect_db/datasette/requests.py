@@ -57,7 +57,9 @@ class Place:
         lane: Lane = "page" if self.page else "sql" if self.sql else "table"
         query = self.sql or self.table.startswith(QUERY)
         export = self.format in _FORMATS
-        return Cost(lane, query, self.format == "csv", self.table, export, self.database, self.row)
+        cost = Cost(lane, query, self.format == "csv", self.table, export, self.database, self.row)
+        cost.shape = dict(self.given).get("_shape", "") if self.format == "json" else None
+        return cost
 
 
 def guard(datasette: Any) -> Callable[[App], App]:
@@ -98,7 +100,7 @@ def guard(datasette: Any) -> Callable[[App], App]:
             if cost.export:
                 shape = dict(place.given).get("_shape", "objects")
                 in_body = place.format == "json" and shape in {"objects", "arrays"}
-                send = asking.remarking(send, cost.remarks, in_body=in_body)
+                send = asking.remarking(send, cost.remarks, in_body=in_body, csv=cost.csv)
             if cost.lane == "page":
                 work = app(scope, _nothing, send)
             else:

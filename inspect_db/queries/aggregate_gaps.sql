@@ -1,6 +1,7 @@
 -- title: Missing aggregate versions
 -- question: Which aggregate versions are missing from event-sourcing topics?
 -- occasion: damage and backups
+-- answer: expected found
 -- how to read: The first missing version is `expected`. The last missing version is the one before
 --   `found`. Without a `path`, the last events of the aggregate are missing.
 select

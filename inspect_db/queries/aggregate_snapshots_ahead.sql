@@ -1,6 +1,7 @@
 -- title: Saved states newer than the log
 -- question: Which saved states of aggregates are newer than the last event in the log?
 -- occasion: damage and backups
+-- answer: snapshot_version log_version
 -- how to read: The events after `log_version` are missing from the log. If `log_version` is null,
 --   the log has no events of the aggregate.
 select

@@ -1,6 +1,7 @@
 -- title: Offsets in a backup
 -- question: How would the offsets of the groups change if a given backup replaced this directory?
 -- occasion: damage and backups
+-- answer: offset_now offset_in_backup
 -- how to read: After the restore, a group would continue at `offset_in_backup`. If this offset is
 --   lower than `offset_now`, the group would receive records again. If `offset_in_backup` is null,
 --   the group would start from the beginning.

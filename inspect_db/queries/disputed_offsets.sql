@@ -1,6 +1,7 @@
 -- title: Disputed offsets
 -- question: Which groups have two offset histories on disk, and what are their last offsets?
 -- occasion: offsets and groups
+-- answer: epoch committed_offset
 -- how to read: Each row shows one partition in one history. The two histories are in different
 --   segment files, with different offsets for the same epoch and revision. The usual cause is a
 --   restore over a newer directory. Decide which file is correct before you rely on the offsets of

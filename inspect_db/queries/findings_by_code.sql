@@ -1,6 +1,7 @@
 -- title: Findings by code
 -- question: Which problems were found, how often, and what should you do?
 -- occasion: will it start
+-- answer: times action
 -- how to read: The findings with the worst effect are first. The `findings` table shows where each
 --   problem was found.
 select

@@ -1,6 +1,7 @@
 -- title: Ignored commits
 -- question: Which offset commits does a broker ignore at startup, and why?
 -- occasion: offsets and groups
+-- answer: disposition
 -- how to read: If the `disposition` is `snapshot_no_lifecycle`, the registration of the group is
 --   lost. This is serious. All other commits in this list belong to a deleted group or an earlier
 --   epoch, or repeat an earlier commit.

@@ -1,6 +1,7 @@
 -- title: Keys with the most records
 -- question: Which keys have the most records?
 -- occasion: space
+-- answer: records
 -- how to read: Compacting the records of these keys would free the most space. The counts are
 --   exact. If the directory has more than 200,000 records, the keys are chosen from a sample, so
 --   the list may omit a key that has almost as many records as the keys shown.

@@ -1,6 +1,7 @@
 -- title: Largest records
 -- question: Which records are the largest?
 -- occasion: space
+-- answer: length
 -- how to read: `length` is the size of the whole record, including its length prefix. No record can
 --   be larger than 64 MiB.
 -- parameter limit: Maximum number of rows. (default 20) [integer]

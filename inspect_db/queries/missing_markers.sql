@@ -1,6 +1,7 @@
 -- title: Missing markers
 -- question: Which transactional records are not followed by a commit or abort marker?
 -- occasion: transactions and producers
+-- answer: topic partition first_offset
 -- how to read: Read-committed consumers stop at `first_offset` until the transaction is committed
 --   or aborted.
 select

@@ -1,6 +1,7 @@
 -- title: Offset history
 -- question: Which offsets did a group commit, and which of these commits does a broker use?
 -- occasion: offsets and groups
+-- answer: partition committed_offset disposition
 -- how to read: The oldest commit is first. A broker uses the commit whose `disposition` is
 --   `snapshot_current`. If a commit is `rejected`, a broker refuses to start, and `code` shows the
 --   reason.

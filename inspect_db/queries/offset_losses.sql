@@ -1,6 +1,7 @@
 -- title: Lost offsets
 -- question: Which groups lost committed offsets, for which partitions, and when?
 -- occasion: offsets and groups
+-- answer: cause
 -- how to read: In each row, the later commit is lower than the earlier commit, or the group was
 --   registered again and has not committed since (`offset_after` is null). The group receives the
 --   records between the two offsets again. Groups with two offset histories are not included. The

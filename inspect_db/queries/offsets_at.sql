@@ -1,6 +1,7 @@
 -- title: Offsets at a given time
 -- question: Which offsets had each group committed by a given time?
 -- occasion: offsets and groups
+-- answer: committed_offset
 -- how to read: `committed_at` is the time of the commit. If compaction removed a group's last
 --   commit before the given time, the query shows an earlier commit or none, so the offset can be
 --   too low or missing. If compaction removed the tombstone of a deleted group, the group is still

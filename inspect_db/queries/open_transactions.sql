@@ -1,6 +1,7 @@
 -- title: Unfinished transactions
 -- question: Which transactions are unfinished, and which partitions do they use?
 -- occasion: transactions and producers
+-- answer: state topic partition
 -- how to read: Each row shows one partition of a transaction. At startup, a broker finishes the
 --   transactions whose `state` is `committing`. It aborts open transactions when they time out. If
 --   `after_damage` is 1, the `state` comes from a part of the journal that no broker reads.

@@ -1,9 +1,10 @@
 -- title: Text in payloads
 -- question: Which records contain a given text?
 -- occasion: damage and backups
--- how to read: The search is case-sensitive. Consumers receive only records whose `state` is
---   `live`. A record is `unreachable` if it follows an error in its file. A record is `deleted` if
---   the broker will remove its segment at startup.
+-- how to read: The search is case-sensitive. In a payload that is text, it also finds characters
+--   that JSON has escaped. Consumers receive only records whose `state` is `live`. A record is
+--   `unreachable` if it follows an error in its file. A record is `deleted` if the broker will
+--   remove its segment at startup.
 -- needs: payloads
 -- parameter text: Text to search for in the payload. (required)
 select
@@ -15,4 +16,17 @@ select
     position
 from records
 where instr(cast(payload as blob), cast(:text as blob)) > 0
+   or typeof(payload) = 'text' and typeof(:text) = 'text' and instr(payload, '\') and (
+    -- The whole payload is read as one JSON string, which resolves its escapes in place.
+    select iif(json_valid(string), instr(json_extract(string, '$'), :text), 0)
+    from (
+        select '"' || replace(replace(replace(replace(replace(replace(replace(
+            -- A cut payload can end within an escape.
+            iif(length(cast(payload as blob)) < payload_bytes
+                    and instr(substr(payload, -5), '\'),
+                rtrim(rtrim(payload, 'u0123456789abcdefABCDEF'), '\'), payload),
+            '\\', '\u005c'), '\"', '"'), '"', '\"'), '\u0000', '\ufffd'),
+            char(9), '\t'), char(10), '\n'), char(13), '\r') || '"' as string
+    )
+   )
 order by topic, partition, record_offset

@@ -1,6 +1,7 @@
 -- title: Missing sequence numbers
 -- question: Which sequence numbers of a producer are missing from a partition?
 -- occasion: transactions and producers
+-- answer: first_missing last_missing
 -- how to read: For each missing number, the producer sent a record that is not in the log.
 --   `offset_before` and `offset_after` are the offsets of the records before and after the gap.
 -- needs in schema 2: records

@@ -1,6 +1,7 @@
 -- title: Recovery actions
 -- question: What would a broker change in the directory at startup?
 -- occasion: will it start
+-- answer: message
 -- how to read: The rows are in the order of the changes. If the broker refuses to start, it changes
 --   nothing, and there are no rows.
 select

@@ -1,6 +1,7 @@
 -- title: Gaps and overlaps between segments
 -- question: Which consecutive segments of a partition have a gap or an overlap?
 -- occasion: damage and backups
+-- answer: seam
 -- how to read: The column `seam` shows the problem. `gap` means that the offsets between
 --   `previous_last` and `first_offset` are missing. `overlap` means that some offsets are in both
 --   segments. `damaged` means that the end of the previous segment is damaged. `misnamed` means

@@ -1,6 +1,7 @@
 -- title: Space
 -- question: How much space does each topic use, and how much of its data have the groups read?
 -- occasion: space
+-- answer: live_bytes read_bytes
 -- how to read: `read_bytes` is the total size of the records that every group with a committed
 --   offset has already read. `deleted_bytes` is the total size of the segments that the broker will
 --   remove at startup.

@@ -1,6 +1,7 @@
 -- title: Staged offsets
 -- question: Which group offsets would the unfinished transactions commit?
 -- occasion: transactions and producers
+-- answer: staged_offset
 -- how to read: `committed_offset` is the current offset of the group. A transaction never lowers
 --   this offset.
 select

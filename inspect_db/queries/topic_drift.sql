@@ -1,6 +1,7 @@
 -- title: Manifest and directories
 -- question: Which topic directories do not match the manifest?
 -- occasion: will it start
+-- answer: state
 -- how to read: A broker refuses to start if a declared partition is missing, or if an undeclared
 --   directory contains live segments. `lifecycle_epoch` is from the manifest, and `marker_epoch`
 --   is from the topic directory. If `marker_epoch` is higher, the manifest is from before a

@@ -1,6 +1,7 @@
 -- title: Outcome of transactions
 -- question: What happened to the records of each transaction?
 -- occasion: transactions and producers
+-- answer: outcome
 -- how to read: Read-committed consumers receive only records whose `outcome` is `committed`.
 --   `committing` means that the broker finishes the commit at startup, if the journal is undamaged.
 --   `undecided` means that neither the journal nor a marker shows whether the transaction was

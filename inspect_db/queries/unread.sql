@@ -1,6 +1,7 @@
 -- title: Unread records
 -- question: How many records does each group still have to read?
 -- occasion: offsets and groups
+-- answer: unread
 -- how to read: `unread` is the number of records that the group will still receive. `unreachable`
 --   is the number of records that the group will not receive because they follow an error in their
 --   file. If `place` is `beyond_end`, the committed offset is after the end of the log. The group

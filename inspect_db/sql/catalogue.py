@@ -6,6 +6,7 @@ A file has a header and one statement::
     -- question: Which lifecycle epochs did each group have, and when did each begin and end?
     -- occasion: offsets and groups
     -- how to read: One row for each lifecycle epoch. …
+    -- answer: began ended
     -- needs: records
     -- needs in schema 2: metadata
     -- if commits are missing: The history lacks these commits
@@ -20,13 +21,14 @@ database. In SQL, the name of the parameter is the schema name of this database.
 data that a build can omit: ``records`` or ``payloads``. An older schema can need more: the
 ``records``, if it did not store the answer, or their ``metadata``, which it never has. ``if commits
 are missing`` ends the note that the answer gets after compaction (:mod:`inspect_db.sql.notes`).
+``answer`` names the columns that a narrow terminal must not omit.
 """
 
 from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from importlib import resources
@@ -37,8 +39,8 @@ from inspect_db.database import (
     SCHEMA_VERSION,
 )
 from inspect_db.failure import Failure
-from inspect_db.schema import script
-from inspect_db.values import DIGITS, SqlValue, name, number, time_text
+from inspect_db.schema import schema_objects, script
+from inspect_db.values import DIGITS, SqlName, SqlValue, from_name, name, number, time_text
 
 #: Subjects of the queries, in the order in which an investigator needs them.
 OCCASIONS: Final = (
@@ -50,7 +52,7 @@ OCCASIONS: Final = (
 )
 Need = Literal["records", "payloads"]
 _FIELD: Final = re.compile(
-    r"-- (title|question|occasion|how to read|needs|if commits are missing): (.+)"
+    r"-- (title|question|occasion|how to read|answer|needs|if commits are missing): (.+)"
 )
 _OLDER_NEED: Final = re.compile(r"-- needs in schema (\d+): (records|metadata)")
 _PARAMETER: Final = re.compile(
@@ -89,10 +91,11 @@ class NamedQuery:
     sql: str
     older_needs: tuple[tuple[int, str], ...] = ()
     if_commits_are_missing: str | None = None
+    answer: tuple[str, ...] = ()
 
     def json(self) -> dict[str, Any]:
         """The query in the form of ``queries --json``."""
-        internal = {"older_needs", "if_commits_are_missing"}
+        internal = {"older_needs", "if_commits_are_missing", "answer"}
         return {key: value for key, value in asdict(self).items() if key not in internal}
 
     @property
@@ -124,7 +127,7 @@ class NamedQuery:
             )
         return None
 
-    def bind(self, given: Mapping[str, str]) -> dict[str, SqlValue]:
+    def bind(self, given: Mapping[str, SqlName]) -> dict[str, SqlValue]:
         """Convert the given parameters to values for the statement. Raises :class:`QueryError`."""
         known = {item.name for item in self.parameters}
         for key in given:
@@ -141,15 +144,37 @@ class NamedQuery:
         return found
 
 
-def _value(parameter: Parameter, text: str | None) -> SqlValue:
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A table or view that is asked like a query. Its parameters are values of its columns."""
+
+    name: str
+    deprecated_columns: bool = False
+
+    def sql(self, given: Iterable[str]) -> str:
+        """The statement for the parameters with these names. Raises :class:`QueryError`."""
+        item = schema_objects()[self.name]
+        conditions = []
+        for key in given:
+            column = {"group": "group_name", "transaction": "transactional_id"}.get(key, key)
+            if column not in item.columns | item.deprecated:
+                names = ", ".join(item.columns)
+                raise QueryError(f"{item.type} {self.name} has no column {key!r} (it has: {names})")
+            conditions.append(f'"{column}" = :{key}')
+        return (
+            f"select * from {self.name}" + " where " * bool(conditions) + " and ".join(conditions)
+        )
+
+
+def _value(parameter: Parameter, text: SqlName | None) -> SqlValue:
     if text is None:
         return None
     what = f"parameter {parameter.name}"
     match parameter.kind:
         case "integer":
-            return integer(what, text)
+            return integer(what, from_name(text))
         case "time":
-            return moment(what, text)
+            return moment(what, from_name(text))
         case _:
             return name(text)
 
@@ -231,6 +256,7 @@ def _parse(query: str, text: str, defaults: Mapping[str, str] | None = None) -> 
         sql="\n".join(lines[body:]).strip(),
         older_needs=tuple(older_needs),
         if_commits_are_missing=fields.get("if commits are missing"),
+        answer=tuple(fields.get("answer", "").split()),
     )
 
 
@@ -240,6 +266,13 @@ def by_occasion() -> dict[str, list[NamedQuery]]:
     for query in named_queries().values():
         found.setdefault(query.occasion.capitalize(), []).append(query)
     return found
+
+
+def query_or_table(wanted: str, *, deprecated_columns: bool = False) -> NamedQuery | Table:
+    """Like :func:`get`, but a name that no query has can be that of a table or view."""
+    if wanted in schema_objects().keys() - named_queries().keys() - deprecated_queries().keys():
+        return Table(wanted, deprecated_columns)
+    return get(wanted, deprecated_columns=deprecated_columns)
 
 
 def get(query: str, *, deprecated_columns: bool = False) -> NamedQuery:
@@ -252,7 +285,7 @@ def get(query: str, *, deprecated_columns: bool = False) -> NamedQuery:
     if found is None or deprecated_columns:
         found = deprecated_queries().get(query, found)
     if found is None:
-        near = difflib.get_close_matches(query, named_queries(), n=1)
+        near = difflib.get_close_matches(query, [*named_queries(), *schema_objects()], n=1)
         hint = "use --sql for a statement" if " " in query else "`inspect-db queries` lists them"
         if near:
             hint = f"did you mean {near[0]!r}? {hint}"

@@ -8,8 +8,10 @@ from typing import Final
 
 from inspect_db.schema import Rows
 from inspect_db.schema.coverage import coverage_of
+from inspect_db.sql import readings
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
-from inspect_db.values import SqlValue
+from inspect_db.sql.words import words_of
+from inspect_db.values import SqlName, SqlValue
 
 #: Parameters whose value must exist in the database. Each has a noun for messages, and SQL that
 #: returns all valid values.
@@ -35,11 +37,12 @@ _NAMED: Final[Mapping[str, tuple[str, str]]] = {
 
 
 def checked(
-    rows: Rows, query: NamedQuery, given: Mapping[str, str]
-) -> tuple[NamedQuery, dict[str, SqlValue]]:
-    """The query to run and the values of its parameters. Raises :class:`QueryError`.
+    rows: Rows, query: NamedQuery, given: Mapping[str, SqlName], *, escaped: bool = False
+) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
+    """The query to run, the values of its parameters, and notes. Raises :class:`QueryError`.
 
-    A deprecated parameter selects the deprecated form of the query.
+    A deprecated parameter selects the deprecated form of the query. Bytes are taken as they are,
+    and :func:`readings.meant` decides what a text means.
     """
     old = deprecated_queries().get(query.name)
     if old and any(item.name in given for item in {*old.parameters} - {*query.parameters}):
@@ -47,11 +50,35 @@ def checked(
     if message := lack(rows, query):
         raise QueryError(message)
     values = query.bind(given)
+    notes = []
+    for item in query.parameters:
+        if item.kind == "name" and isinstance(text := given.get(item.name), str):
+            lookups = _lookups(rows, query, item.name)
+            values[item.name], said = readings.meant(
+                rows, lookups, f"parameter {item.name}", text, escaped=escaped
+            )
+            notes += said
     # If the query also reads another database, a name might be only in that database.
     # A deprecated query answers with no rows, as it did when it was released.
     if not query.databases and query.name in named_queries():
         _check_names(rows, {key: values[key] for key in given if key in _NAMED})
-    return query, values
+    return query, values, notes
+
+
+def _lookups(rows: Rows, query: NamedQuery, parameter: str) -> list[str]:
+    if parameter in _NAMED:
+        return [f"{_known(rows, parameter)} where name = ?"]
+    column = {"key": ["key"], "text": ["payload"]}.get(parameter)
+    return readings.lookups_in(["from", "records", *column] if column else words_of(query.sql))
+
+
+def _known(rows: Rows, parameter: str) -> str:
+    """SQL that returns all valid values of a parameter."""
+    names = _NAMED[parameter][1]
+    if coverage := coverage_of(rows):
+        selects = names.split(" union ")
+        names = " union ".join(it for it in selects if it.split()[-1] in coverage.tables)
+    return f"with known(name) as ({names}) select name from known"
 
 
 def lack(rows: Rows, query: NamedQuery, schema: str = "main") -> str | None:
@@ -68,11 +95,7 @@ def lack(rows: Rows, query: NamedQuery, schema: str = "main") -> str | None:
 def _check_names(rows: Rows, given: Mapping[str, SqlValue]) -> None:
     """Raise :class:`QueryError` if a name does not exist in the database."""
     for parameter, value in given.items():
-        what, names = _NAMED[parameter]
-        if coverage := coverage_of(rows):
-            selects = names.split(" union ")
-            names = " union ".join(it for it in selects if it.split()[-1] in coverage.tables)
-        known_names = f"with known(name) as ({names}) select name from known"
+        what, known_names = _NAMED[parameter][0], _known(rows, parameter)
         found = rows.execute(f"{known_names} where name = ?", (value,))
         if found.fetchone() is None:
             known = rows.execute(f"{known_names} limit 1000")

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from itertools import pairwise
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise, takewhile
 from typing import Final
 
+from cursus.formats.record import MAX_RECORD_BYTES
 from cursus.formats.terminal import counted
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.limited import listed
+from inspect_db.reading import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, Rows
 from inspect_db.schema.coverage import coverage_of
-from inspect_db.sql.catalogue import NamedQuery
-from inspect_db.sql.parameters import words_of
+from inspect_db.sql.catalogue import NamedQuery, Table
+from inspect_db.sql.functions import FUNCTIONS
+from inspect_db.sql.words import tables_of, words_of
 from inspect_db.values import SqlValue, from_name
 
 #: The groups that lack commits. The revisions of a group, topic and epoch are consecutive, and so
@@ -51,11 +54,14 @@ having min(epoch) > 1 and coalesce(:moment < min(written_at), true)
 order by group_name
 """
 #: The largest value of ``--payload-bytes``.
-_MOST: Final = 1 << 20
+MOST_PAYLOAD_BYTES: Final = 1 << 20
+#: A statement can be much cheaper than a count of all records, so its note counts only this many.
+_ENOUGH: Final = 10_000
 _LONGER: Final = """
-select exists (
-    select 1 from main.segments as s cross join main._record_rows as r using (file_id)
-    where s.largest_record > :stored and s.topic <> :internal and r.payload_bytes > :stored
+select count(*) from (
+    select 1 from "{0}".segments as s cross join "{0}"._record_rows as r using (file_id)
+    where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes > :size
+    limit :most
 )
 """
 
@@ -64,7 +70,8 @@ def on_query(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> t
     """The notes on the answer of a named query. Its other databases must be attached."""
     commits = missing_commits(rows, query, values)
     others = [item.name for item in query.databases]
-    return (*filter(None, [commits]), *_on_evidence(rows, others))
+    cut = _on_payloads(rows, "main", "records", "searched", -1) if reads_payloads(query) else None
+    return (*filter(None, [commits, cut]), *_on_evidence(rows, others))
 
 
 def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
@@ -76,7 +83,10 @@ def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
         attached = {name for (name,) in rows.execute("select name from pragma_database_list")}
     attached -= {"main", "temp"}
     others = sorted(name for name in attached if name.lower() in words)
-    return (*_on_records(rows, words), *_on_evidence(rows, others))
+    return (
+        *_on_records(rows, words, {name.lower() for name in attached}),
+        *_on_evidence(rows, others),
+    )
 
 
 def missing_commits(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> str | None:
@@ -98,21 +108,94 @@ def _on_evidence(rows: Rows, others: list[str]) -> Iterator[str]:
             yield coverage.note if schema == "main" else f"{schema}: {coverage.note}"
 
 
-def _on_records(rows: Rows, words: list[str]) -> Iterator[str]:
-    """Say so if the build has left out records or payloads that a statement reads."""
-    pairs = list(pairwise([*words, ""]))
-    views = {name for before, name in pairs if before in {"from", "join"}}
-    if views.isdisjoint(RECORD_VIEWS):
-        return
-    ((records, stored),) = rows.execute("select records, payload_bytes from main.build").fetchall()
-    if records != "all":
+def reads_payloads(question: NamedQuery | Table | str) -> bool:
+    """Does the answer depend on the payloads in the database?"""
+    if isinstance(question, NamedQuery):
+        return "payloads" in question.needs
+    words = words_of(question.sql(()) if isinstance(question, Table) else question)
+    views = any(table in RECORD_VIEWS for _, table in tables_of(words))
+    return views and (_names_payload(words) or _has_star(words))
+
+
+def _names_payload(words: Sequence[str]) -> bool:
+    return any(it == "payload" and to != "(" for it, to in pairwise([*words, ""]))
+
+
+def _has_star(words: Sequence[str]) -> bool:
+    return any(to == "*" and it in {"select", "distinct", ",", "."} for it, to in pairwise(words))
+
+
+def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[str]:
+    """Say so if a statement reads records or payloads that are missing or cut."""
+    for schema, table in tables_of(words):
+        if schema != "main" and schema not in attached:
+            continue
+        note = None
+        if table in RECORD_VIEWS:
+            note = _on_view(rows, schema, table, words)
+        elif table == "consumer_records" and _names_payload(words):
+            note = (
+                "consumer_records has only the beginning of a payload, and only if the record is "
+                "faulty. To search payloads, use the view records."
+            )
+        if note:
+            yield note if schema == "main" else f"{schema}: {note}"
+    if _reads_with_default_limit(words) and (
+        longer := _longer(rows, "main", DEFAULT_LIMIT, None, _ENOUGH)
+    ):
         yield (
+            f"the log directory has {longer} of more than {DEFAULT_LIMIT:,} bytes. payload() and "
+            "similar functions cut these, unless a third argument sets a higher limit."
+        )
+
+
+def _reads_with_default_limit(words: Sequence[str]) -> bool:
+    calls = (words[at + 1 : at + 16] for at, word in enumerate(words) if word in FUNCTIONS)
+    return any(
+        call[:1] == ["("] and list(takewhile(")".__ne__, call)).count(",") < 2 for call in calls
+    )
+
+
+def _on_view(rows: Rows, schema: str, view: str, words: Sequence[str]) -> str | None:
+    built = rows.execute(f'select records, payload_bytes from "{schema}".build')
+    ((records, stored),) = built.fetchall()
+    if records != "all":
+        return (
             f"the database was built with --records {records}, so records are missing. Build it "
             "again with --records all."
         )
-    elif "committed_records" in views and any(it == "payload" and to != "(" for it, to in pairs):
-        (longer,) = rows.execute(_LONGER, {"stored": stored, "internal": INTERNAL_TOPIC}).fetchone()
-        if longer:
-            which = f"payloads of more than {counted(stored, 'byte')}" if stored else "payloads"
-            more = f" Build it again with --payload-bytes {_MOST}." if stored < _MOST else ""
-            yield f"{which} are null, because the database does not contain them.{more}"
+    # Nobody takes a column that is empty in every row of `select *` for the payload.
+    if _names_payload(words) or (stored and _has_star(words)):
+        return _on_payloads(rows, schema, view, "read", _ENOUGH)
+    return None
+
+
+def _on_payloads(rows: Rows, schema: str, view: str, verb: str, most: int) -> str | None:
+    ((stored,),) = rows.execute(f'select payload_bytes from "{schema}".build').fetchall()
+    whole_or_null = view == "committed_records"
+    longer = _longer(rows, schema, stored, INTERNAL_TOPIC if whole_or_null else None, most)
+    if not longer:
+        return None
+    if stored < MOST_PAYLOAD_BYTES:
+        advice = f"Build it again with --payload-bytes {MOST_PAYLOAD_BYTES}."
+    else:
+        advice = f"With --evidence, use payload(file_id, position, {MAX_RECORD_BYTES})."
+    size = counted(stored, "byte")
+    if not stored:
+        return f"payloads are null, because the database does not contain them. {advice}"
+    if whole_or_null:
+        return (
+            f"payloads of more than {size} are null, because the database does not contain them. "
+            f"This affects {longer}. {advice}"
+        )
+    return (
+        f"{longer} could not be {verb} whole, because the database has only the first {size} of "
+        f"each. {advice}"
+    )
+
+
+def _longer(rows: Rows, schema: str, size: int, omitted: str | None, most: int) -> str:
+    """The number of payloads above ``size`` in words, or an empty text if there are none."""
+    values = {"size": size, "omitted": omitted, "most": most}
+    ((count,),) = rows.execute(_LONGER.format(schema), values).fetchall()
+    return "at least " * (count == most) + counted(count, "payload") if count else ""

@@ -13,27 +13,27 @@ Typed values are therefore bound as text, and each use of a value is adapted::
     x > :n             x > cast(:n as numeric)
     max(x, :n)         the number, unless that would lose the spelling, as in 007
 
+A value in ``coalesce()`` and similar expressions has the kind of the whole expression.
+
 A program chooses the types of its values. These are adapted only beside a column of a known kind.
+A key is stored as text or as a blob, depending on its bytes, so ``key = :k`` finds both forms.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
-import apsw
-
+from cursus.formats.timestamps import TYPED_EXAMPLE
+from inspect_db.schema import Rows
 from inspect_db.schema.columns import NUMBERS, Kind, kind
+from inspect_db.sql import readings
 from inspect_db.sql.catalogue import QueryError, moment
+from inspect_db.sql.words import literals_of, tokens_of, words_of
 from inspect_db.values import DIGITS, SIGNED_MAX, number
 
-_TOKEN: Final = re.compile(
-    r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]"""
-    r"|[:@$]?\w[\w$]*|[<>!=]=|<>|<<|>>|->>?|\|\||\S)",
-    re.DOTALL,
-)
 _PARAMETER: Final = re.compile(r"[:@$]\w[\w$]*")
 _NUMBER: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?", re.ASCII | re.IGNORECASE)
 #: Numbers that SQLite prints as they were typed, so that text functions still get the same text.
@@ -50,6 +50,19 @@ _CHOOSING: Final = frozenset(("min", "max", "coalesce", "ifnull", "nullif"))
 _TEXTUAL: Final = frozenset(
     ("date", "datetime", "time", "strftime", "substr", "substring", "lower", "upper", "trim")
 )
+#: After these words, a bracket is no call of a function.
+_BEFORE_BRACKET: Final = frozenset(
+    ("and", "or", "not", "is", "where", "on", "having", "when", "then", "else", "select", "between")
+)
+_TYPES: Final = frozenset(("text", "blob", "integer", "int", "real", "numeric"))
+_DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
+_NAMES: Final = frozenset(("name", "bytes"))
+_NO_TIME: Final = (
+    "parameter {} is compared with times, but {!r} is not a time like {}. It was compared as it "
+    "is, so the answer may not cover the period that you meant."
+)
+#: Columns that always contain blobs, even if the bytes are valid text.
+_BLOBS: Final = frozenset(("canonical", "content"))
 #: An operand is followed through at most this many tokens, so that a long statement stays cheap.
 _REACH: Final = 64
 
@@ -60,6 +73,7 @@ class Adapted:
 
     sql: str
     originals: Mapping[str, str]
+    notes: tuple[str, ...] = ()
 
     def named(self, columns: Iterable[str]) -> tuple[str, ...]:
         """The columns as the user wrote them. SQLite names a column after its expression."""
@@ -69,78 +83,93 @@ class Adapted:
         return found
 
 
-def statements(sql: str) -> list[str]:
-    """Split SQL into statements. There is always at least one, which can be empty."""
-    found: list[str] = []
-    start, empty = 0, True
-    for token in _tokens(sql):
-        if token[0] != ";":
-            empty = False
-        elif empty or _complete(sql[start : token.end()]):
-            found += [] if empty else [sql[start : token.start()]]
-            start, empty = token.end(), True
-    return (found if empty else [*found, sql[start:]]) or [sql]
-
-
-def _complete(sql: str) -> bool:
-    try:
-        return apsw.complete(sql)
-    except ValueError:  # the error is reported when the statement runs
-        return True
-
-
-def _tokens(sql: str) -> Iterator[re.Match[str]]:
-    return (match for match in _TOKEN.finditer(sql) if match[1])
-
-
-def words_of(sql: str) -> list[str]:
-    """The tokens of a statement in lower case, without comments and the quotes of identifiers."""
-    return [match[0].lower().strip('"`[]') for match in _tokens(sql)]
-
-
 def require_values(sql: str, given: Mapping[str, object]) -> None:
     """Raise :class:`QueryError` if a parameter has no value."""
-    for token in _tokens(sql):
+    for token in tokens_of(sql):
         if _PARAMETER.fullmatch(token[0]) and token[0][1:] not in given:
             raise QueryError(f"the statement needs -p {token[0][1:]}=…")
 
 
-def adapted(sql: str, given: Mapping[str, Any], *, typed: bool = True) -> Adapted:
-    """Adapt a statement to its values, which a person has ``typed`` or a program has chosen.
+def prepared(
+    rows: Rows, sql: str, given: Mapping[str, Any], *, typed: bool
+) -> tuple[Adapted, dict[str, Any]]:
+    """Find out what the values of a statement mean, and adapt the statement to them."""
+    values = dict(given)
+    lookups = readings.lookups_in(words_of(sql))
+    notes = list(readings.on_literals(rows, lookups, literals_of(sql)))
+    for key in dict.fromkeys(it[0][1:] for it in tokens_of(sql) if _PARAMETER.fullmatch(it[0])):
+        if isinstance(text := values.get(key), str):
+            value, said = readings.meant(rows, lookups, f"parameter {key}", text)
+            notes += said
+            # A program's text stays text if SQLite can take it, even with a NUL.
+            if typed or value != text.encode("utf-8", "replace"):
+                values[key] = value
+    statement = adapted(sql, values, typed=typed)
+    return replace(statement, notes=(*notes, *statement.notes)), values
 
-    Raises :class:`QueryError` if a value is compared with times, but is not a time.
-    """
-    tokens = list(_tokens(sql))
+
+def adapted(sql: str, given: Mapping[str, Any], *, typed: bool = True) -> Adapted:
+    """Adapt a statement to its values, which a person has ``typed`` or a program has chosen."""
+    tokens = list(tokens_of(sql))
     # The empty words are the neighbours of the last tokens and, by negative index, of the first.
     words = words_of(sql) + [""] * 8
     aliases = {words[at + 1]: at - 1 for at, word in enumerate(words) if word == "as"}
+    reads_json = not {"json_each", "json_tree"}.isdisjoint(words)
     parts: list[str] = []
     originals: dict[str, str] = {}
+    notes: dict[str, str] = {}
     done = 0
     for at, token in enumerate(tokens):
         value = given.get(token[0][1:]) if _PARAMETER.fullmatch(token[0]) else None
-        if not isinstance(value, str | int) or value == "":  # a form sends its blank fields
+        if value is None or value == "":  # a form sends its blank fields
             continue
         beside = _compared_with(words, at, aliases)
+        converted: str | None = None
+        always = True
         if beside == "time":
-            first, new = _placed(words, at, token[0], _time(token[0], str(value)), True)
-        elif not isinstance(value, str) or not _NUMBER.fullmatch(value):
+            try:
+                converted = _time(token[0], str(value))
+            except QueryError:
+                # 0 or a word can stand for "no limit", so the statement still runs.
+                notes[token[0]] = _NO_TIME.format(token[0][1:], str(value)[:40], TYPED_EXAMPLE)
+                beside = None
+        # The key of json_each() can be a number, and so can an alias that is compared by size.
+        ordered = _ORDER.intersection((words[_operator(words, at)], words[at + 1]))
+        if isinstance(value, int | float) and beside in _NAMES and (ordered or reads_json):
             continue
-        elif beside in NUMBERS or (typed and beside is None):
-            numeric = _numeric(token[0], value)
-            first, new = _placed(words, at, token[0], numeric, bool(_PLAIN.fullmatch(value)))
-        else:
+        if converted is None:
+            converted, always = _converted(token[0], value, beside, typed)
+        if converted is None:
+            continue
+        first, new = _placed(words, at, token[0], converted, always)
+        if new == token[0]:
             continue
         start = tokens[first].start()
         marked = f"/*{at}*/{new}"
         parts += [sql[done:start], marked]
         originals[marked] = originals[new] = sql[start : token.end()]
         done = token.end()
-    return Adapted("".join(parts) + sql[done:], originals)
+    return Adapted("".join(parts) + sql[done:], originals, tuple(notes.values()))
+
+
+def _converted(
+    parameter: str, value: object, beside: Kind | None, typed: bool
+) -> tuple[str | None, bool]:
+    """SQL for the other form of a value, if any, and whether it may replace it in any place."""
+    match value:
+        case str() if _NUMBER.fullmatch(value) and (beside in NUMBERS or (typed and not beside)):
+            return _numeric(parameter, value), bool(beside or _PLAIN.fullmatch(value))
+        case str() if beside in _NAMES and "\0" in value:
+            return f"cast({parameter} as blob)", True
+        case bytes() if beside in _NAMES and isinstance(readings.stored(value), str):
+            return f"cast({parameter} as text)", True
+        case int() | float() if beside in _NAMES and value % 1 == 0:
+            return f"'{int(value)}'", True
+    return None, False
 
 
 def _time(parameter: str, text: str) -> str:
-    """An SQL literal that compares correctly with stored times."""
+    """An SQL literal that compares correctly with stored times. Raises :class:`QueryError`."""
     if _START_OF_TIME.fullmatch(text.strip()):
         return f"'{text.strip().replace(' ', 'T')}'"
     return f"'{moment(f'parameter {parameter[1:]}', text)!s}'"
@@ -187,13 +216,83 @@ def _operator(words: Sequence[str], at: int) -> int:
 
 def _compared_with(words: Sequence[str], at: int, aliases: Mapping[str, int]) -> Kind | None:
     """The kind of what the value at ``at`` is compared with, or ``None`` if this is unknown."""
-    operator = _operator(words, at)
-    if words[operator] in {*_COMPARISON, "in"} and _ends_operand(words[at + 1]):
-        last = operator - 2 if words[operator - 1] == "not" else operator - 1
-        return _kind_until(words, last, aliases)
-    if words[at + 1] in _COMPARISON and words[at - 1] not in {*_ARITHMETIC, "||"}:
-        return _kind_from(words, at + 2, aliases)
+    first = last = at
+    for _ in range(8):
+        if found := _across(words, first, last, aliases):
+            return found
+        if words[last + 1] == "as" and words[last + 2] not in _TYPES:
+            return _of_uses(words, last + 2)
+        if words[first - 1] in {"then", "else"} and words[last + 1] in {"when", "else", "end"}:
+            first, last = _partner(words, first, -1, -1), _partner(words, last, 1, 1)
+        elif words[first - 1] in {"(", ",", "select"} and words[last + 1] in {",", ")"}:
+            start, end = _partner(words, first - 1, -1, -1), _partner(words, last + 1, 1, 1)
+            if min(start, end) < 0:
+                return None
+            items, called = _items(words, start), words[start - 1]
+            place = sum(item <= first for item in items) - 1
+            if called in _CHOOSING or (called == "iif" and place):
+                others = (it for it in items[called == "iif" :] if _is_whole(words, it))
+                if found := next(
+                    filter(None, (_kind_from(words, it, aliases) for it in others)), None
+                ):
+                    return found
+                start -= 1
+            elif called.isidentifier() and called not in _BEFORE_BRACKET:
+                return None
+            elif len(items) > 1:
+                return _in_row(words, start, end, place, aliases)
+            first, last = start, end
+        else:
+            return None
+        if min(first, last) < 0:
+            return None
     return None
+
+
+def _across(words: Sequence[str], first: int, last: int, aliases: Mapping[str, int]) -> Kind | None:
+    """The kind of the other side, if the words from ``first`` to ``last`` are one side."""
+    operator = _operator(words, first)
+    if words[operator] in {*_COMPARISON, "in"} and _ends_operand(words[last + 1]):
+        end = operator - 2 if words[operator - 1] == "not" else operator - 1
+        return _kind_until(words, end, aliases)
+    if words[last + 1] in _COMPARISON and words[first - 1] not in {*_ARITHMETIC, "||"}:
+        return _kind_from(words, last + 2, aliases)
+    return None
+
+
+def _of_uses(words: Sequence[str], alias: int) -> Kind | None:
+    """The kind of what a value is compared with under another name, as in ``select :k as k``."""
+    uses = [at for at, word in enumerate(words) if word == words[alias] and at != alias]
+    found = {_across(words, at - 2 * (words[at - 1] == "."), at, {}) for at in uses[:_REACH]}
+    return next(iter(found - {None})) if len(found - {None}) == 1 else None
+
+
+def _in_row(
+    words: Sequence[str], start: int, end: int, place: int, aliases: Mapping[str, int]
+) -> Kind | None:
+    """The kind of the counterpart in a comparison such as ``(topic, key) = (:t, :k)``."""
+    other = -1
+    if words[start - 1] in _COMPARISON and words[start - 2] == ")":
+        other = _partner(words, start - 2, -1)
+    elif words[end + 1] in _COMPARISON and words[end + 2] == "(":
+        other = end + 2
+    items = _items(words, other) if other >= 0 else []
+    return _kind_from(words, items[place], aliases) if place < len(items) else None
+
+
+def _items(words: Sequence[str], start: int) -> list[int]:
+    """Where each item of the list in the bracket at ``start`` begins."""
+    found, depth = [start + 1], 0
+    for at in range(start, _partner(words, start, 1)):
+        depth += _DEPTH.get(words[at], 0)
+        if words[at] == "," and depth == 1:
+            found.append(at + 1)
+    return found
+
+
+def _is_whole(words: Sequence[str], first: int) -> bool:
+    """Is the item of a list that begins at ``first`` only a column?"""
+    return words[first + (3 if words[first + 1] == "." else 1)] in {",", ")"}
 
 
 def _kind_until(words: Sequence[str], last: int, aliases: Mapping[str, int]) -> Kind | None:
@@ -219,6 +318,8 @@ def _kind_from(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> 
             continue
         if call:
             return None
+        if word in _BLOBS:
+            return None
         if word in aliases and aliases[word] != at:
             # Users can give any expression a name such as `at`, but `key` still means a key.
             chosen = kind(word) if kind(word) in {"name", "bytes"} else None
@@ -227,11 +328,14 @@ def _kind_from(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> 
     return None
 
 
-def _partner(words: Sequence[str], at: int, step: int) -> int:
-    """The index of the bracket that matches the one at ``at``, or -1."""
-    depth = 0
+def _partner(words: Sequence[str], at: int, step: int, depth: int = 0) -> int:
+    """The index of the bracket that matches the one at ``at``, or -1.
+
+    With a ``depth`` equal to ``step``, it is the bracket around ``at``. ``case`` and ``end`` count
+    as brackets.
+    """
     for index in range(at, max(-1, min(at + step * _REACH, len(words) - 2)), step):
-        depth += {"(": 1, ")": -1}.get(words[index], 0)
+        depth += _DEPTH.get(words[index], 0)
         if not depth:
             return index
     return -1

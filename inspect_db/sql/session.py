@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, compress
 from typing import Any
 
 import apsw
@@ -24,15 +24,20 @@ from inspect_db.database import (
     reading,
 )
 from inspect_db.reading import EvidenceReader, open_directory
+from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import lacking, statement_refusal
 from inspect_db.sql import checks, functions, notes, parameters
-from inspect_db.sql.catalogue import NamedQuery, QueryError
-from inspect_db.values import SqlValue, name
+from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
+from inspect_db.sql.words import statements, tables_of, words_of
+from inspect_db.values import SqlName, SqlValue, from_name
+
+#: A named query, a table, or SQL.
+Question = NamedQuery | Table | str
 
 
 @contextmanager
 def questioned(
-    path: str, log_dir: str | None, attached: Mapping[str, str] | None = None
+    path: str, log_dir: str | sources.Source | None, attached: Mapping[str, str] | None = None
 ) -> Iterator[apsw.Connection]:
     """Open a read-only connection to a database and the ``attached`` databases.
 
@@ -50,7 +55,7 @@ def questioned(
 
 
 @contextmanager
-def _reader(log_dir: str | None) -> Iterator[EvidenceReader | None]:
+def _reader(log_dir: str | sources.Source | None) -> Iterator[EvidenceReader | None]:
     if log_dir is None:
         yield None
         return
@@ -67,16 +72,20 @@ def _allow(operation: int, *_: object) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """An answer. Reading its ``rows`` can raise :class:`QueryError`."""
+    """An answer. Reading its ``rows`` can raise :class:`QueryError`.
+
+    ``answer`` names the columns that answer the question, if they are known.
+    """
 
     columns: tuple[str, ...]
     rows: Iterator[tuple[SqlValue, ...]]
     notes: tuple[str, ...]
+    answer: tuple[str, ...] = ()
 
 
 def ask(
     connection: apsw.Connection,
-    question: NamedQuery | str,
+    question: Question,
     given: Mapping[str, Any],
     *,
     typed: bool = True,
@@ -108,7 +117,7 @@ def ask(
 
 def ask_each(
     connection: apsw.Connection,
-    question: NamedQuery | str,
+    question: Question,
     given: Mapping[str, Any],
     *,
     typed: bool = True,
@@ -116,17 +125,20 @@ def ask_each(
     """Like :func:`ask`, but yield an answer for each statement that has one, and at least one."""
     try:
         if isinstance(question, NamedQuery):
-            query, values = _prepared(connection, question, given)
-            found = notes.on_query(connection, query, values)
-            yield Reply(*execute(connection, query.sql, values), found)
+            query, values, said = _prepared(connection, question, given)
+            found = (*said, *notes.on_query(connection, query, values))
+            yield Reply(*execute(connection, query.sql, values), found, query.answer)
+            return
+        if isinstance(question, Table):
+            yield _table(connection, question, given)
             return
         if typed:
             parameters.require_values(question, given)
         answered = False
-        *earlier, last = parameters.statements(question)
+        *earlier, last = statements(question)
         for sql in earlier:
             reply = _statement(connection, sql, given, typed)
-            words = parameters.words_of(sql)
+            words = words_of(sql)
             # Some pragmas repeat the value that they set.
             if reply.columns and not (words[0] == "pragma" and "=" in words):
                 answered = True
@@ -145,30 +157,42 @@ def _statement(
 ) -> Reply:
     if refusal := statement_refusal(connection, sql):
         raise QueryError(refusal)
-    adapted = parameters.adapted(sql, given, typed=typed)
-    values = {key: name(text) for key, text in given.items()} if typed else given
+    adapted, values = parameters.prepared(connection, sql, given, typed=typed)
     columns, rows = execute(connection, adapted.sql, values)
-    return Reply(adapted.named(columns), rows, notes.on_statement(connection, sql))
+    found = (*adapted.notes, *notes.on_statement(connection, sql))
+    namesakes = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
+    answer = tuple(column for query in namesakes if query for column in query.answer)
+    return Reply(adapted.named(columns), rows, found, answer)
+
+
+def _table(connection: apsw.Connection, table: Table, given: Mapping[str, Any]) -> Reply:
+    reply = _statement(connection, table.sql(given), given, typed=True)
+    if table.deprecated_columns:
+        return reply
+    # The statement cannot list the columns, because partial evidence refuses some by name.
+    kept = [column not in schema_objects()[table.name].deprecated for column in reply.columns]
+    rows = (tuple(compress(row, kept)) for row in reply.rows)
+    return replace(reply, columns=tuple(compress(reply.columns, kept)), rows=rows)
 
 
 def run(
     connection: apsw.Connection, query: NamedQuery, given: Mapping[str, str]
 ) -> tuple[tuple[str, ...], Iterator[tuple[SqlValue, ...]]]:
     """The columns and rows of a named query, without notes. Raises :class:`QueryError`."""
-    query, values = _prepared(connection, query, given)
+    query, values, _ = _prepared(connection, query, given)
     return execute(connection, query.sql, values)
 
 
 def _prepared(
-    connection: apsw.Connection, query: NamedQuery, given: Mapping[str, str]
-) -> tuple[NamedQuery, dict[str, SqlValue]]:
+    connection: apsw.Connection, query: NamedQuery, given: Mapping[str, SqlName]
+) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
     """Check a query. Its other databases remain attached, because the rows are read later."""
-    query, values = checks.checked(connection, query, given)
+    query, values, said = checks.checked(connection, query, given)
     for item in query.databases:
-        attach(connection, item.name, given[item.name])
+        attach(connection, item.name, from_name(given[item.name]))
         if message := checks.lack(connection, query, item.name):
             raise QueryError(f"{item.name}: {message}")
-    return query, values
+    return query, values, said
 
 
 def attach(connection: apsw.Connection, schema: str, path: str) -> None:

@@ -179,9 +179,18 @@ def test_a_parameter_means_what_its_column_holds(front_end, condition, value, li
 
 
 @pytest.mark.parametrize("front_end", [command, python, datasette])
-def test_a_time_must_be_a_time(front_end):
-    said = front_end("compacted", "select * from snapshots where committed_at > :p", {"p": "noon"})
-    assert said.error.startswith("parameter p needs a time like")
+@pytest.mark.parametrize(
+    ("condition", "value"),
+    [
+        ("committed_at >= :p", 0),
+        (":p = 'all' or committed_at > :p", "all"),
+    ],
+)
+def test_a_value_beside_a_time_that_is_no_time_gets_a_note(front_end, condition, value):
+    sql = "select count(*) as n from snapshots"
+    said = front_end("compacted", f"{sql} where {condition}", {"p": value})
+    assert said.rows == table(["n"], help_.rows(database("compacted"), sql))
+    assert [f"'{value}' is not a time like" in note for note in said.notes] == [True]
 
 
 @pytest.mark.parametrize("year", [2030, datetime(2030, 1, 1, tzinfo=UTC)])

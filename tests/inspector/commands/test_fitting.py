@@ -12,6 +12,7 @@ from support import database_help
 
 from cursus.formats.terminal import display_width
 from inspect_db.cli.program import run
+from inspect_db.sql.catalogue import named_queries
 
 #: The widest answers of the named queries, by the columns that they need.
 WIDEST = [
@@ -48,8 +49,25 @@ def test_a_wide_table_fits_80_columns(words: list[str]) -> None:
     # Each column is there, or named as left out.
     note = " ".join(screen.split("not shown: ")[1].split()) if "not shown: " in screen else ""
     missing = note.partition(" (--wide shows all)")[0].split(", ") if note else []
-    assert header.split() + missing == names
+    assert header.split() == [name for name in names if name not in missing]
+    assert {*named_queries()[words[0]].answer} <= {*header.split()}
     assert shown("query", "--wide", database, *words).splitlines()[: len(whole)] == whole
+
+
+def test_a_narrow_terminal_keeps_the_cause_of_a_loss() -> None:
+    database = database_help.built("small-healthy")
+    for words in (["offset_losses"], ["--sql", "select * from offset_losses"]):
+        assert shown("query", database, *words).splitlines()[0].endswith("cause")
+
+
+def test_findings_on_a_terminal_begin_with_what_matters() -> None:
+    log_dir = str(database_help.log_dir("shop-killed"))
+    heads = re.findall(r"(?m)^(warning|info) .* (\w+)$", piped("findings", log_dir))
+    screen = shown("findings", log_dir)
+    shortened = re.findall(r"(?m)^(warning|info) .* (\w+)(?: \((\d+) times\))?$", screen)
+    assert [it[0] for it in shortened[:3]] == ["warning", "warning", "info"]
+    assert sorted(it[:2] for it in shortened for _ in range(int(it[2] or 1))) == sorted(heads)
+    assert len(screen.splitlines()) < 30
 
 
 def test_a_path_is_whole_in_a_pipe_and_shortened_on_a_terminal() -> None:
@@ -78,7 +96,8 @@ def test_text_is_wrapped_between_words_on_a_terminal_only(command: str) -> None:
     text = [line for line in screen.splitlines() if not re.match(r" {7}(inspect-db|cursus) ", line)]
     assert max(map(len, text)) <= 80
     assert max(map(len, out.getvalue().splitlines())) > 100
-    assert " ".join(screen.split()).startswith(" ".join(out.getvalue().split()))
+    if command == "verdict":
+        assert " ".join(screen.split()).startswith(" ".join(out.getvalue().split()))
 
 
 def test_the_words_that_matter_have_a_colour_on_a_terminal() -> None:

@@ -1,0 +1,129 @@
+r"""Find out which stored value a pasted key, name or payload means.
+
+One text can have several readings. ``a\n`` is a backslash and a letter in a script, but a line
+break if it was copied from a table. The database decides: the first reading that it contains is
+used, and a note names any other that it contains too. Most texts have only one reading, and need no
+look into the database.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from cursus.formats.display import cell_text, unescaped
+from inspect_db.schema import Rows, schema_objects
+from inspect_db.schema.columns import kind
+from inspect_db.schema.coverage import lacking
+from inspect_db.sql.words import tables_of
+from inspect_db.values import SqlName, from_name, name
+
+_PYTHON: Final = re.compile(r"""b(['"])(.*)\1""")
+_QUOTED: Final = re.compile(r"""(['"])(.+)\1""", re.DOTALL)
+#: Queries search inside payloads, so a part of one counts as contained.
+_INSIDE: Final = "instr(cast(payload as blob), cast(? as blob))"
+
+
+def stored(value: str | bytes) -> SqlName:
+    """The stored form of a name, even if ``value`` spells valid UTF-8 byte by byte."""
+    return name(name(value))
+
+
+def _printed(text: str) -> Iterator[str | bytes]:
+    """The values that a table, CSV, Python or JSON would print as ``text``."""
+    yield unescaped(text)
+    if text.startswith("'") and cell_text(unescaped(text[1:])) == text:
+        yield unescaped(text[1:])
+    if found := _PYTHON.fullmatch(text):
+        yield unescaped(re.sub(r"(\\\\)|\\(')", r"\1\2", found[2]))
+    with suppress(ValueError):
+        yield json.loads(f'"{text}"')
+    with suppress(ValueError, RecursionError):
+        match json.loads(text) if text.startswith("{") else None:
+            case {"hex": str(digits), **others} if not others:
+                yield bytes.fromhex(digits)
+            case {"$base64": True, "encoded": str(encoded)} | {"base64": str(encoded)}:
+                yield base64.b64decode(encoded)
+
+
+def _without_quotes(text: str) -> Iterator[str | bytes]:
+    if found := _QUOTED.fullmatch(text):
+        yield from _printed(found[2])
+        yield from _printed(found[2].replace(found[1] * 2, found[1]))
+        yield found[2]
+
+
+def lookups_in(words: Sequence[str]) -> list[str]:
+    """For each column of names or bytes that a statement reads, SQL that looks for a value."""
+    found = []
+    for schema, table in tables_of(words):
+        for column in schema_objects()[table].columns:
+            if column in words and kind(column) in {"name", "bytes"}:
+                start = f'select 1 from "{schema}".{table} where'
+                found += [f"{start} {column} = ?"] + [f"{start} {_INSIDE}"] * (column == "payload")
+    return found
+
+
+def _contains(rows: Rows, lookups: Iterable[str], value: SqlName) -> bool:
+    for sql in lookups:
+        try:
+            if value and rows.execute(f"{sql} limit 1", (value,)).fetchall():
+                return True
+        except Exception as error:  # of apsw or sqlite3
+            # The statement itself reports a table that is absent or has no evidence.
+            if not (lacking(error) or "no such" in str(error)):
+                raise
+    return False
+
+
+def meant(
+    rows: Rows, lookups: Sequence[str], what: str, text: str, *, escaped: bool = False
+) -> tuple[SqlName, list[str]]:
+    """The stored value that ``text`` means, and the notes on this choice.
+
+    The text as it is comes first, unless the front end asks for ``escaped`` text.
+    """
+    first = unescaped(text) if escaped else text
+    plain = list(dict.fromkeys(map(stored, (first, text, *_printed(text)))))
+    bare = [it for it in dict.fromkeys(map(stored, _without_quotes(text))) if it not in plain]
+    if not lookups or (len(plain) == 1 and not bare and "…" not in text):
+        return plain[0], []
+    if found := [it for it in plain if _contains(rows, lookups, it)]:
+        return found[0], [
+            f"{what} can also mean another value in the database. To ask for that one, write "
+            f"{_unmistakable(other)}"
+            for other in found[1:]
+        ]
+    for value in bare:
+        if _contains(rows, (sql for sql in lookups if _INSIDE not in sql), value):
+            return value, [f"{what} was found only without its quotes, so they were removed."]
+    if any(_contains(rows, lookups, value) for value in bare):
+        return plain[0], [f"{what} was searched with its quotes. Payloads contain it without them."]
+    if "…" in text:
+        return plain[0], [f"{what} looks shortened (…). --wide and JSON show whole values."]
+    return plain[0], []
+
+
+def _bytes(value: SqlName) -> bytes:
+    return from_name(value).encode("utf-8", "surrogateescape")
+
+
+def _unmistakable(value: SqlName) -> str:
+    """A spelling without a backslash, which a message would escape again."""
+    return json.dumps({"hex": _bytes(value).hex()}, separators=(",", ":"))
+
+
+def on_literals(rows: Rows, lookups: Sequence[str], literals: Iterable[str]) -> Iterator[str]:
+    """Notes on printed values that were pasted into SQL, which knows no escapes."""
+    for text in literals:
+        value = stored(unescaped(text))
+        if value != text and not _contains(rows, lookups, text) and _contains(rows, lookups, value):
+            blob = f"x'{_bytes(value).hex()}'"
+            yield (
+                "SQL has no escapes, so a text in this statement is not the value that we print "
+                f"like it. Write {blob if isinstance(value, bytes) else f'cast({blob} as text)'}"
+            )

@@ -1,0 +1,91 @@
+"""Split SQL into statements and words, and find the tables that it names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import apsw
+
+from inspect_db.schema import schema_objects
+
+_TOKEN: Final = re.compile(
+    r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('[^']*(?:''[^']*)*'|"[^"]*"|`[^`]*`|\[[^\]]*\]"""
+    r"|[:@$]?\w[\w$]*|[<>!=]=|<>|<<|>>|->>?|\|\||\S)",
+    re.DOTALL,
+)
+_AFTER_FROM: Final = frozenset(("select", "where", "group", "order", "limit", "window", "values"))
+
+
+def statements(sql: str) -> list[str]:
+    """Split SQL into statements. There is always at least one, which can be empty."""
+    found: list[str] = []
+    start, empty = 0, True
+    for token in tokens_of(sql):
+        if token[0] != ";":
+            empty = False
+        elif empty or _complete(sql[start : token.end()]):
+            found += [] if empty else [sql[start : token.start()]]
+            start, empty = token.end(), True
+    return (found if empty else [*found, sql[start:]]) or [sql]
+
+
+def _complete(sql: str) -> bool:
+    try:
+        return apsw.complete(sql)
+    except ValueError:  # the error is reported when the statement runs
+        return True
+
+
+def tokens_of(sql: str) -> Iterator[re.Match[str]]:
+    """The tokens of a statement, without comments."""
+    return (match for match in _TOKEN.finditer(sql) if match[1])
+
+
+def words_of(sql: str) -> list[str]:
+    """The tokens of a statement in lower case, without comments and the quotes of identifiers."""
+    return [match[0].lower().strip('"`[]') for match in tokens_of(sql)]
+
+
+def literals_of(sql: str) -> list[str]:
+    """The different texts between apostrophes."""
+    texts = (match[0] for match in tokens_of(sql) if match[0].startswith("'"))
+    return list(dict.fromkeys(text[1:-1].replace("''", "'") for text in texts))
+
+
+def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:
+    """The schema and name of each documented table or view in a ``from`` clause."""
+    found = []
+    known = schema_objects()
+    in_from = [False]  # for each open bracket
+    expected = False
+    for at, word in enumerate(words):
+        if expected and words[at + 1 : at + 2] == ["."]:
+            found += [
+                (word, it) for it in words[at + 2 : at + 3] if it in known and word.isidentifier()
+            ]
+        elif expected and word in known:
+            found.append(("main", word))
+        if word == "(":
+            in_from.append(expected)
+        elif word == ")" and len(in_from) > 1:
+            in_from.pop()
+        elif word == "from" or word in _AFTER_FROM:
+            in_from[-1] = word == "from"
+        expected = in_from[-1] and word in {"from", "join", ",", "("}
+    return list(dict.fromkeys(found))
+
+
+def column_keys(columns: Sequence[str]) -> list[str]:
+    """A different key for each column. Of two with one name, the first becomes ``name:1``."""
+    keys = list(columns)
+    last = {column: at for at, column in enumerate(columns)}
+    taken = set(columns)
+    for at, column in enumerate(columns):
+        number = 0
+        while at != last[column] and keys[at] in taken:
+            number += 1
+            keys[at] = f"{column}:{number}"
+        taken.add(keys[at])
+    return keys

@@ -87,9 +87,14 @@ def parse_typed(text: str) -> int:
 
 
 def _ordinal(year: int, month: int, day: int) -> int:
-    if year == 0:  # ``date`` does not support the year 0, which is a leap year
-        return date(4, month, day).toordinal() - date(4, 1, 1).toordinal() + 1 - 366
-    return date(year, month, day).toordinal()
+    # Findings store these messages, and those of ``date`` depend on the version of Python.
+    if not 1 <= month <= 12:
+        raise ValueError("month must be in 1..12")
+    try:  # ``date`` does not support the year 0, which is a leap year
+        ordinal = date(year or 4, month, day).toordinal()
+    except ValueError:
+        raise ValueError("day is out of range for month") from None
+    return ordinal if year else ordinal - date(4, 1, 1).toordinal() + 1 - 366
 
 
 def canonical(nanoseconds: int) -> str:

@@ -87,6 +87,15 @@ def _checked(log_dir: str, target: str) -> tuple[str, str]:
     folder = recognise(log_dir)
     if folder.mistake is not None or folder.kind == "empty":
         raise BackupError(folder.mistake or f"{log_dir} is empty, so there is nothing to back up")
+    guard = (
+        os.path.join(log_dir, layout.GUARD, it)
+        for it in (layout.GUARD_RECORD, layout.GUARD_SEGMENT)
+    )
+    if all(map(os.path.lexists, guard)):
+        raise BackupError(
+            f"`cursus replace` has not finished in {log_dir}, so a copy would lack files; "
+            "`inspect-db verdict` prints the command that finishes it"
+        )
     if os.path.lexists(target.rstrip("/") or "/"):
         raise _exists(target)
     parent, name = os.path.split(target.rstrip("/"))

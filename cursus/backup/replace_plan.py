@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import Final
 
 from cursus import layout
@@ -60,6 +61,7 @@ def _records(plan: Plan | None) -> Counter[str]:
     for (topic, _), partition in plan.partitions.items() if plan else ():
         after_damage = (run for scan in partition.log.segments for run in scan.unreachable)
         counts[topic] += partition.log.record_count + sum(run.records for run in after_damage)
+        counts[topic] -= len(partition.transactions.markers)
     del counts[layout.INTERNAL_TOPIC]
     return counts
 
@@ -80,6 +82,7 @@ def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
         ],
         [before[name] - after[name] for name in shrinking],
     )
+    yield from _settings(old, new)
     groups = new.consumers.groups if new else {}
     if gone := sorted(old.consumers.groups.keys() - groups.keys()):
         yield f"Groups that are gone afterwards: {listed(gone)}."
@@ -91,6 +94,20 @@ def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
         yield f"Groups that lose their committed offsets, or get others: {listed(moved)}."
     if new is not None and before:
         yield "Whatever was written after the source was made remains only in the archive."
+
+
+def _settings(old: Plan, new: Plan | None) -> Iterator[str]:
+    after = new.manifest.by_name if new else {}
+    pairs = {
+        n: (it.policy, after[n].policy) for n, it in old.manifest.by_name.items() if n in after
+    }
+    access = attrgetter("auth_policy", "read_acl", "write_acl")
+    if names := [name for name, (one, other) in pairs.items() if access(one) != access(other)]:
+        yield f"Topics whose ACCESS CHANGES: {listed(names)}."
+    if names := [
+        name for name, (one, other) in pairs.items() if one != other and name not in names
+    ]:
+        yield f"Topics that get another policy: {listed(names)}."
 
 
 def _expiring(new: Plan, files: moving.Listing, now_ns: int) -> Iterator[str]:

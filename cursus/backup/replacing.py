@@ -32,7 +32,7 @@ from cursus.backup.archiving import Archive, ArchiveTakenError, require_space
 from cursus.backup.copying import Owner
 from cursus.backup.guarding import Guard
 from cursus.backup.moving import Listing, ReplaceError
-from cursus.evidence import ownership, progress
+from cursus.evidence import ownership, progress, recovered
 from cursus.evidence.checksums import first_mismatch
 from cursus.evidence.folder import recognise
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
@@ -151,6 +151,8 @@ class Replacement:
         return stage
 
     def _read_source(self, source: str) -> None:
+        if os.path.isfile(source):
+            raise ReplaceError(f"{source} is a file. If it is an archive, unpack it first")
         if mistake := recognise(source).mistake:
             raise ReplaceError(mistake)
         self._hold(source, shared=True)
@@ -197,6 +199,9 @@ class Replacement:
             self.old = startup.plan(evidence)
             owners = ownership.ownership(evidence, self.old)
             dangers = [*ownership.dangers(evidence, owners)]
+            source = self.paths.source
+            has_data = not self.old.holds_nothing
+            outdated = source is not None and has_data and recovered.is_outdated(source, evidence)
         if (later := ownership.later_formats(self.old, owners)) and not delete_later_release:
             dangers.append(ownership.later_danger(later))
         if dangers:
@@ -211,6 +216,12 @@ class Replacement:
                     "Otherwise, choose a new name for the archive"
                 ) from None
             self.stage = "done"
+        if source and outdated and self.stage != "done":
+            raise ReplaceError(
+                f"{log_dir} has changed since {source} was recovered from it, so newer records and "
+                "commits would be lost. Recover again. To go back to this recovery on purpose, "
+                f"first rename {recovered.report_path(source)}"
+            )
 
     def _read_rest(self) -> None:
         """The ownership rules need the whole directory, so the guard has kept their result."""

@@ -191,6 +191,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     exact_groups: tuple[str, ...] = ()
     groups_missing: str | None = None
     dated_positions: DatedPositions | None = None
+    #: Those ``notes`` that name settings from copies.
+    borrowed: tuple[str, ...] = ()
 
     @property
     def with_positions(self) -> tuple[SavedGroup, ...]:

@@ -65,6 +65,10 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     steps: tuple[Step, ...]
     request: str
     checksum_list: str
+    #: The resolved path of a source directory, and its digest; see ``cursus.evidence.recovered``.
+    source_state: tuple[str, str] | None = None
+    #: The warnings about settings that come from copies.
+    borrowed: tuple[str, ...] = ()
 
 
 def encode(result: Result) -> bytes:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
 
+from cursus.evidence import recovered
 from cursus.formats import positions
 from cursus.formats.terminal import counted
 from inspect_db.bootstrap.steps import addresses, quote
@@ -56,7 +57,7 @@ class Beside:
     @property
     def report(self) -> str:
         """The result as JSON."""
-        return f"{self.new_dir}-report.json"
+        return recovered.report_path(self.new_dir)
 
     @property
     def unfinished(self) -> str:

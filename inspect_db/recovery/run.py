@@ -12,8 +12,10 @@ from typing import Final
 from msgspec import structs
 
 from cursus import restore
+from cursus.evidence import recovered
 from cursus.evidence.in_use import is_path_in_use
 from cursus.evidence.progress import stage
+from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import expectations, positions
 from cursus.formats.salvage_report import Report
 from cursus.formats.terminal import counted, spanned
@@ -88,6 +90,7 @@ def _earlier(beside: route.Beside, digest: str) -> Result:
 
 def _build(request: Request, source: sources.Source, shop: Workshop, digest: str) -> Result:
     beside, in_use = request.beside, _is_in_use(source)
+    state = _state(source)
     report = salvage_with_report(
         source, shop.salvage, fill_from=request.fill_from, settings=request.settings
     )
@@ -147,8 +150,20 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
         notes=tuple(dict.fromkeys(notes)),
         steps=tuple(_steps(request, source, report, sent, in_use or _is_in_use(source))),
         request=digest,
+        source_state=state,
+        borrowed=report.borrowed,
         checksum_list=sealing.list_digest(shop.log_dir),
     )
+
+
+def _state(source: sources.Source) -> tuple[str, str] | None:
+    if source.archive is not None or source.kind != "directory":
+        return None
+    try:
+        with LogDirectory.at(path := os.path.realpath(source.name)) as evidence:
+            return path, recovered.state_of(evidence)
+    except LogDirectoryError as error:
+        raise Failure.of(error) from None
 
 
 def _is_in_use(source: sources.Source) -> bool:
@@ -171,7 +186,8 @@ def _notes(
     given = (it for it in expected.topics if it.topic not in saved)
     if names := sorted(item.topic for item in given if item.auth_policy == "open"):
         yield f"the file of expectations leaves {listed(names)} open to everyone"
-    yield from (text for text in reversed(report.notes) if not _SAID.search(text))
+    others = (text for text in reversed(report.notes) if text not in report.borrowed)
+    yield from (text for text in others if not _SAID.search(text))
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"
         yield from (f"{name}: {text}" for text in item.unfilled)
@@ -179,7 +195,11 @@ def _notes(
             yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in report.partitions):
         yield f"{counted(count, 'committed record')} came from the transaction journal"
-    yield from (it for it in sent.notes if not (_SAID.search(it) or it in report.unknown))
+    yield from (
+        it
+        for it in sent.notes
+        if not (_SAID.search(it) or it in (*report.unknown, *report.borrowed))
+    )
 
 
 def _steps(

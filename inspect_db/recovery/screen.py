@@ -64,6 +64,7 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
             warning = f"OPEN TO EVERYONE: {names}, whose settings are unknown. To protect topics"
         yield f"{warning}, correct {near(result.expected)} and run:"
         yield Command(f"  {result.repeat}")
+    yield from (f"CHECK WHO HAS ACCESS: {safe_text(text)}." for text in result.borrowed)
     yield f"{_answer(result)}: {safe_text(result.new_dir)}"
     counts = [counted(result.records, "record")]
     if snapshots := sum(item.snapshots for item in result.topics):

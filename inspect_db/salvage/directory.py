@@ -345,6 +345,7 @@ class Directory:
             exact_groups=exact if doubt else (),
             groups_missing=self.positions.missing,
             dated_positions=self.dated_positions,
+            borrowed=tuple(self.about_borrowed()),
         )
 
     def about_borrowed(self) -> Iterator[str]:

@@ -18,7 +18,8 @@ from click.testing import CliRunner
 
 from cursus import layout
 from cursus.backup import moving
-from cursus.backup.aside import back_up
+from cursus.backup.aside import BackupError, back_up
+from cursus.backup.guarding import Guard
 from cursus.backup.replacing import replacement
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
@@ -26,6 +27,7 @@ from cursus.cli import storage
 from cursus.cli.main import main
 from cursus.evidence.walk import LogDirectory
 from cursus.formats.record import Record
+from cursus.formats.replace_record import ReplaceRecord
 from cursus.replay import startup
 from cursus.storage.durable import Durable
 from cursus.storage.locks import StorageLockedError, lock_log_directory
@@ -163,6 +165,38 @@ def test_the_plan_names_what_is_given_up_and_changes_nothing():
         "  orders: 1",
         "Nothing was changed. To do this, add --execute.",
     ]
+
+
+def test_the_plan_names_an_access_list_that_would_be_dropped():
+    with BlockingRuntime.start("log", SETTINGS) as runtime:
+        runtime.storage.create_topic("orders", {"auth_policy": "acl", "read_acl": ["ann"]})
+    assert 'Topics whose ACCESS CHANGES: "orders".' in replace(*WHOLE[:-1])[1].splitlines()
+
+
+def test_a_packed_backup_must_be_unpacked_first():
+    Path("backup.tgz").write_bytes(gzip.compress(b"x"))
+    status, said = replace(*(it.replace("backup", "backup.tgz") for it in WHOLE))
+    assert (status, "unpack it first" in said) == (1, True)
+
+
+def test_a_rehearsed_recovery_does_not_replace_newer_records():
+    assert run(["recover", "log", "-o", "new"]) == 0
+    words = [it.replace("backup", "new") for it in WHOLE]
+    publish("log", "orders", 0)  # a start alone changes no data
+    assert replace(*words[:-1])[0] == 0
+    publish("log", "orders", 1)
+    before = files("log")
+    status, said = replace(*words)
+    assert (status, "Recover again" in said, files("log")) == (1, True, before)
+    os.rename("new-report.json", "on-purpose.json")
+    assert replace(*words)[0] == 0
+
+
+def test_a_half_replaced_directory_is_not_backed_up():
+    record = ReplaceRecord("log_dir", os.path.abspath("log"), os.path.abspath("archive"))
+    Guard(Durable(), "log").arm(record, None)
+    with pytest.raises(BackupError, match="has not finished"):
+        back_up("log", "copy")
 
 
 def test_only_an_identical_archive_lets_the_second_step_delete():

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ssl
 from dataclasses import dataclass, field
 
 from cursus.client.sync import ClientOptions
 from cursus.types import Acks, AutoOffsetReset, ConsumerMode, IsolationLevel
+from cursus.wire.tls import client_context
 
 __all__ = [
     "Acks",
@@ -113,7 +113,7 @@ def connection_options(config: ProducerConfig | ConsumerConfig | ConnectionConfi
         token=config.auth_token or "",
     )
     if config.tls_cert_path is not None:
-        context = ssl.create_default_context()
+        context = client_context()
         context.load_verify_locations(config.tls_cert_path)
         if config.tls_key_path is not None:
             context.load_cert_chain(config.tls_cert_path, config.tls_key_path)

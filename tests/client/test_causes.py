@@ -16,6 +16,7 @@ from server.running import RunningBroker, free_port
 import cursus.client as core
 from client.help import run
 from cursus.client import AuthenticationFailed, Client, CommitFenced, ConnectionFailed, CursusError
+from cursus.wire.tls import client_context
 
 
 def certificate(folder: Path, name: str, days: int = 2) -> tuple[Path, Path]:
@@ -63,6 +64,37 @@ def test_names_and_ports() -> None:
         web.close()
 
     run(main())
+
+
+@pytest.mark.parametrize("strict", [False, True], ids=["Python 3.11", "Python 3.13"])
+def test_a_plain_private_authority_is_accepted_by_every_python(tmp_path, monkeypatch, strict):
+    key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    for words in (
+        f"req -x509 {key} -keyout ca.key -out ca.pem -subj /CN=private",
+        f"req {key} -keyout key -out request -subj /CN=b -addext subjectAltName=IP:127.0.0.1",
+        "x509 -req -in request -copy_extensions copy -CA ca.pem -CAkey ca.key -out pem",
+    ):
+        subprocess.run(["openssl", *words.split()], cwd=tmp_path, check=True, capture_output=True)
+    create = ssl.create_default_context
+
+    def default(**options):
+        context = create(**options)
+        context.verify_flags = ssl.VERIFY_X509_STRICT if strict else ssl.VERIFY_DEFAULT
+        return context
+
+    async def main():
+        async with Client(address, tls=client_context(str(tmp_path / "ca.pem"))) as client:
+            assert await client.topics()
+        await fails(Client(address, tls=True), "unknown_authority")
+
+    monkeypatch.setattr(ssl, "create_default_context", default)
+    files = {"tls_cert_path": str(tmp_path / "pem"), "tls_key_path": str(tmp_path / "key")}
+    with RunningBroker(tmp_path / "logs", use_tls="true", **files) as broker:
+        address = f"127.0.0.1:{broker.port}"
+        run(main())
+    assert client_context().check_hostname
+    own = default()
+    assert Client(address, tls=own).address.tls.verify_flags == default().verify_flags
 
 
 def test_certificates(tmp_path: Path) -> None:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Coroutine
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.sync import ConsumerOptions
-from cursus.compatibility import still_async
 from cursus.config import ConsumerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected
 from cursus.errors import ConnectionError, ProtocolError, official
@@ -97,8 +94,8 @@ class AsyncConsumer:
     async def close(self) -> None:
         """Commit the offsets, leave the group and close the connections.
 
-        The current record is not committed if an exception is in flight. After a call from another
-        task, it is committed when the loop asks for the next record.
+        The current record is not committed if an exception is in flight. After a call that its
+        reader does not wait for, it is committed when the loop asks for the next record.
         """
         if self._consumer is not None:
             await self._consumer.close()
@@ -121,17 +118,12 @@ class AsyncConsumer:
     def __aiter__(self) -> Self:
         return self
 
-    @still_async
-    def __anext__(self) -> Coroutine[Any, Any, Message]:
-        # The consumer has to note the caller now; see :class:`cursus.client.Consumer`.
-        return self._next(None if self._consumer is None else self._consumer.caller())
-
-    async def _next(self, reader: object) -> Message:
+    async def __anext__(self) -> Message:
         consumer = self._consumer
         if consumer is None:
             raise StopAsyncIteration
         try:
-            record = await consumer.cursor.next(reader)
+            record = await anext(consumer)
             self._assignment = consumer.assignment
             self._since_commit += 1
             if self._config.immediate_commit or self._since_commit > self._config.commit_batch_size:
@@ -144,10 +136,9 @@ class AsyncConsumer:
             raise official(error, refusals=False) from error
         return message(record, consumer)
 
-    @still_async
-    def anext(self) -> Coroutine[Any, Any, Message]:
+    async def anext(self) -> Message:
         """Return the next record."""
-        return self.__anext__()
+        return await self.__anext__()
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -160,5 +151,5 @@ class AsyncConsumer:
         trace: TracebackType | None,
     ) -> None:
         if self._consumer is not None:
-            self._consumer.cursor.closed_by(asyncio.current_task(), failed=error is not None)
+            self._consumer.let_go(failed=error is not None)
         await self.close()

@@ -67,6 +67,7 @@ class Consumer:
         finally:
             self._loops -= 1
             if self._closed and not self._loops and self._consumer is not None:
+                self._consumer.inner.cursor.custody.warn()
                 self._consumer.inner.abandon()  # a loop that was left says nothing about its record
                 self._disconnect()
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Final, Protocol
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final, Protocol, TypeVar
 
 from cursus.client.address import Address
 from cursus.client.backoff import Backoff
@@ -27,6 +27,10 @@ from cursus.wire.frame import Command
 #: new connection if the old one has been idle for this many seconds.
 _IDLE_SECONDS: Final = 45.0
 _GRACE_SECONDS: Final = 0.1
+#: Maximum number of overlapping calls. The time limit of each includes the wait for those before.
+_OVERLAPPING: Final = 128
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 
 class Part(Protocol):
@@ -146,6 +150,25 @@ class Attempts:
             except CursusError as error:
                 if not await self.again(error):
                     raise
+
+
+async def overlapped(
+    call: Callable[[_Item], Coroutine[Any, Any, _Result]], items: Sequence[_Item]
+) -> list[_Result]:
+    """Make a call for each item without a round trip for each. The first error ends all calls."""
+    if len(items) == 1:
+        return [await call(items[0])]
+    results: list[_Result] = []
+    for start in range(0, len(items), _OVERLAPPING):
+        tasks = [asyncio.ensure_future(call(item)) for item in items[start : start + _OVERLAPPING]]
+        try:
+            results += await asyncio.gather(*tasks)
+        except BaseException:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            raise
+    return results
 
 
 def closed() -> ClientClosed:

@@ -47,6 +47,7 @@ from cursus.client.link import READS, Link
 from cursus.client.transaction import Source, Transaction
 from cursus.wire.compression import Compression
 from cursus.wire.frame import Command
+from cursus.wire.tls import client_context
 
 #: Commands that can safely be sent twice.
 REPEATABLE: Final = READS | {
@@ -88,7 +89,7 @@ class Client:
         if not refresh > 0:
             raise ValueError(f"refresh must be more than 0 seconds, not {refresh}")
         host, port = parse_address(address)
-        context = ssl.create_default_context() if tls is True else tls or None
+        context = client_context() if tls is True else tls or None
         method = Compression[compression.upper()]
         self.address = Address(host, port, context, principal, token, method)
         self.timeout = timeout
@@ -105,11 +106,13 @@ class Client:
         self.shared = Shared(self)
         self._links: set[Link] = set()
         self._parts: dict[Part, None] = {}
+        #: Has :meth:`close` begun?
+        self.closing = False
         self._closed = False
 
     async def __aenter__(self) -> Self:
         """Connect, so that a wrong address raises an error immediately."""
-        self._closed = False
+        self._closed = self.closing = False
         try:
             await self.ask(Command.HELP, {})
         except BaseException:
@@ -127,6 +130,7 @@ class Client:
 
     async def close(self) -> None:
         """Close all connections, and the producers, consumers and transactions that are open."""
+        self.closing = True
         async with AsyncExitStack() as stack:
             # The parts may need a new connection for their last records and offsets.
             stack.push_async_callback(self._disconnect)

@@ -18,13 +18,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
-from types import TracebackType
+from functools import partial
+from types import CoroutineType, TracebackType
 from typing import Any, Final, Literal, NamedTuple, Self
 
+from cursus.client import waiting
 from cursus.client.answers import Assignment, PartitionOffsets
 from cursus.client.batches import Record
+from cursus.client.calls import overlapped
 from cursus.client.client import Client
 from cursus.client.cursor import Cursor, Page, check_max_records
 from cursus.client.errors import (
@@ -43,7 +46,6 @@ from cursus.client.membership import Membership
 from cursus.client.subscription import Reading
 from cursus.client.transaction import Progress
 from cursus.client.unread import beyond_the_end, unread_partitions
-from cursus.compatibility import still_async
 
 log = logging.getLogger("cursus.client")
 
@@ -92,8 +94,8 @@ class Consumer:
 
     ``commit`` is the interval in seconds at which the consumer commits the offsets of processed
     records. With ``None``, the application must call :meth:`commit`. A record counts as processed
-    when the application requests the next record, commits, or closes the consumer in the task that
-    received the record and with no exception in flight. If the next records no longer exist,
+    when the application requests the next record, commits, or closes the consumer after the work
+    on it has ended well (:mod:`cursus.client.closing`). If the next records no longer exist,
     ``reset`` determines where the consumer continues. With ``push``, the broker sends records as
     they arrive, and the consumer does not poll.
     """
@@ -136,7 +138,9 @@ class Consumer:
         self._readings: dict[int, Reading] = {}
         self._fetchers: dict[int, asyncio.Task[None]] = {}
         #: For the classes that wrap this one; see :meth:`ready`.
-        self.cursor = Cursor(self.ready)
+        self.cursor = Cursor(None if self._commit_every is None else f"group {group} of {topic}")
+        #: Does a wrapping class tell the cursor who closes?
+        self.wrapped = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._news = asyncio.Event()
         self._fetcher = Fetcher(
@@ -175,7 +179,7 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.cursor.closed_by(asyncio.current_task(), failed=error is not None)
+        self.let_go(failed=error is not None)
         interrupted = error is not None and not isinstance(error, Exception)
         await self._shut_down(_INTERRUPTED_SECONDS if interrupted else CLOSE_SECONDS)
 
@@ -210,8 +214,17 @@ class Consumer:
         Waits for a close that has already begun. Returns the processed offsets that could not be
         committed in time, by partition.
         """
-        self.cursor.closed_by(asyncio.current_task(), failed=sys.exception() is not None)
-        return await self._shut_down(timeout)
+        self.let_go(failed=sys.exception() is not None)
+        try:
+            return await self._shut_down(timeout)
+        finally:
+            if self.client.closing:  # so the reader cannot commit later
+                self.cursor.custody.warn()
+
+    def let_go(self, *, failed: bool) -> None:
+        """Decide about the records in hand, because the running task is about to close."""
+        if not self.wrapped:
+            self.cursor.closed_by(waiting.current(), failed=failed)
 
     async def _shut_down(self, timeout: float) -> Mapping[int, int]:
         """Do what is left of closing.
@@ -315,9 +328,13 @@ class Consumer:
 
     async def _check_logs(self) -> None:
         """Keep the offsets of a deleted log out of the new group that a join would create."""
-        for reading in list(self._readings.values()):
-            if reading.fetched > reading.committed:
-                await self._fetcher.continuity.check(reading)
+        ahead = [item for item in self._readings.values() if item.fetched > item.committed]
+        await overlapped(self._fetcher.continuity.check, ahead)
+
+    async def _committed(self, partitions: Sequence[int]) -> dict[int, int]:
+        assert self.group is not None
+        ask = partial(self.client.committed, self.group, self.topic)
+        return dict(zip(partitions, await overlapped(ask, partitions), strict=True))
 
     async def _assign(self, partitions: Sequence[int], is_new: bool) -> None:
         """Read the partitions that the group has assigned. ``is_new`` is True for a new group."""
@@ -329,11 +346,10 @@ class Consumer:
             lost = self._readings.pop(partition)
             lost.drop()
             self._overtaken |= lost.position > lost.committed
-        assert self.group is not None
         gained = [partition for partition in partitions if partition not in self._readings]
         firsts: dict[int, int] = {}
         # The offsets come before the ends of the logs, or a new commit could seem beyond the end.
-        commits = {n: await self.client.committed(self.group, self.topic, n) for n in partitions}
+        commits = await self._committed(partitions)
         logs = await self.client.offsets(self.topic) if gained else []
         for partition, committed in commits.items():
             reading = self._readings.get(partition)
@@ -368,61 +384,57 @@ class Consumer:
 
     # -- records ---------------------------------------------------------------------------
 
-    def __aiter__(self) -> AsyncIterator[Record]:
-        return self.cursor
+    def __aiter__(self) -> Self:
+        return self
 
-    # These methods note their caller before they return a coroutine, because asyncio.wait_for()
-    # and asyncio.wait() may run the coroutine in a task of its own.
+    async def __anext__(self) -> Record:
+        # The same reader goes on in the same page. Calling take() and current_task() for each
+        # record would make the loop a fifth slower.
+        cursor = self.cursor
+        reading = cursor.in_hand
+        looping = cursor.looping
+        if reading is cursor.reading and reading and looping is not None and looping.cr_running:
+            for found in reading.rest:
+                reading.processed = reading.position
+                reading.position = found.offset + 1
+                return found
+        task = asyncio.current_task(self._loop)
+        while (record := cursor.take(task or waiting.current())) is None:
+            if not await self.ready():
+                raise StopAsyncIteration
+        if task is not None and isinstance(coroutine := task.get_coro(), CoroutineType):
+            cursor.looping = coroutine
+        return record
 
-    @still_async
-    def __anext__(self) -> Coroutine[Any, Any, Record]:
-        return self.cursor.next(self.caller())
-
-    @still_async
-    def get(self, timeout: float | None = None) -> Coroutine[Any, Any, Record]:
+    async def get(self, timeout: float | None = None) -> Record:
         """Return the next record.
 
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
-        return self._get(self.caller(), timeout)
-
-    @still_async
-    def get_many(
-        self, timeout: float | None = None, *, max_records: int | None = None
-    ) -> Coroutine[Any, Any, Sequence[Record]]:
-        """Wait for records and return those of one partition, at most ``max_records``.
-
-        The result is empty only when the consumer has ended. Raises ``TimeoutError``.
-        """
-        check_max_records(max_records)
-        return self._get_many(self.caller(), timeout, max_records)
-
-    @still_async
-    def page(self) -> Coroutine[Any, Any, Page | None]:
-        """Return the next records of one partition, or ``None`` if the consumer has ended."""
-        return self._page(self.caller())
-
-    def caller(self) -> object:
-        """Return the task that is asking for records."""
-        return None if self._loop is None else asyncio.current_task(self._loop)
-
-    async def _get(self, reader: object, timeout: float | None) -> Record:
+        reader = asyncio.current_task(self._loop) or waiting.current()
         while (record := self.cursor.take(reader)) is None:
             if not await self.ready(timeout):
                 raise ended()
         return record
 
-    async def _get_many(
-        self, reader: object, timeout: float | None, most: int | None
+    async def get_many(
+        self, timeout: float | None = None, *, max_records: int | None = None
     ) -> Sequence[Record]:
-        while not (records := self.cursor.take_many(reader, most)):
+        """Wait for records and return those of one partition, at most ``max_records``.
+
+        The result is empty only when the consumer has ended. Raises ``TimeoutError``.
+        """
+        check_max_records(max_records)
+        reader = asyncio.current_task(self._loop) or waiting.current()
+        while not (records := self.cursor.take_many(reader, max_records)):
             if not await self.ready(timeout):
                 return ()
         return records
 
-    async def _page(self, reader: object) -> Page | None:
+    async def page(self) -> Page | None:
+        """Return the next records of one partition, or ``None`` if the consumer has ended."""
         self.cursor.finish()
-        return Page(self.cursor, reader) if await self.ready() else None
+        return Page(self.cursor, waiting.current()) if await self.ready() else None
 
     async def ready(self, timeout: float | None = None) -> bool:
         """Wait until the cursor has records, and take none. Raises ``TimeoutError``.
@@ -515,7 +527,7 @@ class Consumer:
 
     def stop_committing(self) -> None:
         """Commit no more offsets automatically, as with ``commit=None``."""
-        self._commit_every = None
+        self._commit_every = self.cursor.custody.name = None
 
     def _due(self) -> dict[int, int]:
         return {} if self._commit_every is None else self._processed()
@@ -562,14 +574,12 @@ class Consumer:
         member still owns, and in which no other member has got further.
         """
         assert self._membership is not None
-        assert self.group is not None
         try:
             await self._commit(offsets, timeout)
         except CommitFenced:
             await self._membership.join()
             mine = set(self._membership.assignment.partitions).intersection(offsets)
-            for partition in sorted(mine):
-                committed = await self.client.committed(self.group, self.topic, partition)
+            for partition, committed in (await self._committed(sorted(mine))).items():
                 self._readings[partition].committed = committed
             await self._commit({n: at for n, at in self._due().items() if n in mine}, timeout)
             if len(mine) < len(offsets):

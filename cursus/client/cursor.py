@@ -2,8 +2,7 @@
 
 Every way of reading takes its records from the cursor, so a record that one loop leaves is the
 first record of the next loop. The records of the last call are *in hand*. They are processed when
-the application asks for more, commits, or closes the consumer from the task or thread that received
-them (the *reader*) with no exception in flight.
+the application asks for more or commits. At a close, :mod:`cursus.client.closing` decides.
 
 Taking records never waits, so a cancelled call has taken none. The client without asyncio takes
 them in the application's thread, while the event loop adds pages and reads the offsets. The loop
@@ -13,32 +12,34 @@ loop.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import length_hint
 from types import CoroutineType
-from typing import Any, Self
+from typing import Any
 
 from cursus.client.batches import Record
+from cursus.client.closing import Custody, Holder
 from cursus.client.subscription import Reading
+from cursus.client.waiting import Flow
 
 
 class Cursor:
     """Hands out the records of one page after another. ``reading`` has the current page.
 
-    ``ready`` waits for the next page, and returns False at the end.
+    ``name`` is that of :class:`Custody`.
     """
 
-    __slots__ = ("_in_hand", "_looping", "_reader", "_ready", "reading")
+    __slots__ = ("_reader", "custody", "in_hand", "looping", "reading")
 
-    def __init__(self, ready: Callable[[], Awaitable[bool]]) -> None:
+    def __init__(self, name: str | None) -> None:
         self.reading: Reading | None = None
-        self._ready = ready
-        self._in_hand: Reading | None = None
-        self._reader: object = None
+        #: The partition of the records in hand.
+        self.in_hand: Reading | None = None
         #: The coroutine of the reader, while ``async for`` is the only way of reading.
-        self._looping: CoroutineType[Any, Any, Any] | None = None
+        self.looping: CoroutineType[Any, Any, Any] | None = None
+        self.custody = Custody(name, lambda: self.unfinished)
+        self._reader: Flow | Holder | None = None
 
     @property
     def has_records(self) -> bool:
@@ -48,90 +49,73 @@ class Cursor:
     @property
     def unfinished(self) -> bool:
         """Does the reader have records in hand?"""
-        return self._in_hand is not None
+        return self.in_hand is not None
 
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Record:
-        # The same reader goes on in the same page. Calling take() and current_task() for each
-        # record would make the loop a fifth slower.
-        reading, looping = self._in_hand, self._looping
-        if reading is self.reading and reading and looping and looping.cr_running:
-            for found in reading.rest:
-                reading.processed = reading.position
-                reading.position = found.offset + 1
-                return found
-        task = asyncio.current_task()
-        record = await self.next(task)
-        if task is not None and isinstance(coroutine := task.get_coro(), CoroutineType):
-            self._looping = coroutine
-        return record
-
-    async def next(self, reader: object) -> Record:
-        """Wait for the next record and take it. Raises ``StopAsyncIteration`` at the end."""
-        while (record := self.take(reader)) is None:
-            if not await self._ready():
-                raise StopAsyncIteration
-        return record
-
-    def take(self, reader: object) -> Record | None:
+    def take(self, reader: Flow | Holder) -> Record | None:
         """Finish the records in hand, and return the next record if the page has one."""
         # This method runs for every record, so it repeats finish() instead of calling it.
-        reading = self._in_hand
+        reading = self.in_hand
         if reading is not None:
             reading.processed = reading.position
+        if reader is not self._reader and self.has_records:
+            self._hand_to(reader)
         reading = self.reading
-        if reading is not None:
+        if reading is not None and reader is self._reader:
             for record in reading.rest:
-                self._in_hand = reading
-                self._reader, self._looping = reader, None
+                self.in_hand = reading
                 reading.position = record.offset + 1
                 return record
-        self._in_hand = None
+        self.in_hand = None
         return None
 
-    def take_many(self, reader: object, most: int | None) -> list[Record]:
+    def take_many(self, reader: Flow | Holder, most: int | None) -> list[Record]:
         """Finish the records in hand, and return the rest of the page, or ``most`` records."""
         self.finish()
+        if reader is not self._reader and self.has_records:
+            self._hand_to(reader)
         reading = self.reading
-        if reading is None:
+        if reading is None or reader is not self._reader:
             return []
         rest = reading.rest
         records = list(rest if most is None or most >= length_hint(rest) else islice(rest, most))
         if records:
-            self._in_hand, self._reader, self._looping = reading, reader, None
+            self.in_hand = reading
             reading.position = records[-1].offset + 1
         return records
 
+    def _hand_to(self, reader: Flow | Holder) -> None:
+        """This may wait for another thread, so it comes before a record is taken."""
+        self.in_hand = self.looping = None
+        holder = reader if isinstance(reader, Holder) else self.custody.follow(reader)
+        self.custody.holder, self._reader = holder, reader
+
     def finish(self) -> None:
         """Count the records in hand as processed."""
-        reading, self._in_hand = self._in_hand, None
+        reading, self.in_hand = self.in_hand, None
         if reading is not None:
             reading.processed = reading.position
 
     def abandon(self) -> None:
         """Give up the records in hand. Only a later record of their partition passes them."""
-        self._in_hand = None
+        self.in_hand = None
 
-    def closed_by(self, closer: object, *, failed: bool) -> None:
-        """Decide about the records in hand at a close. Only their reader knows how they fared."""
-        if closer is not self._reader:
-            return
-        if failed:
-            self.abandon()
-        else:
+    def closed_by(self, closer: Flow | None, *, failed: bool) -> None:
+        """Decide about the records in hand at a close; see :meth:`Custody.decide`."""
+        processed = self.custody.decide(closer, failed=failed) if self.unfinished else None
+        if processed:
             self.finish()
+        elif processed is not None:
+            self.abandon()
 
 
 class Page:
     """The rest of the cursor's page. Records that a loop over it leaves are delivered later."""
 
-    def __init__(self, cursor: Cursor, reader: object) -> None:
+    def __init__(self, cursor: Cursor, reader: Flow) -> None:
         assert cursor.reading is not None
         self.reading = cursor.reading
         self._cursor = cursor
-        self._reader = reader
+        self._reader = cursor.custody.follow(reader)
         self._records = list(self.reading.rest)
         self._rest = self.reading.rest = iter(self._records)
         self._empty: Iterator[Record] = iter([])

@@ -3,6 +3,9 @@
 Each member has a UUID and sends it with every join. So the broker recognises a member that joins
 again, for example after a lost answer, and does not add a second member.
 
+One task sends the heartbeats and another joins, because a join takes requests for each partition
+and can last longer than a session.
+
 Source: docs/spec/wire-v2.md, section 8.5; docs/spec/README.md, decisions 70, 75 and 82.
 """
 
@@ -10,9 +13,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from cursus.client import answers
 from cursus.client.answers import Assignment
@@ -28,6 +31,7 @@ log = logging.getLogger("cursus.client")
 Assign = Callable[[Sequence[int], bool], Awaitable[None]]
 #: If a heartbeat is late by more than this time, the application has blocked the event loop.
 _BLOCKED_SECONDS: Final = 2.0
+_OLD_GENERATION: Final = "GEN_MISMATCH"
 
 
 class Membership:
@@ -58,7 +62,10 @@ class Membership:
         #: The member ID that the broker may have registered.
         self._member: str | None = None
         self._again = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        #: The newest assignment, for heartbeats. The consumer may not have been told of it yet.
+        self._newest: Assignment | None = None
+        self._joining = False
+        self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
 
     @property
@@ -70,9 +77,13 @@ class Membership:
     async def start(self) -> None:
         """Join the group and start to send heartbeats."""
         is_new = self._given["group"] not in await self._client.groups()
+        self._run(self._beat())
         await self.join(is_new)
-        self._task = asyncio.ensure_future(self._stay())
-        self._task.add_done_callback(self._ended)
+        self._run(self._stay())
+
+    def _run(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.append(asyncio.ensure_future(work))
+        self._tasks[-1].add_done_callback(self._ended)
 
     def rejoin(self) -> None:
         """Join the group again in the background, to get a new assignment."""
@@ -80,33 +91,49 @@ class Membership:
 
     async def commit(self, offsets: Mapping[int, int], timeout: float | None) -> None:
         """Commit the next offset of each given partition."""
-        given = {**self._identity(), "offsets": format_offsets(offsets)}
+        given = {**self._identity(self.assignment), "offsets": format_offsets(offsets)}
         await self._client.ask(Command.BATCH_COMMIT, given, timeout=timeout)
 
-    def _identity(self) -> dict[str, object]:
-        now = self.assignment
+    def _identity(self, now: Assignment) -> dict[str, object]:
         return {**self._given, "member": now.member, "generation": now.generation}
 
     async def join(self, is_new: bool = False) -> None:
         """Join the group, or join it again. Raises a :class:`CursusError`."""
+        self._joining = True
+        try:
+            await self._check()
+            self._now = await self._register()
+            await self._assign(self._now.partitions, is_new)
+        finally:
+            self._joining = False
+
+    async def _register(self) -> Assignment:
         given = {**self._given, "member": self._name}
-        await self._check()
         try:
             answer = await self._client.ask(Command.JOIN_GROUP, given, shared=self._shared)
         except asyncio.CancelledError:  # the broker may still execute the request
             self._member = self._member or self._name
             raise
-        self._now = answers.assignment(answer)
-        self._member = self._now.member
-        await self._assign(self._now.partitions, is_new)
+        self._newest = answers.assignment(answer)
+        self._member = self._newest.member
+        return self._newest
 
     async def _stay(self) -> None:
+        while True:
+            await self._again.wait()
+            self._again.clear()
+            try:
+                await self.join()
+            except CursusError as error:
+                self._bear(error)
+                self._again.set()
+                await asyncio.sleep(self._client.backoff.wait(error))
+
+    async def _beat(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + self._heartbeat
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(due):
-                    await self._again.wait()
+            await asyncio.sleep(self._heartbeat)
             late = loop.time() - due
             if late > _BLOCKED_SECONDS:
                 log.warning(
@@ -114,33 +141,43 @@ class Membership:
                     "use cursus.client.sync where records are processed without await",
                     late + self._heartbeat,
                 )
-            joining = self._again.is_set()
-            self._again.clear()
+            if (sent := self._newest) is None:
+                continue
             try:
-                if joining:
-                    await self.join()
-                else:
-                    await self._client.ask(Command.HEARTBEAT, self._identity(), shared=self._shared)
+                await self._client.ask(Command.HEARTBEAT, self._identity(sent), shared=self._shared)
             except CursusError as error:
-                self._client.counters["cursus.consumer.heartbeat.failed"] += 1
-                fenced = isinstance(error, Fenced) or error.code == "group_not_found"
-                if not (fenced or error.passing or isinstance(error, OutcomeUnknown)):
-                    raise
-                if fenced or joining:
-                    self._again.set()
-                if joining:
-                    await asyncio.sleep(self._client.backoff.wait(error))
+                if self._bear(error) and sent is self._newest:
+                    await self._keep_up(error)
+
+    async def _keep_up(self, refusal: CursusError) -> None:
+        """Join again. The broker ignores heartbeats of an old generation, also during a join."""
+        if self._joining and refusal.code == _OLD_GENERATION:
+            try:
+                await self._register()
+            except CursusError as error:
+                self._bear(error)
+        self._again.set()
+
+    def _bear(self, error: CursusError) -> bool:
+        """Raise an error that will not pass. Return whether the group has changed."""
+        self._client.counters["cursus.consumer.heartbeat.failed"] += 1
+        fenced = isinstance(error, Fenced) or error.code == "group_not_found"
+        if not (fenced or error.passing or isinstance(error, OutcomeUnknown)):
+            raise error
+        return fenced
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if not self._closing:
+            for other in self._tasks:  # or a member that cannot join would keep its partitions
+                other.cancel()
             ended = CursusError("the membership in the group has ended", code="membership_ended")
             self._failed(error or ended)
 
     def stop(self) -> list[asyncio.Task[None]]:
-        """Return the task that joins and sends heartbeats, for the caller to cancel."""
+        """Return the tasks that join and send heartbeats, for the caller to cancel."""
         self._closing = True
-        return [] if self._task is None else [self._task]
+        return self._tasks
 
     async def leave(self, deadline: float) -> None:
         """Leave the group and close the connection. Call :meth:`stop` first."""

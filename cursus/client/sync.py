@@ -16,7 +16,6 @@ client, producer or consumer. A forked process does not have the thread, so it n
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 import ssl
 import sys
@@ -28,7 +27,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from concurrent.futures import CancelledError, Future
 from contextlib import ExitStack
 from functools import wraps
-from types import FrameType, TracebackType
+from types import TracebackType
 from typing import (
     Any,
     Concatenate,
@@ -45,12 +44,12 @@ from weakref import WeakSet
 
 from cursus.client import client as core
 from cursus.client import consumer as consuming
-from cursus.client import events
+from cursus.client import events, waiting
 from cursus.client import producer as producing
 from cursus.client import transaction as transacting
 from cursus.client.batches import Record
 from cursus.client.cursor import check_max_records
-from cursus.client.errors import ClientClosed
+from cursus.client.errors import ClientClosed, InvalidRequest
 
 _Result = TypeVar("_Result")
 _Given = ParamSpec("_Given")
@@ -131,6 +130,15 @@ class Portal:
         if self._ending:
             raise ClientClosed("the client is closed", code="client_closed")
 
+    def require_other_thread(self) -> None:
+        """Raise :class:`InvalidRequest` in the loop's thread, which would wait for itself."""
+        if self.is_current:
+            text = (
+                "a callback such as on_rebalance runs in the client's own thread and cannot wait "
+                "for the client; use commit_soon(), or make this call in another thread"
+            )
+            raise InvalidRequest(text, code="called_in_callback")
+
     def begin(self, work: Coroutine[Any, Any, _Result]) -> Future[_Result]:
         """Start a coroutine in the loop. Raises :class:`ClientClosed` if the loop does not run."""
         try:
@@ -150,6 +158,9 @@ class Portal:
 
         Raises :class:`ClientClosed` if another thread closes the client.
         """
+        if self.is_current:
+            work.close()
+            self.require_other_thread()
         future = self.begin(work)
         try:
             return future.result()
@@ -200,25 +211,6 @@ def _forked() -> None:
 os.register_at_fork(after_in_child=_forked)
 
 
-def _closer() -> object:
-    """Return the current thread, or ``None`` if the call does not come from its own flow.
-
-    A signal handler and an ``atexit`` function run in the main thread, but they know as little
-    about its work as another thread does. Python passes a handler the frame that it interrupts.
-    """
-    frame: FrameType | None = inspect.currentframe()
-    while frame is not None and frame.f_back is not None:
-        names, rest, _, values = inspect.getargvalues(frame)
-        given = [values.get(name) for name in names]
-        if rest is not None and isinstance(values.get(rest), tuple):
-            given += values[rest]
-        frame = frame.f_back
-        if any(value is frame for value in given):
-            return None
-    thread = threading.current_thread()
-    return thread if thread.is_alive() else None
-
-
 async def _end_others() -> None:
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
@@ -266,6 +258,7 @@ class Client:
         """Close the client with its producers and consumers."""
         if self.portal.inherited:
             return
+        self.portal.require_other_thread()
         for consumer in list(self.consumers):
             consumer.let_go(failed=sys.exception() is not None)
         with self._closing, ExitStack() as stack:
@@ -324,6 +317,7 @@ class Producer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self.portal.require_other_thread()
         self._closed = True
         try:
             self.portal.end(self._end(error))
@@ -363,6 +357,7 @@ class Producer:
         if isinstance(value, _BUFFERS):  # the application may change it after the call
             value = bytes(value)
         while len(self._queue) >= _MOST_HANDED_OVER:
+            self.portal.require_other_thread()
             self._room.clear()
             self._room.wait(0.1)
             self.portal.require_running()
@@ -421,7 +416,12 @@ class Consumer:
     def __init__(self, client: Client, topic: str, **options: Unpack[ConsumerOptions]) -> None:
         self.portal = client.portal
         self.inner = consuming.Consumer(client.inner, topic, **options)
+        self.inner.wrapped = True
         self._cursor = self.inner.cursor
+        #: The last reader, if it is a thread that runs no tasks or jobs of others.
+        self._thread: threading.Thread | None = None
+        #: The last reader that is a job of a thread pool.
+        self._job: tuple[threading.Thread | None, Future[Any] | None] = None, None
         self._taking = threading.RLock()
         self._open = client.consumers
         self._open.add(self)
@@ -453,16 +453,19 @@ class Consumer:
     def let_go(self, *, failed: bool) -> None:
         """Decide about the records in hand, because the calling thread is about to close."""
         if self._cursor.unfinished:
-            self._cursor.closed_by(_closer(), failed=failed)
+            interrupted = waiting.is_interrupted(threading.current_thread())
+            self._cursor.closed_by(None if interrupted else waiting.current(), failed=failed)
         if not self._cursor.unfinished:
             self._open.discard(self)
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate over records until the consumer is closed or reaches the end."""
         portal, taking, take = self.portal, self._taking, self._cursor.take
+        current_thread = threading.current_thread
         while not portal.inherited:
+            thread = current_thread()
             with taking:
-                record = take(threading.current_thread())
+                record = take(thread if thread is self._thread else self._reader(thread))
             if record is not None:
                 yield record
             elif not self._ready(None):
@@ -488,13 +491,27 @@ class Consumer:
         check_max_records(max_records)
         self.portal.require_running()
         deadline = None if timeout is None else time.monotonic() + timeout
+        thread = threading.current_thread()
         while True:
             with self._taking:
-                records = self._cursor.take_many(threading.current_thread(), max_records)
+                reader = thread if thread is self._thread else self._reader(thread)
+                records = self._cursor.take_many(reader, max_records)
             if records:
                 return records
             if not self._ready(None if deadline is None else deadline - time.monotonic()):
                 return ()
+
+    def _reader(self, thread: threading.Thread) -> waiting.Flow:
+        """Return the running flow. Searching the stack for each record would be slow."""
+        known, job = self._job
+        if known is thread and job is not None and not job.done():
+            return job
+        flow = waiting.current()
+        if flow is thread:
+            self._thread = thread
+        elif isinstance(flow, Future):
+            self._job = thread, flow
+        return flow
 
     def _ready(self, timeout: float | None) -> bool:
         """The loop only waits, and this thread takes the records. So Ctrl-C loses none."""

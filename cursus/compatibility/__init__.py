@@ -96,15 +96,6 @@ def old_fields(**fields: str | None) -> Callable[[type[T]], type[T]]:
     return decorate
 
 
-def still_async(function: T) -> T:
-    """Mark a function that was ``async def`` and returns a coroutine, so that its mocks do too."""
-    if sys.version_info >= (3, 12):
-        import_module("inspect").markcoroutinefunction(function)
-    else:
-        vars(function)["_is_coroutine"] = import_module("asyncio.coroutines")._is_coroutine
-    return function
-
-
 class _MovedModules:
     """The finder and loader of the modules in :data:`MOVED`."""
 

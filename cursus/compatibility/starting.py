@@ -7,11 +7,9 @@ running loop either. So the result is a coroutine until a program uses it as a r
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
-from functools import wraps
+from functools import partial, update_wrapper
 from importlib import import_module
 from typing import Any, Final, TypeVar, cast
-
-from cursus.compatibility import still_async
 
 F = TypeVar("F", bound=Callable[..., Any])
 _OF_RUNTIME: Final = (
@@ -27,19 +25,20 @@ _OF_RUNTIME: Final = (
 
 def also_blocking(start: F) -> F:
     """Let the result of ``start`` serve in a ``with`` statement, too."""
+    return cast(F, update_wrapper(_Either(start), start))
 
-    @still_async
-    @wraps(start)
-    def either(cls: type, /, *arguments: Any, **options: Any) -> Any:
+
+class _Either(partial[Any]):
+    """``inspect`` and ``mock`` look through a ``partial``, and so see a coroutine function."""
+
+    def __call__(self, cls: type, /, *arguments: Any, **options: Any) -> Any:
         def blocking() -> Any:
             threaded = import_module("cursus.compatibility.storage").ThreadedRuntime
             return threaded(*arguments, **options)
 
         if "background" in options:  # only the blocking interface has this option
             return blocking()
-        return _Starting(start(cls, *arguments, **options), blocking)
-
-    return cast(F, either)
+        return _Starting(self.func(cls, *arguments, **options), blocking)
 
 
 class _Starting(Coroutine[Any, Any, Any]):

@@ -30,6 +30,14 @@ def run(main: Coroutine[Any, Any, None]) -> None:
     assert not problems, problems
 
 
+async def unasked(work: Coroutine[Any, Any, Any]) -> Any:
+    """Run ``work`` as a signal handler would: the caller is busy meanwhile, not waiting for it."""
+    task, ended = asyncio.ensure_future(work), asyncio.Event()
+    task.add_done_callback(lambda _: ended.set())
+    await ended.wait()
+    return task.result()
+
+
 #: Gets the number of bytes that a connection has passed on in one direction, and those that come;
 #: gives how many of them may pass before the connection is cut (``None``: all).
 Rule = Callable[[int, int], int | None]

@@ -3,7 +3,8 @@
 *order*      within a partition, the program gets each record in order, without a gap
 *unfinished* no commit passes a record whose processing did not finish
 *receipt*    a receipt means that this record is at this offset
-*close*      after a normal close, all processed records are committed, and the member has left
+*close*      after an orderly close, the member has left, and all processed records are committed
+             or one warning was logged; only a program that hides its reader may get the warning
 *once*       transactions have copied exactly the records below the committed offsets
 
 The judge keeps its own account, and reads the logs without a consumer. ``python -m client.judge``
@@ -13,8 +14,10 @@ runs many programs.
 import argparse
 import inspect
 import logging
+import sys
+from collections import Counter
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from unittest.mock import patch
 
 from hypothesis import HealthCheck, Phase, seed, settings
@@ -34,7 +37,21 @@ INTERVAL, GLANCE = 0.05, 0.01
 WAYS = ("get", "wait_for", "get_many", "max_records", "loop", "page")
 #: So that the judge can also run against a release without this argument.
 HAS_MAX_RECORDS = "max_records" in inspect.signature(core.Consumer.get_many).parameters
+WAIT_FOR_MAKES_A_TASK = sys.version_info < (3, 12)
 cancel_points = st.none() | st.integers(0, 11)
+#: Selects one of the runner's detours.
+detours = st.integers(0, 7)
+#: How often each kind of program has got the warning.
+WARNED = Counter()
+
+
+class Warnings(logging.Handler):
+    """Counts the warnings about records that a close has not committed."""
+
+    count = 0
+
+    def emit(self, record):
+        self.count += "commit()" in record.getMessage()
 
 
 class WorkError(Exception):
@@ -66,6 +83,10 @@ class Programs(RuleBasedStateMachine):
         self.sent = 0
         self.broken = self.damaged = self.closed = False
         self.consumer = self.limit = None
+        self.warnings = Warnings()
+        logging.getLogger("cursus.client").addHandler(self.warnings)
+        #: Why the client may be unable to commit the records in hand, or ``None``.
+        self.excuse = None
         self.client, self.outside = runner.client(), runner.client()
 
     # -- the account -----------------------------------------------------------------------
@@ -81,6 +102,8 @@ class Programs(RuleBasedStateMachine):
         due = self.log[partition][self.received[partition] :][:1]
         law("order", [got] == due, f"got {got} in partition {partition}, not {due}")
         self.received[partition] += 1
+        if not self.warnings.count:
+            self.excuse = None
 
     def receive_next(self, record):
         self.finish()
@@ -104,7 +127,9 @@ class Programs(RuleBasedStateMachine):
                 law(name, self.offsets[n] == self.ends[n], f"a lag remains at {self.offsets}")
 
     async def check_close(self):
-        if self.mode == "automatic":
+        warnings = self.warnings.count
+        law("close", warnings <= bool(self.excuse), f"{warnings} warnings, with {self.excuse}")
+        if self.mode == "automatic" and not warnings:
             await self.check_commit("close")
         else:
             await self.committed()
@@ -128,9 +153,12 @@ class Programs(RuleBasedStateMachine):
         push=st.booleans(),
         connections=st.sampled_from([16, 1, 0]),
         backlog=st.integers(0, 20),
+        bystander=st.booleans(),
     )
     @step
-    async def begin(self, mode, push, connections, backlog):
+    async def begin(self, mode, push, connections, backlog, bystander):
+        if bystander:
+            self.runner.add_bystander()
         self.mode, self.push = mode, push
         self.limit = patch.object(fetching, "_CONNECTIONS", connections, create=True)
         self.limit.start()
@@ -142,7 +170,14 @@ class Programs(RuleBasedStateMachine):
         await self.write(0, backlog, transactional=False)
         await self.open()
 
+    def count_warning(self):
+        if self.warnings.count:
+            WARNED[self.excuse] += 1
+            self.consumer.abandon() if self.runner.api is core else self.consumer.inner.abandon()
+        self.warnings.count, self.excuse = 0, None
+
     async def open(self):
+        self.count_warning()
         self.first = await self.committed()
         self.received, self.processed = dict(self.first), dict(self.first)
         self.uncopied = []
@@ -160,6 +195,7 @@ class Programs(RuleBasedStateMachine):
         finally:
             with suppress(Exception):
                 self.runner.run(self.disconnect())
+            logging.getLogger("cursus.client").removeHandler(self.warnings)
             if self.limit is not None:
                 self.limit.stop()
             errors = self.runner.end()
@@ -175,6 +211,7 @@ class Programs(RuleBasedStateMachine):
         with suppress(RecordsLost):
             await call(self.client.close())
         await self.check_close()
+        self.count_warning()
         stored = await self.stored(0)
         for value, offset in self.receipts.items():
             law("receipt", stored.get(offset) == value, f"{value} is not at {offset}: {stored}")
@@ -267,6 +304,63 @@ class Programs(RuleBasedStateMachine):
         for way in ways:
             await self.take(way, count)
 
+    def detour(self, number):
+        return self.runner.detours[number % len(self.runner.detours)]
+
+    @rule(detour=detours, body=st.sampled_from(["call", "work", "failure"]), closer=detours)
+    @step
+    async def read_through(self, detour, body, closer):
+        """Another task or thread only makes the call, or also works on the records."""
+        await self.usable()
+        if not self.pending():
+            await self.write(0, 3, transactional=False)
+        detour = self.detour(detour)
+        ask = partial(self.consumer.get_many, self.runner.patience, max_records=2)
+
+        def receive(records):
+            for record in records:
+                self.receive(record)
+                self.uncopied.append((record.offset, record.value))
+
+        async def work():
+            receive(await call(ask()))
+            if body == "failure":
+                raise WorkError
+
+        self.finish()
+        try:
+            if body == "call":
+                receive(await self.runner.through(detour, ask))
+            else:
+                await self.runner.through(detour, work)
+        except WorkError:
+            self.excuse = "the reader failed"
+            if detour == "wait_for" and not WAIT_FOR_MAKES_A_TASK:
+                self.finish()  # the reader itself has caught the exception
+            await self.close_through(closer)
+            await self.check_close()
+            return await self.open()
+        if detour == self.runner.detours[-1]:
+            self.excuse = f"reader: {detour}, {body}"
+
+    @rule(rival=st.booleans(), closer=detours)
+    @step
+    async def leave_a_result(self, rival, closer):
+        await self.usable()
+        if not self.pending():
+            await self.write(1, 1, transactional=False)
+        self.finish()
+        await self.runner.ignore(partial(self.consumer.get, self.runner.patience), rival)
+        self.excuse = "a result was not collected"
+        await self.close_through(closer)
+        await self.check_close()
+        await self.open()
+
+    async def close_through(self, detour):
+        if detour is None or self.detour(detour) == self.runner.detours[-1]:
+            return await call(self.consumer.close())
+        await self.runner.through(self.detour(detour), self.consumer.close)
+
     async def interrupted(self, work, cancel):
         if cancel is None:
             return await work
@@ -347,6 +441,20 @@ class Programs(RuleBasedStateMachine):
         await self.check_close()
         await self.open()
 
+    @rule(detour=detours, fails=st.booleans())
+    @step
+    async def ask_for_a_close(self, detour, fails):
+        with suppress(WorkError):
+            try:
+                if fails:
+                    self.excuse = self.excuse or "the reader failed"
+                    raise WorkError
+                self.finish()
+            finally:
+                await self.close_through(detour)
+        await self.check_close()
+        await self.open()
+
     @rule(handler=st.booleans())
     @step
     async def close_elsewhere(self, handler):
@@ -396,6 +504,7 @@ class Programs(RuleBasedStateMachine):
 STEPS = (
     *("records_arrive", "time_passes", "read", "read_in_several_ways", "commit"),
     *("close", "close_elsewhere", "close_elsewhere_and_here", "publish", "cancel_all_tasks"),
+    *("read_through", "leave_a_result", "ask_for_a_close"),
 )
 
 
@@ -424,11 +533,13 @@ def main():
     parser.add_argument("--programs", type=int, default=20_000)
     parser.add_argument("--seed", type=int, default=1, help="the seed of the first 250 programs")
     options = parser.parse_args()
-    logging.getLogger("cursus").setLevel(logging.ERROR)
+    logging.getLogger("cursus").addHandler(logging.NullHandler())
     for number, done in enumerate(range(0, options.programs, 250), options.seed):
         count = min(250, options.programs - done)
         judge(count, number=number)
         print(f"seed {number}: {done + count} programs have broken no law", flush=True)
+    for excuse, count in WARNED.most_common():
+        print(f"{count} warnings: {excuse}")
 
 
 if __name__ == "__main__":

@@ -9,10 +9,10 @@ import inspect
 import itertools
 import random
 import signal
+import threading
 import time
 import types
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from concurrent.futures import Future, ThreadPoolExecutor
 from unittest.mock import patch
 
 from simulation import bank
@@ -20,6 +20,7 @@ from simulation.run import Report
 from simulation.universe import Accidents, Universe
 from simulation.visitors import SETTINGS
 
+from client.help import unasked
 from cursus import client as core
 from cursus.client import sync
 from cursus.settings.load import load
@@ -35,6 +36,8 @@ class Simulated:
     """All steps run in one task, in virtual time."""
 
     api, patience, prefix = core, 10.0, ""
+    #: Ways to make a call through another task. The last one hides who waits for it.
+    detours = ("task", "wait_for", "gather", "wait", "shield", "task group", "nested", "late")
 
     def __init__(self):
         self.universe = Universe(random.Random(0), {}, 0.0, Accidents())
@@ -117,8 +120,46 @@ class Simulated:
         return False
 
     async def elsewhere(self, close, *, handler=False, wait=True):
+        if wait:
+            return await unasked(close())
         self._others.append(asyncio.ensure_future(close()))
-        await (self._others[-1] if wait else asyncio.sleep(0))
+        await asyncio.sleep(0)
+
+    async def through(self, detour, work):
+        if detour == "wait_for":
+            return await asyncio.wait_for(work(), 60)
+        if detour == "gather":
+            return (await asyncio.gather(work()))[0]
+        if detour == "shield":
+            return await asyncio.shield(work())
+        if detour == "nested":
+            return await asyncio.wait_for(self.through("gather", work), 60)
+        if detour == "task group":
+            try:
+                async with asyncio.TaskGroup() as group:
+                    task = group.create_task(work())
+            except ExceptionGroup as errors:
+                raise errors.exceptions[0] from None
+            return task.result()
+        if detour == "late":
+            return await unasked(work())
+        task = asyncio.ensure_future(work())
+        if detour == "wait":
+            await asyncio.wait([task], return_when=asyncio.FIRST_COMPLETED)
+        return await task
+
+    async def ignore(self, work, rival):
+        """Let a task get a result that the program never looks at."""
+        task = asyncio.ensure_future(work())
+        if rival:
+            other = self.loop.create_future()
+            task.add_done_callback(other.set_result)
+            await asyncio.wait([task, other], return_when=asyncio.FIRST_COMPLETED)
+        while not task.done():
+            await asyncio.sleep(0.001)
+
+    def add_bystander(self):
+        self._others.append(self.loop.create_task(asyncio.Event().wait()))
 
     async def cancel_all_tasks(self):
         """The usual recipe for a shutdown. The broker's tasks stand for another process."""
@@ -150,6 +191,8 @@ class Blocking:
     """All steps run in the main thread. Only a time-out can interrupt a call."""
 
     api, patience = sync, 60.0
+    #: Ways to make a call through another thread or a loop. The last one hides how it ends.
+    detours = ("pool", "to_thread", "run_until_complete", "thread")
     _numbers = itertools.count()
 
     def __init__(self, address):
@@ -159,9 +202,11 @@ class Blocking:
         self._others = []
 
     def run(self, step):
-        with suppress(StopIteration):
+        try:
             step.send(None)
-            raise AssertionError("a step without asyncio has waited")
+        except StopIteration as end:
+            return end.value
+        raise AssertionError("a step without asyncio has waited")
 
     def client(self):
         return sync.Client(self._address)
@@ -206,7 +251,37 @@ class Blocking:
             return
         self._others.append(self._threads.submit(close))
         if wait:
-            self._others[-1].result()
+            self._others[-1].exception()  # result() would ask for the close
+
+    async def through(self, detour, work):
+        def done():
+            return self.run(call(work()))
+
+        def keep():
+            try:
+                outcome.set_result(done())
+            except Exception as error:
+                outcome.set_exception(error)
+
+        if detour == "pool":
+            return self._threads.submit(done).result()
+        if detour == "to_thread":
+            return asyncio.run(asyncio.to_thread(done))
+        if detour == "run_until_complete":
+            return asyncio.run(self._call(work))
+        outcome, thread = Future(), threading.Thread(target=keep)
+        thread.start()
+        thread.join()
+        return outcome.result()
+
+    async def _call(self, work):
+        return await call(work())
+
+    async def ignore(self, work, _rival):
+        self._threads.submit(work).exception()
+
+    def add_bystander(self):
+        pass
 
     async def cancel_all_tasks(self):
         return False

@@ -11,7 +11,7 @@ import pytest
 from server.running import RunningBroker
 
 import cursus
-from client.help import Proxy, run
+from client.help import Proxy, run, unasked
 from cursus.client import Client, Consumer, NotFound, Producer, sync
 
 
@@ -82,7 +82,7 @@ def test_the_official_asyncio_consumer_is_closed_during_a_record(broker, ten, fa
         try:
             async for message in consumer:
                 if message.offset == 4:
-                    await asyncio.create_task(consumer.close())
+                    await unasked(consumer.close())
                     if fails:
                         raise KeyError
         except KeyError:
@@ -93,11 +93,15 @@ def test_the_official_asyncio_consumer_is_closed_during_a_record(broker, ten, fa
 
 
 def test_a_loop_that_another_task_continues_has_a_new_reader(broker, ten):
+    async def fail(records):
+        raise KeyError((await anext(records)).offset)
+
     async def main():
         async with Client(broker.address_text) as client, Consumer(client, "t", group="g") as c:
             records = aiter(c)
             assert [(await anext(records)).offset for _ in range(2)] == [0, 1]
-            assert (await asyncio.create_task(anext(records))).offset == 2
+            with pytest.raises(KeyError, match="2"):
+                await asyncio.create_task(fail(records))
 
     run(main())
     assert state(ten) == (2, 0)

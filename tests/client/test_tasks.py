@@ -28,12 +28,13 @@ def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) 
     async def main() -> None:
         async with Client(f"127.0.0.1:{broker.port}") as client:
             await client.create_topic("t", 1)
-            for which in ("fetch", "membership", "commits", "partitions"):
+            for which in ("fetch", "heartbeats", "joins", "commits", "partitions"):
                 async with Consumer(client, "t", group="g") as consumer:
                     assert consumer._membership is not None
                     task = {
                         "fetch": consumer._fetchers[0],
-                        "membership": consumer._membership._task,
+                        "heartbeats": consumer._membership._tasks[0],
+                        "joins": consumer._membership._tasks[1],
                         "commits": consumer._tasks[0],
                         "partitions": consumer._tasks[1],
                     }[which]

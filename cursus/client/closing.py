@@ -1,0 +1,209 @@
+"""The rule for the records in hand at a close (docs/client.md, "When a record is processed").
+
+1. The task or thread that received the records holds them.
+2. A holder that ends well passes them to the one that waited for it.
+3. A close commits them if their holder closes, or waits for nothing but the close, and no
+   exception is in flight.
+
+In every other case they are delivered again, unless the holder still asks for more or closes. One
+warning says so, except after a close with an exception in flight.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from cursus.client import waiting
+from cursus.client.waiting import Ending, Flow, Wait
+
+log = logging.getLogger("cursus.client")
+
+_PATIENCE_SECONDS: Final = 0.25
+#: Ends a chain of tasks that wait for each other.
+_LONGEST_CHAIN: Final = 32
+
+
+def _has_ended(flow: Flow) -> bool:
+    return not flow.is_alive() if isinstance(flow, threading.Thread) else flow.done()
+
+
+def _is_idle(future: Ending, harmless: Callable[[Ending], bool] = waiting.is_ours) -> bool:
+    """Is it certain that this neither works on a record nor has failed to?"""
+    return not waiting.has_failed(future) if future.done() else harmless(future)
+
+
+class Holder:
+    """A flow that holds records, or will if another ends well. ``heir`` waits for it."""
+
+    heir: Holder | None = None
+    #: Was the heir still waiting when the flow ended?
+    _awaited = True
+    _wait: Wait | None = None
+    #: What the heir may have looked at instead of the flow's result.
+    _rivals: tuple[Ending, ...] = ()
+    #: Without an heir: the tasks that may have begun to wait for the flow before it ended.
+    _bystanders: tuple[Ending, ...] | None = None
+
+    def __init__(self, flow: Flow) -> None:
+        self.flow = flow
+
+    def watch(self, wait: Wait | None) -> None:
+        """Note at the end of the flow what cannot be seen later."""
+        if wait is None:
+            if isinstance(self.flow, asyncio.Task):
+                waiting.when_ended(self.flow, self._note_bystanders)
+            return
+        self._wait = wait
+        self._awaited = not wait.busy and wait.loose is None
+        if wait.loose is not None:
+            self._rivals = wait.others if wait.first else ()
+            waiting.when_ended(wait.loose[0], lambda _: self._note_wait(wait))
+
+    def _note_bystanders(self, task: asyncio.Task[Any]) -> None:
+        if not waiting.has_failed(task) and task.result() is None:
+            self._bystanders = tuple(other for other in asyncio.all_tasks() if not _is_idle(other))
+
+    def _note_wait(self, wait: Wait) -> None:
+        self._awaited = wait.lasts
+        if self._rivals:  # the heir gets those that are done when it wakes
+            asyncio.get_running_loop().call_soon(self._drop_late_rivals)
+
+    def _drop_late_rivals(self) -> None:
+        self._rivals = tuple(rival for rival in self._rivals if rival.done())
+
+    def last(self) -> Holder:
+        """Return who holds the records now."""
+        flow = self.flow
+        if self.heir is None or isinstance(flow, threading.Thread):
+            return self
+        if not flow.done() or waiting.has_failed(flow):
+            return self
+        collected = self._awaited and not any(rival.done() for rival in self._rivals)
+        if self._wait is not None and self._wait.bridge is not None:
+            collected &= not self._wait.bridge.cancelled()
+        return self.heir.last() if collected or flow.result() is None else self
+
+    def is_passed_in(self, wait: Wait) -> bool:
+        """Will the waiting flow see the records only after this wait?"""
+        if self.heir is None or wait.site is None:
+            return False
+        here = self._wait is not None and self._wait.site is wait.site
+        return here or self.heir.is_passed_in(wait)
+
+    def leaves_only(self, askers: list[Flow]) -> bool:
+        """Has the task ended well without a result, and can only ``askers`` have waited for it?"""
+        if self._bystanders is None or not isinstance(self.flow, asyncio.Task):
+            return False
+        tasks = (*self._bystanders, *asyncio.all_tasks(self.flow.get_loop()))
+        return all(task in askers or _is_idle(task) for task in tasks)
+
+
+def _askers(closer: Flow) -> Iterator[Wait]:
+    """Yield the flows that wait for nothing but this close, beginning with the nearest."""
+    for _ in range(_LONGEST_CHAIN):
+        wait = waiting.waiter(closer, _PATIENCE_SECONDS)
+        if wait is None or wait.busy:
+            return
+        if not all(_is_idle(other, waiting.is_our_close) for other in wait.others):
+            return
+        if wait.thread is not None and waiting.is_interrupted(wait.thread):
+            return
+        yield wait
+        closer = wait.flow
+
+
+class Custody:
+    """Applies the rule for a consumer. ``in_hand`` tells whether there are records to decide on.
+
+    ``name`` is for the warning. It is ``None`` if the consumer does not commit when it closes.
+    """
+
+    def __init__(self, name: str | None, in_hand: Callable[[], bool]) -> None:
+        self.name = name
+        self.holder: Holder | None = None
+        self._in_hand = in_hand
+        self._patience = _PATIENCE_SECONDS
+        self._warned = False
+
+    def follow(self, flow: Flow, depth: int = 0) -> Holder:
+        """Return a holder for a running flow. Who waits for it cannot be seen after its end."""
+        known = self.holder
+        while known is not None and known.flow is not flow:
+            known = known.heir
+        if known is not None:
+            return known
+        holder = Holder(flow)
+        if self.name is None or depth == _LONGEST_CHAIN:
+            return holder
+        if (task := waiting.awaiting_task(flow)) is not None:
+            holder.heir = self.follow(task, depth + 1)
+        else:
+            began = time.monotonic()
+            wait = waiting.waiter(flow, self._patience)
+            if wait is not None:
+                holder.heir = self.follow(wait.flow, depth + 1)
+            elif time.monotonic() - began >= self._patience:
+                self._patience = 0  # or a program that never waits would be slowed at each read
+            holder.watch(wait)
+        return holder
+
+    def decide(self, closer: Flow | None, *, failed: bool) -> bool | None:
+        """Are the records processed? Return ``None`` if a later call may still finish them.
+
+        ``closer`` is ``None`` in a signal handler. ``failed`` means an exception is in flight.
+        """
+        assert self.holder is not None
+        holder = self.holder.last()
+        flow = holder.flow
+        if not isinstance(flow, threading.Thread) and flow.done() and waiting.has_failed(flow):
+            self.warn("the task that held them ended with an exception or was cancelled")
+            return False
+        if flow is closer:
+            return not failed
+        if closer is not None and self.name is not None:
+            waits: list[Wait] = []
+            for wait in _askers(closer):
+                if self.holder.is_passed_in(wait):
+                    break
+                waits.append(wait)
+                if wait.flow is flow:
+                    break
+            askers = [closer, *(wait.flow for wait in waits)]
+            if flow in askers or holder.leaves_only(askers):
+                if not failed and any(wait.has_exception for wait in waits):
+                    self.warn("the task or thread that asked for the close has an exception")
+                    return False
+                return not failed
+        self._await_end(flow)
+        return None
+
+    def _await_end(self, flow: Flow) -> None:
+        """A holder that is at work usually comes back, so the warning waits for its end."""
+        if _has_ended(flow):
+            self.warn("the client cannot tell whether they were processed")
+        elif not isinstance(flow, threading.Thread):
+            waiting.when_ended(flow, self._holder_ended)
+
+    def _holder_ended(self, _flow: object) -> None:
+        assert self.holder is not None
+        flow = self.holder.last().flow
+        if isinstance(flow, threading.Thread):
+            self.warn()
+        else:
+            self._await_end(flow)
+
+    def warn(self, reason: str = "the close did not come from their reader") -> None:
+        """Say once that the records in hand are not committed."""
+        if self.name is not None and self._in_hand() and not self._warned:
+            self._warned = True
+            log.warning(
+                "%s: the close did not commit the last received records, because %s. The group "
+                "gets them again; call commit() after processing to avoid this",
+                self.name,
+                reason,
+            )

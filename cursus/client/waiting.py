@@ -1,0 +1,243 @@
+"""Who waits for a task, and in what state is the one who waits?
+
+A *flow* is a task, a job of a thread pool, or a thread. Python has no public way to ask who waits
+for one before 3.14, and none across threads. So this module reads the callbacks of futures and the
+frames of threads, and is the only one that does. If it does not recognise a way of waiting, it
+finds nobody, and :mod:`cursus.client.closing` has the record delivered again.
+``tests/client/test_closing.py`` fails if a new Python changes one of these ways.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future as Job
+from functools import partial
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
+from typing import Any, Final, TypeAlias
+
+Ending: TypeAlias = "asyncio.Future[Any] | Job[Any]"
+Flow: TypeAlias = "Ending | threading.Thread"
+#: The variable in which a callback of asyncio has the future that it completes.
+_COMPLETES: Final = {
+    "gather.<locals>._done_callback": "outer",
+    "shield.<locals>._inner_done_callback": "outer",
+    "_wait.<locals>._on_completion": "waiter",
+    "_chain_future.<locals>._call_set_state": "destination",
+}
+#: The callback of ``wait_for()`` in Python 3.11.
+_RELEASE: Final = getattr(asyncio.tasks, "_release_waiter", None)
+_INNER: Final = {
+    CoroutineType: "cr_await",
+    GeneratorType: "gi_yieldfrom",
+    AsyncGeneratorType: "ag_await",
+}
+
+
+class Wait:
+    """``flow`` waits for a future. Unless the flow is a task, it runs in ``thread``."""
+
+    #: The futures for which it waits at the same time.
+    others: tuple[Ending, ...] = ()
+    #: The task group, or the future of ``gather()`` or ``wait()``, which it shares with them.
+    site: object = None
+    #: Does it go on when the first of them ends?
+    first = False
+    #: Is it still in the body of its task group?
+    busy = False
+    #: The future that brings a job's result to a task. It can be cancelled while the job goes on.
+    bridge: Ending | None = None
+    #: If it can stop waiting while a future goes on: that future, and the one it is suspended on.
+    loose: tuple[asyncio.Future[Any], object] | None = None
+
+    def __init__(self, flow: Flow, thread: threading.Thread | None = None) -> None:
+        self.flow = flow
+        self.thread = thread
+
+    @property
+    def lasts(self) -> bool:
+        """Is the flow still in the same wait?"""
+        return self.loose is None or self.loose[1] is getattr(self.flow, "_fut_waiter", None)
+
+    @property
+    def has_exception(self) -> bool:
+        """Is an exception in flight in the flow? For a task, one in a variable counts too."""
+        if self.thread is not None:
+            found: object = sys._current_exceptions().get(self.thread.ident or 0)
+            return (found[1] if isinstance(found, tuple) else found) is not None
+        held = gc.get_referents(*_coroutines(self.flow))
+        return any(isinstance(item, BaseException) for item in held)
+
+
+def current() -> Flow:
+    """Return the flow that is running."""
+    loop = asyncio._get_running_loop()
+    task = None if loop is None else asyncio.current_task(loop)
+    return task or _flow_in(threading.current_thread(), inspect.currentframe())
+
+
+def awaiting_task(flow: Flow) -> asyncio.Task[Any] | None:
+    """Return the task that waits for ``flow`` alone, with ``await`` or ``wait_for()``.
+
+    This is the quick case of :func:`waiter`, for programs that make a task for each record.
+    """
+    callbacks = getattr(flow, "_callbacks", None)
+    if not callbacks or len(callbacks) > 1:
+        return None
+    callback = callbacks[0][0]
+    if type(callback) is partial and callback.func is _RELEASE:
+        return awaiting_task(callback.args[0])
+    owner = getattr(callback, "__self__", None)
+    return owner if isinstance(owner, asyncio.Task) else None
+
+
+def waiter(flow: Flow, patience: float) -> Wait | None:
+    """Return the one flow that waits for ``flow``, if there is exactly one.
+
+    A thread begins to wait only after it has handed out the work, and gets ``patience`` seconds.
+    """
+    if isinstance(flow, threading.Thread):
+        return None
+    found = _waits(flow, patience)
+    if len(found) > 1 and any(wait.flow is not found[0].flow for wait in found):
+        return None
+    return found[-1] if found else None
+
+
+def _waits(future: Ending, patience: float) -> list[Wait]:
+    if isinstance(future, Job):
+        deadline = time.monotonic() + patience
+        while not (found := _waits_for_job(future)) and time.monotonic() < deadline:
+            time.sleep(0.00002)
+        return found
+    found = []
+    for callback, _context in getattr(future, "_callbacks", None) or ():
+        found += _woken_by(callback, future, patience)
+    return found
+
+
+def _waits_for_job(job: Job[Any]) -> list[Wait]:
+    callbacks = list(getattr(job, "_done_callbacks", ()))
+    found = [wait for callback in callbacks for wait in _woken_by(callback, job, 0)]
+    for thread in () if found else threading.enumerate():
+        for frame in _frames(sys._current_frames().get(thread.ident or 0)):
+            if frame.f_code is Job.result.__code__ and frame.f_locals.get("self") is job:
+                found.append(Wait(_flow_in(thread, frame), thread))
+    return found
+
+
+def _woken_by(callback: Any, future: Ending, patience: float) -> list[Wait]:
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.Task):
+        return [Wait(owner)]
+    if isinstance(callback, partial):
+        return _waits(callback.args[0], patience) if callback.func is _RELEASE else []
+    if isinstance(owner, asyncio.TaskGroup) and (parent := vars(owner).get("_parent_task")):
+        wait = Wait(parent)
+        wait.site = owner
+        wait.others = tuple(vars(owner)["_tasks"] - {future})
+        wait.busy = vars(owner).get("_on_completed_fut") is None
+        return [wait]
+    name = getattr(callback, "__qualname__", "")
+    if name == "_run_until_complete_cb" and not isinstance(future, Job):
+        thread = threading.current_thread()
+        here = future.get_loop() is asyncio._get_running_loop()
+        return [Wait(_flow_in(thread, inspect.currentframe()), thread)] if here else []
+    if name in _COMPLETES and _COMPLETES[name] in callback.__code__.co_freevars:
+        cell = callback.__closure__[callback.__code__.co_freevars.index(_COMPLETES[name])]
+        if (following := cell.cell_contents) is not None and not following.done():
+            waits = _waits(following, patience)
+            return [wait for wait in waits if _passes(wait, future, following, name)]
+    return []
+
+
+def _passes(wait: Wait, future: Ending, following: Ending, callback: str) -> bool:
+    """Add what it means that ``wait`` is for ``future`` only by way of ``following``."""
+    if isinstance(future, Job) or isinstance(following, Job):
+        wait.bridge = following
+        return True
+    others = getattr(following, "_children", ())
+    if callback.startswith("_wait."):
+        calls = [item for item in _coroutines(wait.flow) if isinstance(item, CoroutineType)]
+        frames = [item.cr_frame for item in calls if item.cr_code is asyncio.wait.__code__]
+        if not frames or frames[0] is None:
+            return False
+        others = frames[0].f_locals["fs"]
+        wait.first |= frames[0].f_locals["return_when"] == asyncio.FIRST_COMPLETED
+    wait.others += tuple(other for other in others if other is not future)
+    wait.site = wait.site or following
+    wait.loose = future, getattr(wait.flow, "_fut_waiter", None)
+    return True
+
+
+def _coroutines(flow: Flow) -> Iterator[object]:
+    """Yield the coroutines in which a task is suspended, from the outside."""
+    item: object = flow.get_coro() if isinstance(flow, asyncio.Task) else None
+    while item is not None:
+        if type(item) in _INNER:
+            yield item
+            item = getattr(item, _INNER[type(item)])
+        else:  # such as the step of an asynchronous generator
+            item = next((inner for inner in gc.get_referents(item) if type(inner) in _INNER), None)
+
+
+def _frames(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _flow_in(thread: threading.Thread, top: FrameType | None) -> Flow:
+    """A thread of a pool works for a different caller in each job."""
+    for frame in _frames(top):
+        pool = frame.f_globals.get("__name__") == "concurrent.futures.thread"
+        if pool and isinstance(job := getattr(frame.f_locals.get("self"), "future", None), Job):
+            return job
+    return thread
+
+
+def is_interrupted(thread: threading.Thread) -> bool:
+    """Is the thread in a signal handler or an ``atexit`` function?
+
+    These know as little about its work as another thread does. Python passes a handler the frame
+    that it interrupts.
+    """
+    if thread is not threading.main_thread():
+        return False
+    for frame in _frames(sys._current_frames().get(thread.ident or 0)):
+        names, rest, _, values = inspect.getargvalues(frame)
+        given = [values.get(name) for name in names]
+        if rest is not None and isinstance(values.get(rest), tuple):
+            given += values[rest]
+        if frame.f_back is not None and any(value is frame.f_back for value in given):
+            return True
+    return not thread.is_alive()
+
+
+def has_failed(future: Ending) -> bool:
+    """Has it ended badly? ``exception()`` would keep asyncio from logging an unseen error."""
+    return future.cancelled() or getattr(future, "_exception", True) is not None
+
+
+def is_ours(future: Ending) -> bool:
+    """Is this a task that runs only code of this package, and so processes no record?"""
+    frame = getattr(next(_coroutines(future), None), "cr_frame", None)
+    return frame is not None and frame.f_globals.get("__name__", "").startswith("cursus.")
+
+
+def is_our_close(future: Ending) -> bool:
+    """Is this a task that closes a client, a producer or a consumer?"""
+    return is_ours(future) and getattr(next(_coroutines(future)), "__name__", "") == "close"
+
+
+def when_ended(future: Ending, callback: Callable[[Any], object]) -> None:
+    """Add a callback to a future from any thread."""
+    if isinstance(future, Job) or future.get_loop() is asyncio._get_running_loop():
+        future.add_done_callback(callback)
+    elif not future.get_loop().is_closed():
+        future.get_loop().call_soon_threadsafe(future.add_done_callback, callback)

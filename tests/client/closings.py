@@ -1,0 +1,327 @@
+"""Programs that read one record and close. They use only what release 0.2.0 has too.
+
+Each gets a started consumer, and is listed with what must become of the record.
+"""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager, suppress
+
+from cursus.client import Client, Consumer, sync
+
+#: Whether the record is committed, and the number of warnings.
+COMMITTED, REPEATED, WARNED = (1, 0), (0, 0), (0, 1)
+PROGRAMS = {}
+
+
+def program(*outcomes):
+    def register(function):
+        PROGRAMS[function.__name__] = function, outcomes
+        return function
+
+    return register
+
+
+def execute(name, address, group):
+    """Run a program. The first word of its name says what it needs."""
+    function, _ = PROGRAMS[name]
+
+    async def start():
+        consumer = Consumer(Client(address), "t", group=group)
+        await consumer.start()
+        return consumer
+
+    async def main():
+        consumer = await start()
+        async with consumer.client:
+            with suppress(KeyError):
+                await function(consumer)
+                return
+            await close_unasked(consumer.client.close)
+
+    if name.startswith("sync_"):
+        with sync.Client(address) as client:
+            consumer = sync.Consumer(client, "t", group=group)
+            consumer.start()
+            with suppress(KeyError):
+                function(consumer)
+    elif name.startswith(("loop_", "portal_")):
+        with (a_loop if name.startswith("loop_") else a_portal)() as call:
+            consumer = call(start())
+            with suppress(KeyError):
+                function(consumer, call)
+            call(consumer.client.close())
+    else:
+        asyncio.run(main())
+
+
+@contextmanager
+def a_loop():
+    loop = asyncio.new_event_loop()
+    yield loop.run_until_complete
+    loop.close()
+
+
+@contextmanager
+def a_portal():
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+    yield lambda work: asyncio.run_coroutine_threadsafe(work, loop).result()
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+async def close_unasked(close):
+    """Close as after SIGTERM, while the caller is busy."""
+    ended = asyncio.Event()
+    asyncio.ensure_future(close()).add_done_callback(lambda _: ended.set())
+    await ended.wait()
+
+
+async def work(consumer):
+    await consumer.get()
+
+
+async def fail(consumer):
+    await asyncio.wait_for(asyncio.ensure_future(work(consumer)), 60)
+    raise KeyError
+
+
+async def until_done(task):
+    while not task.done():
+        await asyncio.sleep(0.001)
+
+
+@program(COMMITTED)
+async def close_with_a_time_limit(consumer):
+    async def shut_down():
+        await consumer.client.close()
+
+    bystander = asyncio.create_task(asyncio.Event().wait())
+    await consumer.get()
+    await asyncio.wait_for(shut_down(), 60)
+    bystander.cancel()
+
+
+@program(REPEATED, WARNED)
+async def close_with_a_time_limit_after_a_failure(consumer):
+    @asynccontextmanager
+    async def closing():
+        try:
+            yield
+        finally:
+            await asyncio.wait_for(consumer.close(), 60)
+
+    async with closing():
+        await consumer.get()
+        raise KeyError
+
+
+@program(COMMITTED)
+async def close_two_at_once(consumer):
+    await consumer.get()
+    await asyncio.gather(consumer.close(), Consumer(consumer.client, "t").close())
+
+
+@program(WARNED)
+async def close_beside_the_work(consumer):
+    async def process():
+        await asyncio.sleep(0)
+        raise KeyError
+
+    await consumer.get()
+    await asyncio.gather(process(), consumer.client.close(), return_exceptions=True)
+
+
+@program(WARNED)
+async def close_in_a_task_group_during_the_work(consumer):
+    await consumer.get()
+    async with asyncio.TaskGroup() as group:
+        await until_done(group.create_task(consumer.client.close()))
+
+
+@program(COMMITTED)
+async def read_under_gather_beside_another_task(consumer):
+    bystander = asyncio.create_task(asyncio.Event().wait())
+    await asyncio.gather(asyncio.wait_for(work(consumer), 60), asyncio.sleep(0.01))
+    await consumer.close()
+    bystander.cancel()
+
+
+@program(WARNED)
+async def the_task_that_awaited_the_reader_fails(consumer):
+    await asyncio.gather(fail(consumer), return_exceptions=True)
+    await consumer.close()
+
+
+@program(WARNED)
+async def the_reader_is_cancelled(consumer):
+    async def slow():
+        await consumer.get()
+        asyncio.current_task().cancel()
+        await asyncio.sleep(60)
+
+    await asyncio.wait([asyncio.create_task(slow())])
+    await consumer.close()
+
+
+@program(WARNED)
+async def sigterm_closes_the_client_after_the_reader_has_ended(consumer):
+    await asyncio.gather(work(consumer))
+    await close_unasked(consumer.client.close)
+
+
+@program(WARNED)
+async def a_watcher_closes_before_the_result_is_seen(consumer):
+    async def watcher():
+        await until_done(task)
+        await consumer.client.close()
+
+    task = asyncio.create_task(consumer.get())
+    await asyncio.gather(task, watcher())
+    raise KeyError
+
+
+@program(COMMITTED)
+async def sigterm_and_the_reader_comes_back(consumer):
+    async for _ in consumer:
+        await close_unasked(consumer.close)
+
+
+@program(COMMITTED)
+async def a_worker_is_awaited_only_at_the_end(consumer):
+    received, stop = asyncio.Event(), asyncio.Event()
+
+    async def worker():
+        await consumer.get()
+        received.set()
+        await stop.wait()
+
+    task = asyncio.create_task(worker())
+    await received.wait()
+    stop.set()
+    await task
+    await consumer.close()
+
+
+@program(WARNED)
+async def a_result_is_not_collected(consumer):
+    await until_done(asyncio.create_task(consumer.get()))
+    await consumer.close()
+
+
+@program(WARNED)
+async def a_result_is_not_collected_in_a_task_group(consumer):
+    async with asyncio.TaskGroup() as group:
+        await until_done(group.create_task(consumer.get()))
+    await consumer.close()
+
+
+@program(WARNED)
+async def a_result_comes_together_with_another(consumer):
+    task, stop = asyncio.create_task(consumer.get()), asyncio.Future()
+    task.add_done_callback(stop.set_result)
+    await asyncio.wait([task, stop], return_when=asyncio.FIRST_COMPLETED)
+    await consumer.close()
+
+
+@program(WARNED)
+async def a_result_comes_after_the_wait(consumer):
+    stop, go_on = asyncio.Future(), asyncio.Event()
+
+    async def slow():
+        record = await consumer.get()
+        stop.set_result(None)
+        await go_on.wait()
+        return record
+
+    task = asyncio.create_task(slow())
+    await asyncio.wait([task, stop], return_when=asyncio.FIRST_COMPLETED)
+    go_on.set()
+    await until_done(task)
+    await consumer.close()
+
+
+@program(COMMITTED)
+async def a_result_comes_first(consumer):
+    task, stop = asyncio.create_task(consumer.get()), asyncio.Future()
+    await asyncio.wait([task, stop], return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.sleep(0)
+    stop.set_result(None)
+    await consumer.close()
+
+
+@program(COMMITTED)
+def loop_reads_and_closes(consumer, call):
+    call(consumer.get())
+    call(consumer.close())
+
+
+@program(REPEATED, WARNED)
+def loop_closes_after_a_failure(consumer, call):
+    try:
+        call(consumer.get())
+        raise KeyError
+    finally:
+        call(consumer.close())
+
+
+PROGRAMS["portal_reads_and_closes"] = PROGRAMS["loop_reads_and_closes"]
+PROGRAMS["portal_closes_after_a_failure"] = PROGRAMS["loop_closes_after_a_failure"]
+
+
+@program(WARNED)
+def portal_closes_in_another_thread(consumer, call):
+    call(consumer.get())
+    thread = threading.Thread(target=lambda: call(consumer.client.close()))
+    thread.start()
+    thread.join()
+
+
+@program(COMMITTED)
+def sync_to_thread(consumer):
+    async def main():
+        await asyncio.to_thread(consumer.get)
+        await asyncio.wait_for(asyncio.to_thread(consumer.close), 60)
+
+    asyncio.run(main())
+
+
+@program(WARNED)
+def sync_to_thread_after_a_failure(consumer):
+    async def main():
+        try:
+            await asyncio.to_thread(consumer.get)
+            raise KeyError
+        finally:
+            await asyncio.to_thread(consumer.close)
+
+    asyncio.run(main())
+
+
+@program(WARNED)
+def sync_to_thread_and_sigterm(consumer):
+    async def main():
+        await asyncio.to_thread(consumer.get)
+        await close_unasked(lambda: asyncio.to_thread(consumer.close))
+        raise KeyError
+
+    asyncio.run(main())
+
+
+@program(COMMITTED)
+def sync_jobs_of_a_pool(consumer):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(consumer.get).result()
+        pool.submit(consumer.close).result()
+
+
+@program(WARNED)
+def sync_thread_that_has_ended(consumer):
+    thread = threading.Thread(target=consumer.get)
+    thread.start()
+    thread.join()
+    consumer.close()

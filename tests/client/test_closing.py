@@ -1,0 +1,99 @@
+"""What a close commits, and what programs expect of the consumer's methods."""
+
+import asyncio
+import inspect
+import threading
+from unittest.mock import patch
+
+import pytest
+from server.running import RunningBroker
+
+import cursus
+from client.closings import PROGRAMS, execute
+from client.help import run
+from cursus.broker.runtime import Runtime
+from cursus.client import Client, Consumer, InvalidRequest, sync
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    with RunningBroker(tmp_path_factory.mktemp("closing") / "logs") as broker:
+        with sync.Client(f"127.0.0.1:{broker.port}") as client, sync.Producer(client) as producer:
+            client.create_topic("t", 1)
+            for value in "abc":
+                producer.put("t", value)
+        yield f"127.0.0.1:{broker.port}"
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_close_commits_only_finished_work_and_is_not_silent(address, caplog, name):
+    execute(name, address, group=name)
+    warnings = sum("commit()" in message for message in caplog.messages)
+    with sync.Client(address) as client:
+        assert (client.committed(name, "t", 0), warnings) in PROGRAMS[name][1]
+        assert client.group(name).member_count == 0
+
+
+def test_a_consumer_that_does_not_commit_does_not_warn(address, caplog):
+    with sync.Client(address) as client, sync.Consumer(client, "t", group="g", commit=None) as c:
+        PROGRAMS["sync_thread_that_has_ended"][0](c)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        *(getattr(Consumer, name) for name in ("get", "get_many", "page", "close", "__anext__")),
+        *(getattr(cursus.AsyncConsumer, name) for name in ("anext", "close", "__anext__")),
+        Runtime.start,
+    ],
+)
+def test_wrappers_recognise_a_coroutine_function(method):
+    assert inspect.iscoroutinefunction(method)
+
+
+def test_a_loop_obeys_a_patched_anext(address):
+    plain = Consumer.__anext__
+
+    async def values(self):
+        return (await plain(self)).value
+
+    async def main():
+        async with Client(address) as client, Consumer(client, "t", until="end") as consumer:
+            with patch.object(Consumer, "__anext__", values):
+                assert [value async for value in consumer] == [b"a", b"b", b"c"]
+
+    run(main())
+
+
+def test_a_callback_cannot_wait_for_its_own_client(address):
+    codes = []
+
+    def changed(_revoked, _gained):
+        for call in (consumer.commit, consumer.close, client.topics, client.close):
+            with pytest.raises(InvalidRequest, match="commit_soon") as caught:
+                call()
+            codes.append(caught.value.code)
+        consumer.commit_soon()
+
+    client = sync.Client(address)
+    consumer = sync.Consumer(client, "t", group="callback", on_rebalance=changed)
+    thread = threading.Thread(target=consumer.start, daemon=True)
+    thread.start()
+    thread.join(60)
+    assert codes == ["called_in_callback"] * 4
+    assert consumer.get(60).value == b"a"
+    client.close()
+
+
+def test_the_official_consumer_commits_a_close_with_a_time_limit(address):
+    async def main():
+        config = cursus.ConsumerConfig(topic="t", brokers=[address], group_id="official")
+        consumer = cursus.AsyncConsumer(config)
+        await consumer.start()
+        await asyncio.wait_for(consumer.anext(), 60)
+        await asyncio.wait_for(consumer.close(), 60)
+
+    run(main())
+    with sync.Client(address) as client:
+        assert client.committed("official", "t", 0) == 1

@@ -52,6 +52,7 @@ class Target(NamedTuple):
         import ssl
 
         from cursus.client import Client
+        from cursus.wire.tls import client_context
 
         if self.principal and not self.token:
             raise click.ClickException(
@@ -66,7 +67,7 @@ class Target(NamedTuple):
         tls: bool | ssl.SSLContext = self.tls
         try:
             if self.ca:
-                tls = ssl.create_default_context(cafile=self.ca)
+                tls = client_context(self.ca)
             return Client(
                 self.broker,
                 tls=tls,

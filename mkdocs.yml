@@ -55,6 +55,7 @@ nav:
       - docs/older-databases.md
   - Program:
       - docs/client.md
+      - docs/shell.md
       - docs/coming-from-cursus-client.md
       - docs/embedding.md
   - Reference:

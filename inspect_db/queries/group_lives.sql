@@ -1,10 +1,11 @@
 -- title: Groups by epoch
 -- question: Which lifecycle epochs did each group have, and when did each epoch begin and end?
 -- occasion: offsets and groups
--- answer: epoch began ended
+-- answer: epoch state began ended
 -- how to read: A group gets a new lifecycle epoch each time it is registered. A broker uses only
 --   the offsets of the current epoch. If the `state` is `unregistered`, the group committed offsets
---   in this epoch, but the registration is missing. A broker ignores these offsets.
+--   in this epoch, but the registration is missing. A broker ignores these offsets. The view
+--   `lifecycle_epochs` lacks such an epoch.
 -- parameter group: Name of the group; all groups if omitted.
 select
     group_name,

@@ -2,8 +2,8 @@
 -- question: Which directories contain topic data that the manifest does not declare?
 -- occasion: will it start
 -- how to read: If `refuses` is 1, the directory contains live segments, so a broker refuses to
---   start. `cursus-storage orphan archive` moves the directory out of the log directory and deletes
---   nothing. `last_commit` suggests when the topic was last used. JSON reports have no times.
+--   start. Do not move it on your own: `inspect-db verdict` prints the way out.
+--   `last_commit` suggests when the topic was last used. JSON reports have no times.
 select
     t.topic,
     sum(s.size) as bytes,

@@ -13,7 +13,7 @@ Typed values are therefore bound as text, and each use of a value is adapted::
     x > :n             x > cast(:n as numeric)
     max(x, :n)         the number, unless that would lose the spelling, as in 007
 
-A value in ``coalesce()`` and similar expressions has the kind of the whole expression.
+A value in ``coalesce()`` and similar expressions is compared with what the whole expression is.
 
 A program chooses the types of its values. These are adapted only beside a column of a known kind.
 A key is stored as text or as a blob, depending on its bytes, so ``key = :k`` finds both forms.
@@ -217,10 +217,14 @@ def _operator(words: Sequence[str], at: int) -> int:
 def _compared_with(words: Sequence[str], at: int, aliases: Mapping[str, int]) -> Kind | None:
     """The kind of what the value at ``at`` is compared with, or ``None`` if this is unknown."""
     first = last = at
+    sibling: Kind | None = None
     for _ in range(8):
         if found := _across(words, first, last, aliases):
             return found
-        if words[last + 1] == "as" and words[last + 2] not in _TYPES:
+        # Outside a comparison, the value is a result, and must keep its form.
+        if sibling and not _COMPARISON.isdisjoint((words[first - 1], words[last + 1])):
+            return sibling
+        if words[last + 1] == "as" and words[last + 2] not in {*_TYPES, ""}:
             return _of_uses(words, last + 2)
         if words[first - 1] in {"then", "else"} and words[last + 1] in {"when", "else", "end"}:
             first, last = _partner(words, first, -1, -1), _partner(words, last, 1, 1)
@@ -232,10 +236,8 @@ def _compared_with(words: Sequence[str], at: int, aliases: Mapping[str, int]) ->
             place = sum(item <= first for item in items) - 1
             if called in _CHOOSING or (called == "iif" and place):
                 others = (it for it in items[called == "iif" :] if _is_whole(words, it))
-                if found := next(
-                    filter(None, (_kind_from(words, it, aliases) for it in others)), None
-                ):
-                    return found
+                kinds = (_kind_from(words, it, aliases) for it in others)
+                sibling = sibling or next(filter(None, kinds), None)
                 start -= 1
             elif called.isidentifier() and called not in _BEFORE_BRACKET:
                 return None

@@ -283,6 +283,8 @@ def test_what_programs_compare_as_blobs_and_numbers_stays(place):
         ("select 1 from (select 10 as producer) where producer > :v", 9),
     ]:
         assert len(place.python(sql, v=value)[0]) == 1, sql
+    sql = "select coalesce(ended, :t) as t, ifnull(nullif(topic, 't'), :n) as n from group_lives"
+    assert place.python(sql, t="never", n=0) == ([{"t": "never", "n": 0}], "")
 
 
 @pytest.mark.parametrize(

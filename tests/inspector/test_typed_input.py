@@ -9,6 +9,7 @@ from support import database_help
 
 from inspect_db import fixtures
 from inspect_db.cli.program import cli
+from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.parameters import adapted
 from inspect_db.sql.session import execute
 
@@ -75,6 +76,12 @@ def table():
 def test_a_parameter_is_a_number_among_numbers_and_text_among_names(table, condition, value, ids):
     _, rows = execute_typed(table, f"select id from t where {condition}", {"p": value})
     assert "".join(row[0] for row in rows) == ids
+
+
+@pytest.mark.parametrize("sql", ["select :p as", "select coalesce(:p,", "then :p end", ":p)"])
+def test_an_unfinished_statement_is_left_to_sqlite(table, sql):
+    with pytest.raises(QueryError):
+        execute_typed(table, sql, {"p": "1"})
 
 
 def test_columns_keep_the_names_that_were_typed(table):

@@ -83,6 +83,11 @@ class Comparison:
             self._plan.holds_nothing or (foreign and not self._is_hurt(layout.INTERNAL_TOPIC))
         )
 
+    @cached_property
+    def has_diverged(self) -> bool:
+        """Did both continue from a common state? Then any log can have another end."""
+        return any(self.relation(topic) == "diverged" for topic in self.keys)
+
     def has_all_of_the_directory(self) -> bool:
         """Would no record be lost if the copy replaced the directory?"""
         for key, ours in self._plan.partitions.items():

@@ -167,10 +167,15 @@ class _Filling:
             return f"its topic has lifecycle epoch {theirs}, not {ours}"
         if log.good["estimated"].any() or self._theirs.good["estimated"].any():
             return "the offsets of this format are unknown after a loss"
-        if offsets := near(self._shared, start, stop):
-            other = first_difference(log, self._theirs, offsets)
-            return None if other is None else f"it has another record at offset {other}"
-        if self._copy.source is None or (relation := self._comparison.relation(topic)) == "same":
+        offsets = near(self._shared, start, stop)
+        if offsets and (other := first_difference(log, self._theirs, offsets)) is not None:
+            return f"it has another record at offset {other}"
+        # Only a later record that both have shows that a range is from before they parted.
+        if self._copy.source is None or (offsets and offsets[-1] >= stop):
+            return None
+        if self._comparison.has_diverged:
+            return "its history has continued differently"
+        if offsets or (relation := self._comparison.relation(topic)) == "same":
             return None
         if relation == "unproven":
             return "no record that both have shows that it is the same log"

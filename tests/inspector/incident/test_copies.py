@@ -7,7 +7,7 @@ import shutil
 import time
 
 import pytest
-from support.rides import ACTIVE, FIRST, assessed, copy, figures, follow, work
+from support.rides import ACTIVE, FIRST, SECOND, assessed, copy, figures, follow, work
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -181,6 +181,18 @@ def test_histories_that_have_diverged_are_never_merged(logs, backup, tmp_path):
     assert ("other_history", "rides", 30) in offered(document)
     follow({"way_out": document["offers"]})
     assert values(next(tmp_path.glob("*-rides-from-copy-1"))) == RIDES
+
+
+def test_the_lost_end_of_a_log_is_not_filled_from_a_history_that_has_diverged(logs, backup):
+    with BlockingRuntime.start(str(backup)) as runtime:
+        runtime.storage.publish("payments", 0, [Record(payload=b"other")])
+    before = (backup / SECOND).read_bytes()
+    with BlockingRuntime.start(str(backup)) as runtime:
+        runtime.storage.publish("rides", 0, [Record(payload=b"other")])
+    (backup / SECOND).write_bytes(before)
+    report, saved = save(backup, logs)
+    assert (saved, report.complete) == (RIDES[:20], False)
+    assert ("more_records", "rides", 10) in offered(assessed(backup, logs))
 
 
 @pytest.mark.parametrize("kind", ["absent", "truncated", "other_history"])

@@ -113,6 +113,10 @@ def _assess(
         opened_copies(at.fill_from, view, after) as copies,
     ):
         incidents = causes.incidents_of(after, renamed)
+        if after.manifest.definitions is None and all(it.kind != "missing" for it in incidents):
+            incidents += tuple(
+                causes.absent_topics(after, definitions.declared_topics(view, after))
+            )
         mixed = any(item.kind == "different_times" for item in incidents)
         try:
             salvage = Directory(view, after, copies, settings=at.settings)
@@ -208,6 +212,12 @@ class _Case:
             if item.code == "committed_transaction_missing_in_log":
                 state = self.plan.journal.transactions[str(item.detail["transactional_id"])]
                 troubled.update(state.partitions())
+        if not self.plan.manifest.definitions and self.plan.release.age == "current":
+            # The startup check has not compared the logs with the definitions that a salvage finds.
+            undefined = set(self.salvage.undefined)
+            for key in (key for key in self.keys if key[0] not in undefined):
+                if (found := self.plan.partitions.get(key)) is None or found.log.log_start:
+                    troubled.add(key)
         orphans = set(self.plan.topics.undeclared)
         keys = [k for k in self.keys if {k, (k[0], None)} & troubled and k[0] not in orphans]
         return {k: loss_of(self.salvage, k, self.commits, stale=k[0] in self.stale) for k in keys}

@@ -6,13 +6,14 @@ shortened log also disagrees with its checkpoints, its groups and the journal.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus import layout
 from cursus.findings import Finding
 from cursus.formats.terminal import counted
 from cursus.replay import release
+from cursus.replay.limited import listed
 from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
 from cursus.replay.release import is_proven
@@ -205,6 +206,14 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
             # The list of findings omits notes, so this is the only place for the code.
             where += f", {_PENDING}"
         yield Incident(kind, f"{opening}. {where}: {message}{more}.")
+
+
+def absent_topics(plan: Plan, declared: Iterable[str] | None) -> Iterator[Incident]:
+    """The startup check misses a lost topic if only a salvage can read the manifest."""
+    present = {layout.INTERNAL_TOPIC, *(topic for topic, _ in plan.partitions)}
+    if plan.release.age == "current" and (absent := sorted(set(declared or ()) - present)):
+        text = f"The manifest declares {listed(absent)}, of which no log is left"
+        yield Incident("missing", f"{_OPENINGS['missing']}. {text}.")
 
 
 def manifest_is_older(found: Mapping[Kind, Sequence[Finding]]) -> bool:

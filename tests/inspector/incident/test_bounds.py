@@ -2,7 +2,7 @@
 
 import shutil
 
-from support.rides import CARTS, PAYMENTS, assessed, figures, swap, zero
+from support.rides import CARTS, PAYMENTS, assessed, figures, kinds, swap, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -24,6 +24,17 @@ def test_without_a_manifest_any_topic_may_be_lost(logs):
     found = figures(assessed(logs))
     assert found["rides", "possibly_missing"] == ("unknown", None)  # its groups name it
     assert found[None, "possibly_missing"] == found[None, "never_read"] == ("unknown", None)
+
+
+def test_a_byte_order_mark_in_the_manifest_does_not_hide_a_lost_topic(logs, history):
+    (logs / layout.MANIFEST).write_bytes(b"\xef\xbb\xbf" + (logs / layout.MANIFEST).read_bytes())
+    shutil.rmtree(logs / "carts")
+    document = assessed(logs)
+    assert kinds(document) == ["damaged_bytes", "missing"]
+    assert figures(document)["carts", "possibly_missing"] == ("unknown", None)
+    assert ("carts", 10) in [
+        (it["topic"], it["records"]) for it in assessed(logs, history / "old")["offers"]
+    ]
 
 
 def test_the_offset_of_a_group_does_not_count_markers_as_missing_records(logs, history):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from cursus.formats import positions
 from cursus.formats.shell import quote
@@ -15,6 +16,17 @@ from inspect_db.incident.result import Offer
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Copy, Directory
 from inspect_db.salvage.leftovers import Leftover
+
+_SEND: Final = "`cursus produce --jsonl -f FILE`"
+_THEN: Final = {
+    "absent": "If you need it, save it, and run `cursus restore` on the result:",
+    "truncated": "If that was a mistake, save them, and run `cursus restore` on the result. If the "
+    f"topic has new records, send them with {_SEND} instead:",
+    "other_history": "The directory may have some or all of them under other offsets, as after a "
+    f"recovery. So save them, and compare before you send any with {_SEND}:",
+    "more_records": f"Save them, and send those that you need with {_SEND}:",
+    "settings": "This command saves them in salvage.json:",
+}
 
 
 def offers(directory: Directory, at: CommandContext, *, restored: bool) -> Iterator[Offer]:
@@ -69,12 +81,9 @@ def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
         words = f"{addresses(at.settings)[0]} -- {quote(item.group)} {quote(item.topic)}"
         command = f"cursus group register{words}"
     else:
-        saved = quote(at.new_path(f"{item.topic[:100]}-from-copy-{number}"))
-        then = {
-            "absent": "If you need it, save it, and run `cursus restore` on the result:",
-            "truncated": "If that was a mistake, save them and run `cursus restore` on the result:",
-            "settings": "This command saves them in salvage.json:",
-        }.get(item.kind, "Save them, and send those that you need with `cursus produce --jsonl`:")
+        # A topic can have an offer for its settings and another for its records.
+        name = item.topic[:100] + "-settings" * (item.kind == "settings")
+        saved, then = quote(at.new_path(f"{name}-from-copy-{number}")), _THEN[item.kind]
         command = (
             f"inspect-db salvage {quote(item.copy.name)} --topic={quote(item.topic)} -o {saved}"
         )

@@ -68,7 +68,7 @@ def what(item: Impact) -> str:
 
 def totals(rows: Sequence[Impact]) -> str:
     """One sentence with the records of all partitions. It is empty if no figure is about them."""
-    parts = []
+    parts: list[str] = []
     for measure, words in _TOTALS.items():
         if not (found := [item for item in rows if item.measure == measure]):
             continue
@@ -83,7 +83,11 @@ def totals(rows: Sequence[Impact]) -> str:
             number = counted(high, "record")
         else:
             number = f"{f'{low:,} to' if low else 'at most'} {counted(high, 'record')}"
-        parts.append(f"{number} {words}")
+        if measure == "possibly_missing" and not bounded and parts:
+            # After an upper bound, readers would take that for the whole loss.
+            parts = [f"{number} {words}", f"in addition, {parts[0]}", *parts[1:]]
+        else:
+            parts.append(f"{number} {words}")
     return f"In total: {'; '.join(parts)}." if parts else ""
 
 
@@ -149,7 +153,7 @@ def reminder(offers: Sequence[Offer]) -> str:
     kinds = {item.kind for item in offers}
     due = [words for kind, words in _FIRST.items() if kind in kinds]
     said = [f"Before a broker runs here, {' and '.join(due)}."] * bool(due)
-    said += ['A copy has more: see "For you to decide".'] * any(item.copy for item in offers)
+    said += ['A copy differs: see "For you to decide".'] * any(item.copy for item in offers)
     return " ".join(said)
 
 

@@ -202,7 +202,7 @@ def recover(
         yield Step(
             f"The settings of {listed(unknown)} are unknown, and the defaults give everyone "
             f"access. To protect a topic, correct {beside.expected}, and recover again as the "
-            "result says."
+            "result says. Then follow the steps that it prints instead of these."
         )
     yield from (Step(f"Check the result: {text}.") for text in borrowed)
     yield from route.remaining_steps(

@@ -21,6 +21,7 @@ from cursus.formats.salvage_report import (
     SavedGroup,
     SavedTopic,
 )
+from cursus.formats.shell import quote
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import topic_matches
 from cursus.layout import FileKind
@@ -97,7 +98,11 @@ def salvage_with_report(
                 f"found no records of {topic or 'any application topic'} in "
                 + (log_dir if isinstance(log_dir, str) else source.name)
                 + (f"; {cause.path}: {cause.message}" if cause else "")
-                + "".join(f"; but {item}" for item in directory.leftovers(filled=True)[:1])
+                + "".join(
+                    f"; but {item}. `inspect-db verdict {quote(source.name)} --fill-from "
+                    f"{quote(item.copy.name)}` prints the command that gets it"
+                    for item in directory.leftovers(filled=True)[:1]
+                )
             )
         for copy in copies:
             if Path(output).resolve().is_relative_to(Path(copy.name).resolve()):

@@ -89,13 +89,26 @@ def dated_positions(
             if name in doubted and theirs.consumers.groups[name].epoch >= epochs.get(name, 0):
                 offsets = {
                     topic: at
-                    for topic, at in group.offsets.items()
+                    for topic, at in _raised(
+                        plan, group, theirs.consumers.groups[name].epoch
+                    ).items()
                     if any(at.values()) and topic in each.keys and each.relation(topic) == "same"
                 }
                 found += [structs.replace(group, offsets=offsets)] * bool(offsets)
         if found:
             return DatedPositions(each.copy.name, each.copy.date, tuple(found))
     return None
+
+
+def _raised(plan: Plan, group: SavedGroup, epoch: int) -> dict[str, dict[int, int]]:
+    """The offsets of a copy, or the higher ones that the journal proves for this registration."""
+    found = {topic: dict(at) for topic, at in group.offsets.items()}
+    commits = plan.journal.commits.get(group.group)
+    for key, offset in commits.offsets.items() if commits and commits.epoch == epoch else ():
+        if key in plan.partitions and offset <= plan.partitions[key].log.log_end:
+            at = found.setdefault(key[0], {})
+            at[key[1]] = max(offset, at.get(key[1], 0))
+    return found
 
 
 def _newest_first(named: Sequence[Comparison]) -> list[Comparison]:

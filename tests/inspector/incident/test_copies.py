@@ -153,7 +153,7 @@ def test_lost_groups_come_back_and_their_old_offsets_are_only_offered(logs, back
     (dated,) = tmp_path.glob("*-salvage/positions-20??-??-??.json")
     assert (offer["kind"], str(dated) in offer["command"]) == ("positions", True)
     found = {it["group"]: it["offset"] for it in json.loads(dated.read_text())["positions"]}
-    assert found == {"billing": 10, "notify": 8}
+    assert found == {"billing": 15, "notify": 8}  # the journal has the later commits of billing
     assert not any(dated.name in (step["command"] or "") for step in document["way_out"])
 
 

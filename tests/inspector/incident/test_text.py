@@ -46,3 +46,14 @@ def test_a_long_verdict_ends_with_its_answer_and_never_refers_to_itself(logs, ca
         "In total: 5 records destroyed.",
     ]
     assert "that `inspect-db verdict` prints" not in out
+
+
+def test_a_total_without_a_bound_does_not_begin_with_one():
+    rows = [
+        Impact(topic="t", measure="destroyed", records=23, precision="at_most"),
+        Impact(topic="t", measure="possibly_missing", records=None, precision="unknown"),
+    ]
+    assert text.totals(rows) == (
+        "In total: an unknown number of records possibly missing; "
+        "in addition, at most 23 records destroyed."
+    )

@@ -57,6 +57,7 @@ _OWN_ADVICE: Final = frozenset(
         "topic_capacity_exceeded",
     }
 )
+_AHEAD: Final = "committed_offset_out_of_range"
 _HIDE_NOTHING: Final = frozenset({"checkpoint_not_regular", "topic_capacity_exceeded"})
 #: The original broker registers this group by itself.
 _DEFAULT_GROUP: Final = "default-group"
@@ -238,8 +239,13 @@ class _Case:
             return True
         # A group that is ahead of its log skips new records. A restore corrects that, but it would
         # cost more if groups had to begin again.
-        ahead = any(item.code == "committed_offset_out_of_range" for item in grave)
+        ahead = any(item.code == _AHEAD for item in grave)
         return ahead and not any(group.doubt for group in self.salvage.positions.groups)
+
+    @cached_property
+    def _ahead(self) -> list[str]:
+        """The groups whose committed offset is after the end of a log."""
+        return sorted({str(item.detail["group"]) for item in self.grave if item.code == _AHEAD})
 
     def _records(self, topic: str) -> int:
         keys = (key for key in self.keys if key[0] == topic)
@@ -420,6 +426,8 @@ class _Case:
                 repairs += way_out.archive(at, topic, self._records(topic))
             if repairs:
                 yield from (STOP, *repairs)
+            if self._ahead:
+                yield way_out.about_groups_ahead(self._ahead)
             if repairs or not self.plan.in_use:
                 yield START
             if self.moves:

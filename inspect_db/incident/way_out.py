@@ -141,6 +141,15 @@ def _is_mount_point(path: str) -> bool:
     return os.path.ismount(real)
 
 
+def about_groups_ahead(groups: Sequence[str]) -> Step:
+    """No command lowers a committed offset, so the application's owner has to choose."""
+    return Step(
+        f"The consumers of {listed(groups)} would skip new records, because their offsets are "
+        "after the end of a log. Give them a new group. Or use `inspect-db recover` instead of "
+        "this route; then groups without proven offsets read from the beginning."
+    )
+
+
 def move_groups(
     at: CommandContext,
     moves: Mapping[str, Mapping[PartitionKey, int]],

@@ -274,6 +274,15 @@ def test_older_offsets_concern_every_group(logs, history):
     assert "5 more records" in owner["without"]
 
 
+def test_a_group_that_would_skip_new_records_is_named_if_the_directory_is_kept(logs, history):
+    swap(logs, history, layout.INTERNAL_TOPIC)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.commit_offsets("notify", "rides", {0: 25})
+    swap(logs, history, "rides")
+    texts = [step["text"] for step in assessed(logs)["way_out"]]
+    assert any('"notify" would skip new records' in text for text in texts)
+
+
 def test_a_last_segment_of_which_only_the_index_is_left_may_have_had_records(logs, history):
     for path in (history / "old" / "rides").glob("partition_0.*"):  # checkpoints lag behind
         shutil.copy(path, logs / "rides")

@@ -328,15 +328,16 @@ class Programs(RuleBasedStateMachine):
                 raise WorkError
 
         self.finish()
-        try:
+        with suppress(WorkError):
             if body == "call":
                 receive(await self.runner.through(detour, ask))
             else:
                 await self.runner.through(detour, work)
-        except WorkError:
-            self.excuse = "the reader failed"
+        if body == "failure":
             if detour == "wait_for" and not WAIT_FOR_MAKES_A_TASK:
                 self.finish()  # the reader itself has caught the exception
+            else:
+                self.excuse = "the reader failed"
             await self.close_through(closer)
             await self.check_close()
             return await self.open()

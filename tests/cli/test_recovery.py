@@ -36,7 +36,7 @@ def read(client, topic, group=None):
         return sorted(int(record.value.split()[1]) for record in records)
 
 
-def test_seven_commands_recover_what_the_backup_covers(tmp_path, monkeypatch):
+def test_eight_commands_recover_what_the_backup_covers(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(warm_commands()), prepend=":")
     broker = BrokerProcess(logs := tmp_path / "logs")
@@ -75,7 +75,7 @@ def test_seven_commands_recover_what_the_backup_covers(tmp_path, monkeypatch):
         for at, it in enumerate(words)
         if it in {"cursus", "inspect-db"} and "systemctl" not in words[at - 2 : at]
     ]
-    assert len(programs) == 7
+    assert len(programs) == 8
     *before, check, restart, owner = lines
     assert restart == "systemctl restart cursus"
     assert all(broker.address in line for line in (before[-1], check, owner))

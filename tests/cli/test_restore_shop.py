@@ -80,7 +80,7 @@ def test_a_new_broker_serves_what_the_old_one_did(name, cursus, tmp_path, monkey
     for line in (*steps[3], *steps[4]):
         subprocess.run(["sh", "-c", line], check=True, capture_output=True)
     subprocess.run(["chmod", "-R", "u+w", "logs-archive"], check=True)  # so that it can be removed
-    assert not os.listdir(here)
+    assert os.listdir(here) == [".cursus.lock"]
 
     with BrokerProcess(here) as broker:
         monkeypatch.setenv("CURSUS_BROKER", broker.address)

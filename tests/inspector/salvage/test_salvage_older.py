@@ -141,6 +141,7 @@ def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
         chance = random.Random(f"{name} {seed}")
         path = chance.choice(files)
         key, before = (path.parent.name, int(path.name.split("_")[1])), path.read_bytes()
+        path.chmod(0o600)  # expired segments are read-only
         visible = damage(path, chance)
         after = path.read_bytes() if path.exists() else b""
         touched = sum(before[start:end] != after[start:end] for start, end in frames_of(before))

@@ -72,11 +72,11 @@ def _lost_settings(mishap, definitions):
                 yield item["name"]
 
 
-def _lost_groups(mishap, outcome):
+def _lost_groups(mishap, groups):
     due = {
         group for group, topic in GROUPS.items() if mishap.copies and topic not in mishap.emptied
     }
-    return sorted(due - outcome.groups)
+    return sorted(due - groups)
 
 
 def nothing_in_a_copy_is_lost(mishap, outcome, gains):
@@ -89,7 +89,7 @@ def nothing_in_a_copy_is_lost(mishap, outcome, gains):
         yield f"no command gets {len(lost)} records that a copy has, such as {lost[0]}"
     for topic in _lost_settings(mishap, [*outcome.definitions, *gains.definitions]):
         yield f"no command gets the settings of {topic}, which a copy has"
-    if groups := _lost_groups(mishap, outcome):
+    if groups := _lost_groups(mishap, outcome.groups | gains.groups):
         yield f"no command gets the groups {groups}, which a copy has"
 
 
@@ -116,7 +116,7 @@ def the_way_out_takes_what_is_lost(mishap, unasked, accepted, verdict):
         for topic in _lost_settings(mishap, unasked.definitions):
             yield f"the way out loses the settings of {topic}"
     if OFFSETS in accident.restores:
-        if groups := _lost_groups(mishap, unasked):
+        if groups := _lost_groups(mishap, unasked.groups):
             yield f"the way out does not bring back the groups {groups}"
         received = {(group, it) for group, entries in accepted.received.items() for it in entries}
         done = {item for copy in mishap.copies for item in copy.ledger.processed}

@@ -136,9 +136,11 @@ class Operator:
                 self.run(command)
         finally:
             self.run("systemctl stop cursus")
-        gains = Gains(set(), [])
+        gains = Gains(set(), [], set())
         for report in set(self.work.glob("*/salvage.json")) - before:
-            topics = json.loads(report.read_text())["topics"]
+            saved = json.loads(report.read_text())
+            topics = saved["topics"]
+            gains.groups |= {item["group"] for item in saved["groups"]}
             gains.definitions += [item["definition"] for item in topics if item["definition"]]
             for file in report.parent.glob("*.jsonl"):
                 gains.values |= {json.loads(it)["value"] for it in file.read_text().splitlines()}
@@ -181,10 +183,11 @@ class Operator:
 
 @dataclass
 class Gains:
-    """The values of the records, and the definitions of the topics, that offers have saved."""
+    """The values of records, the definitions of topics and the groups that offers have saved."""
 
     values: set[str]
     definitions: list[dict]
+    groups: set[str]
 
 
 @dataclass

@@ -45,6 +45,7 @@ def test_the_bounds_hold_after_two_accidents(seed):
     assert advice.run([seed], only=ONLY)[1] == []
 
 
+@pytest.mark.full_size
 def test_if_several_topics_are_behind_any_other_may_be_too():
     assert advice.run([615], only=ONLY)[1] == []
 

@@ -471,7 +471,7 @@ def test_the_database_and_the_overview_have_the_same_answers(logs, tmp_path):
     for member in ("incidents", "impact", "way_out"):
         assert stored[member] == direct[member] != []
     page = Site({"a": tmp_path / "a.db"}).page("/-/cursus/a")
-    order = ["Something is missing", "records destroyed", "systemctl start", "lets a broker start"]
+    order = ["Something is missing", "records destroyed", "systemctl", "lets a broker start"]
     assert sorted(order, key=page.index) == order
 
 

@@ -9,6 +9,7 @@ Source: docs/coming-from-cursus-client.md.
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from pathlib import Path
@@ -51,6 +52,8 @@ def require_own_files() -> None:
 
 def main() -> int:
     """Run ``cursus`` and return its exit code. Ctrl-C exits quietly, even during the imports."""
+    # Nothing here needs its threads, and NumPy dies at its import where none can start.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     if sys.argv[1:2] == ["serve"]:
         # SIGHUP asks for a reload. It stays pending until the broker can handle it.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})

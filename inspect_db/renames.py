@@ -21,8 +21,9 @@ from cursus import layout
 from cursus.evidence.entry_findings import findings_of_names
 from cursus.evidence.files import open_file
 from cursus.evidence.segment_scan import scan_segment
+from cursus.evidence.strays import first_record, topic_in
 from cursus.findings import Finding, FormatError
-from cursus.formats import checkpoints, record
+from cursus.formats import checkpoints
 from cursus.formats.offset_index import Prefix
 from cursus.layout import FileKind
 from cursus.replay import startup
@@ -44,8 +45,6 @@ UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "z
 #: A compressed log is not followed beyond this size.
 _LARGEST: Final = 4 << 30
 _CHUNK: Final = 1 << 20
-#: The number of places at which a first record is tried.
-_TRIES: Final = 8
 #: The number of endings that are read. Each costs a startup check.
 _ROTATIONS: Final = 64
 _REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
@@ -178,7 +177,7 @@ def _folders(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterat
         nameless = not declared and entry.path in foreign
         if entry.type == "directory" and (homeless or nameless) and entry.path not in declared:
             litter = layout.is_litter(entry.path.partition("/")[0], directory=True)
-            topic = "" if litter else _topic_of(evidence, entry.path) or ""
+            topic = "" if litter else topic_in(evidence, entry.path) or ""
             differs = layout.is_topic_name(topic) and topic != os.path.basename(entry.path)
             if topic in homeless or (nameless and differs):
                 yield Rename(entry.path, topic)
@@ -190,18 +189,9 @@ def _top_file(entry: Entry, troubled: set[str]) -> Iterator[Rename]:
             yield Rename(entry.path, original, _packing(entry.path))
 
 
-def _topic_of(evidence: Evidence, folder: str) -> str | None:
-    """The topic in the first readable record of the logs in a folder."""
-    for entry in evidence.children(folder):
-        is_log = entry.type == "file" and _LOG_NAME.fullmatch(os.path.basename(entry.path))
-        if is_log and (first := _first_record(evidence, entry.path)):
-            return os.fsdecode(first[1].topic)
-    return None
-
-
 def _log(evidence: Evidence, entry: Entry, found: Sequence[Finding]) -> Iterator[Rename]:
     topic, _, name = entry.path.rpartition("/")
-    position, first = _first_record(evidence, entry.path) or (0, None)
+    position, first = first_record(evidence, entry.path) or (0, None)
     hint = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
     if first is None and hint and _is_empty_log(evidence, entry.path, f"{topic}/{hint[0]}"):
         yield Rename(entry.path, f"{topic}/{hint[0]}", _packing(name))
@@ -308,21 +298,6 @@ def _content(evidence: Evidence, path: str) -> Iterator[io.BufferedIOBase]:
             yield archives.OPENERS[packed](stream) if packed else stream
         except (EOFError, *archives.DAMAGE) as error:
             raise OSError(str(error)) from None
-
-
-def _first_record(evidence: Evidence, path: str) -> tuple[int, record.Record] | None:
-    """The first readable record near the start of a file, and its position."""
-    with suppress(OSError), _content(evidence, path) as stream:
-        data = stream.read(_CHUNK)
-        if data[4:8] == record.MAGIC:
-            length = min(int.from_bytes(data[:4], "big"), record.MAX_RECORD_BYTES)
-            data += stream.read(max(0, 4 + length - len(data)))
-        for found in islice(re.compile(record.MAGIC).finditer(data, 4), _TRIES):
-            start = found.start()
-            end = start + int.from_bytes(data[start - 4 : start], "big")
-            with suppress(FormatError):
-                return start - 4, record.decode(data[start:end])
-    return None
 
 
 def _unpack(evidence: Evidence, rename: Rename, stack: ExitStack) -> str | None:

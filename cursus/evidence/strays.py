@@ -29,7 +29,7 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
     """Is this a topic folder, log, manifest or journal that was renamed or compressed?"""
     folder, _, name = entry.path.rpartition("/")
     if entry.type == "directory":
-        topic = _topic_in(evidence, entry.path)
+        topic = topic_in(evidence, entry.path)
         return topic is not None and layout.is_topic_name(topic) and evidence.get(topic) is None
     if entry.type != "file":
         return False
@@ -41,7 +41,7 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
         log = evidence.get(entry.path.removesuffix(_INDEX) + _LOG)
         return log is not None and was_renamed(evidence, log)
     head = _head(evidence, entry.path)
-    first = _first_record(head or b"")
+    _, first = _first_in(head or b"") or (0, None)
     ours = first is not None and os.fsdecode(first.topic) == folder
     if (ours or (head or b"").startswith(_HOLE)) and _was_emptied(evidence, f"{folder}/{former}"):
         return True
@@ -72,13 +72,13 @@ def _is_gone(evidence: Evidence, path: str) -> bool:
     return found is None or (found.type == "file" and not found.size)
 
 
-def _topic_in(evidence: Evidence, folder: str) -> str | None:
+def topic_in(evidence: Evidence, folder: str) -> str | None:
     """The topic in the first readable record of the logs in a folder."""
     for entry in evidence.children(folder):
         kind = layout.classify(("topic", os.path.basename(entry.path)), directory=False).kind
         is_log = entry.type == "file" and kind is FileKind.SEGMENT_LOG
-        if is_log and (first := _first_record(_head(evidence, entry.path) or b"")):
-            return os.fsdecode(first.topic)
+        if is_log and (first := first_record(evidence, entry.path)):
+            return os.fsdecode(first[1].topic)
     return None
 
 
@@ -98,11 +98,15 @@ def _head(evidence: Evidence, path: str) -> bytes | None:
     return None
 
 
-def _first_record(data: bytes) -> record.Record | None:
+def first_record(evidence: Evidence, path: str) -> tuple[int, record.Record] | None:
+    """The first readable record near the start of a file, and its position."""
+    return _first_in(_head(evidence, path) or b"")
+
+
+def _first_in(data: bytes) -> tuple[int, record.Record] | None:
     for found in islice(re.compile(record.MAGIC).finditer(data, 4), _TRIES):
         start = found.start()
+        end = start + int.from_bytes(data[start - 4 : start], "big")
         with suppress(FormatError):
-            return record.decode(
-                data[start : start + int.from_bytes(data[start - 4 : start], "big")]
-            )
+            return start - 4, record.decode(data[start:end])
     return None

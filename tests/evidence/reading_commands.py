@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import os
 import signal
 import sys
 import tempfile
@@ -84,7 +85,8 @@ def commands(log_dir: Path, elsewhere: Path) -> Iterator[Command]:
     yield cli.run, ["queries"], DONE
     yield cli.run, ["query", index, "damage"], DONE
     yield cli.run, ["query", index, "--evidence", where, "--sql", _FIRST_RECORDS], INSPECTED
-    yield cli.run, ["shell", index, "--evidence", where], DONE
+    closed = any(not os.access(it, os.R_OK) for it in log_dir.glob("*/*.log"))
+    yield cli.run, ["shell", index, "--evidence", where], INSPECTED if closed else DONE
 
 
 def watching(log_dir: Path, elsewhere: Path) -> Command:

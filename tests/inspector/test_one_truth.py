@@ -7,6 +7,7 @@ and the page of the partition, for every capture, case and fixture.
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable
@@ -76,6 +77,8 @@ def joined(ranges: Iterable[Range]) -> list[Range]:
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", FIXTURES)
 def test_every_place_says_the_same_about_damage(name: str) -> None:
+    if name == "unreadable-segments" and os.geteuid() != 0:
+        pytest.skip("only root can read the truth from files of mode 000")
     expected = truth(help_.log_dir(name))
     judged = help_.judged(name)
     findings = defaultdict(list)

@@ -161,6 +161,8 @@ def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
     assert found.headers["content-type"] == "application/json; charset=utf-8"
     # A plan has no assessment. tests/inspector/incident/test_assessment.py compares that.
     assessed = {key: found.json()[key] for key in ("incidents", "impact", "way_out")}
+    if assessed["impact"]:
+        assessed["data_may_be_missing"] = True
     assert found.text == json.dumps(verdict.verdict_json(plan) | assessed, indent=2) + "\n"
     document = own.json(f"{home(name)}/overview.json")
     assert document["findings_total"] == len(plan.findings)

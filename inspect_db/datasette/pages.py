@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable
+from dataclasses import replace
 from difflib import get_close_matches
 from typing import Any, Final
 
@@ -43,6 +44,7 @@ from inspect_db.documents.listing import one_of
 from inspect_db.failure import Failure
 from inspect_db.inventory import reference_inventory
 from inspect_db.judging import stored_judgement
+from inspect_db.sql import readings
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
 
 
@@ -254,6 +256,12 @@ def _records(page: Page) -> Any:
     found = record_list.record_list(page.rows, page.reader, *_address(page), wanted)
     if found is None:
         raise _no_partition(page)
+    # The key may have been pasted from JSON, CSV or Python.
+    for key in readings.all_readings(page.query.get("key", "")) if wanted.key else ():
+        if not found["items"] and key != wanted.key:
+            other = replace(wanted, key=key)
+            again = record_list.record_list(page.rows, page.reader, *_address(page), other)
+            found = again if again and again["items"] else found
     return page.answer("records.html", found, form=_form(page))
 
 

@@ -97,6 +97,7 @@ def prepared(
     values = dict(given)
     lookups = readings.lookups_in(words_of(sql))
     notes = list(readings.on_literals(rows, lookups, literals_of(sql)))
+    notes += dict.fromkeys(readings.on_comparisons(rows, lookups, words_of(sql)))
     for key in dict.fromkeys(it[0][1:] for it in tokens_of(sql) if _PARAMETER.fullmatch(it[0])):
         if isinstance(text := values.get(key), str):
             value, said = readings.meant(rows, lookups, f"parameter {key}", text)

@@ -24,6 +24,9 @@ from inspect_db.values import SqlName, from_name, name
 
 _PYTHON: Final = re.compile(r"""b(['"])(.*)\1""")
 _QUOTED: Final = re.compile(r"""(['"])(.+)\1""", re.DOTALL)
+_EQUAL: Final = frozenset({"=", "==", "in", "is"})
+_SAMPLE: Final = 10_000
+_PATTERNS: Final = frozenset({"like", "glob"})
 #: Queries search inside payloads, so a part of one counts as contained.
 _INSIDE: Final = "instr(cast(payload as blob), cast(? as blob))"
 
@@ -55,6 +58,11 @@ def _without_quotes(text: str) -> Iterator[str | bytes]:
         yield from _printed(found[2])
         yield from _printed(found[2].replace(found[1] * 2, found[1]))
         yield found[2]
+
+
+def all_readings(text: str) -> list[SqlName]:
+    """Every value that a pasted text can mean. The one with our escapes is first."""
+    return list(dict.fromkeys(map(stored, (*_printed(text), text, *_without_quotes(text)))))
 
 
 def lookups_in(words: Sequence[str]) -> list[str]:
@@ -127,3 +135,27 @@ def on_literals(rows: Rows, lookups: Sequence[str], literals: Iterable[str]) -> 
                 "SQL has no escapes, so a text in this statement is not the value that we print "
                 f"like it. Write {blob if isinstance(value, bytes) else f'cast({blob} as text)'}"
             )
+
+
+def on_comparisons(rows: Rows, lookups: Sequence[str], words: Sequence[str]) -> Iterator[str]:
+    """Notes on comparisons that SQLite answers with "no", because the two types differ."""
+    words = [*words, "", "", ""]
+    for at, word in enumerate(words[:-3]):
+        operator, other = words[at + 1], words[at + 2 + (words[at + 2] == "(")]
+        own = [sql for sql in lookups if sql.endswith(f" {word} = ?")]
+        if own and operator in _EQUAL and other.isdigit() and _contains(rows, own, other):
+            yield f"{word} is text, so the number {other} does not match. Write '{other}'."
+        if own and operator in _PATTERNS and word in {"key", "payload"}:
+            # A statement with a limit can be much cheaper than a look at all rows.
+            tables = (sql.removeprefix("select 1 from ").partition(" ")[0] for sql in own)
+            samples = (f"select {word} from {table} limit {_SAMPLE}" for table in tables)
+            blobs = (f"select 1 from ({sample}) where typeof({word}) = ?" for sample in samples)
+            if _contains(rows, blobs, "blob"):
+                yield f"{operator} can miss a binary {word}. Use instr({word}, …) instead."
+            if word == "payload" and not other.isascii():
+                yield "JSON can store such letters as escapes. The query payload_search finds both."
+        if (word, operator) == ("payload", "(") and ")" in words[at:]:
+            end = words.index(")", at)
+            is_text = words[end + 2].startswith(("'", ":"))
+            if words[end + 1] in _PATTERNS or (words[end + 1] in _EQUAL and is_text):
+                yield "payload() returns bytes, which match no text. Use cast(payload(…) as text)."

@@ -204,6 +204,35 @@ def test_a_search_resolves_json_escapes_and_counts_cut_payloads(place, front_end
     assert "payload" not in ask("select max(key) as k, count(*) as n from records")[1]
 
 
+@pytest.mark.parametrize("front_end", ["command", "python", "browser"])
+@pytest.mark.parametrize(
+    ("condition", "note"),
+    [
+        ("key = 4711", "Write '4711'"),
+        ("key in (4711)", "Write '4711'"),
+        ("key like 'z%'", "can miss a binary key"),
+        ("payload like '%Jürgen%'", "payload_search finds both"),
+    ],
+)
+def test_a_comparison_that_cannot_match_has_a_note(place, front_end, condition, note):
+    rows, notes = getattr(place, front_end)(f"select record_offset from records where {condition}")
+    assert (rows, note in notes) == ([], True)
+
+
+def test_the_bytes_of_the_function_payload_are_not_silently_compared_with_text(place):
+    sql = "select 1 from records where key = 'many' and {} = '1' limit 1"
+    with inspect_db.open(place.path, place.log_dir) as database:
+        missed = database.sql(sql.format("payload(file_id, position)"))
+        assert (missed.rows, "as text" in " ".join(missed.notes)) == ([], True)
+        assert database.sql(sql.format("cast(payload(file_id, position) as text)")).rows == [(1,)]
+
+
+@pytest.mark.parametrize("pasted", ["4711", "b'4711'", '"4711"', '{"hex":"34373131"}'])
+def test_the_page_of_records_finds_a_pasted_key(place, pasted):
+    found = place.site.get("/-/cursus/a/topic/t/0/records.json", params={"key": pasted}).json()
+    assert [item["record_offset"] for item in found["items"]] == [0]
+
+
 def test_the_search_runs_in_plain_sqlite(place):
     sql = named_queries()["payload_search"].sql.replace(":text", "?1")
     assert [row[2] for row in help_.rows(place.path, sql, "Müller")] == [0, 1, 2, 3]

@@ -22,7 +22,8 @@ def entries(log_dir: Path, *, times: bool = True) -> dict[str, tuple[object, ...
             found[where] = (status.st_mode,)
             if stat.S_ISREG(status.st_mode):
                 moment = status.st_mtime_ns if times else 0
-                found[where] = (status.st_mode, moment, path.read_bytes())
+                content = path.read_bytes() if os.access(path, os.R_OK) else status.st_size
+                found[where] = (status.st_mode, moment, content)
             elif stat.S_ISLNK(status.st_mode):
                 found[where] = (os.readlink(path),)
     return found

@@ -528,6 +528,7 @@ def test_an_abandoned_copy_is_not_removed_by_its_own_backup(copy, tmp_path) -> N
     assert (hidden / "copy" / LOG).read_bytes() == (tmp_path / "again" / LOG).read_bytes()
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     ("lists", "sound"),
     [

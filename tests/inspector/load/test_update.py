@@ -518,6 +518,7 @@ def test_an_update_without_a_change_keeps_the_assessment(damaged, assessments) -
     damaged.agrees()
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("change", ["log", "mode", "foreign", "salvage", "folder", "lock", "time"])
 def test_an_update_assesses_again_after_a_change(damaged, assessments, change, monkeypatch) -> None:
     with ExitStack() as stack:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -164,8 +165,8 @@ def test_every_call_ends_when_the_broker_does_not_answer(tmp_path: Path, name: s
             await client.create_topic("t", 1)
             await client.register_group("g", "t")
         async with Proxy(broker.port) as proxy:
-            full = await asyncio.start_server(lambda _r, _w: None, "127.0.0.1", 0, backlog=1)
-            silent = full.sockets[0].getsockname()[1]
+            full = socket.create_server(("127.0.0.1", 0))
+            silent = full.getsockname()[1]
             for address in (f"127.0.0.1:{free_port()}", f"127.0.0.1:{silent}", proxy.address):
                 proxy.stalled = True
                 client = Client(address, timeout=0.4)
@@ -277,4 +278,8 @@ def test_the_log_gets_few_lines_about_an_outage(
 
     with BrokerProcess(tmp_path / "logs") as broker, caplog.at_level("INFO", "cursus.client"):
         run(main())
-    assert [r.levelname for r in caplog.records] == ["WARNING", "INFO"], caplog.text
+    *warnings, back = caplog.records
+    assert {r.levelname for r in warnings} == {"WARNING"}, caplog.text
+    assert back.levelname == "INFO"
+    # On a busy machine the outage can last long enough for a reminder, which is due every 10 s.
+    assert len(warnings) <= 1 + (back.created - warnings[0].created) // 10, caplog.text

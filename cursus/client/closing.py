@@ -32,6 +32,10 @@ def _has_ended(flow: Flow) -> bool:
     return not flow.is_alive() if isinstance(flow, threading.Thread) else flow.done()
 
 
+def _has_failed(flow: Flow) -> bool:
+    return not isinstance(flow, threading.Thread) and flow.done() and waiting.has_failed(flow)
+
+
 def _is_idle(future: Ending, harmless: Callable[[Ending], bool] = waiting.is_ours) -> bool:
     """Is it certain that this neither works on a record nor has failed to?"""
     return not waiting.has_failed(future) if future.done() else harmless(future)
@@ -160,7 +164,7 @@ class Custody:
         assert self.holder is not None
         holder = self.holder.last()
         flow = holder.flow
-        if not isinstance(flow, threading.Thread) and flow.done() and waiting.has_failed(flow):
+        if _has_failed(flow):
             self.warn("the task that held them ended with an exception or was cancelled")
             return False
         if flow is closer:
@@ -196,6 +200,15 @@ class Custody:
             self.warn()
         else:
             self._await_end(flow)
+
+    def pass_over(self) -> None:
+        """Another reader asks for more, which finishes the records even if their holder failed."""
+        if self.name is not None and self.holder and _has_failed(self.holder.last().flow):
+            log.warning(
+                "%s: the task that held the last records failed or was cancelled, and they count "
+                "as processed because the program reads on. Start a new consumer to get them again",
+                self.name,
+            )
 
     def warn(self, reason: str = "the close did not come from their reader") -> None:
         """Say once that the records in hand are not committed."""

@@ -114,7 +114,7 @@ class Consumer:
         push: bool = False,
         commit: float | None = 5.0,
         heartbeat: float = 3.0,
-        on_rebalance: Callable[[Sequence[int], Sequence[int]], None] | None = None,
+        on_rebalance: Callable[[Sequence[int], Sequence[int]], object] | None = None,
     ) -> None:
         if group is not None and partitions is not None:
             raise ValueError("a member of a group gets its partitions from the broker")
@@ -342,10 +342,21 @@ class Consumer:
             return
         revoked = [partition for partition in self._readings if partition not in partitions]
         await self._cancel([self._fetchers.pop(partition) for partition in revoked])
+        repeated = []
         for partition in revoked:
             lost = self._readings.pop(partition)
             lost.drop()
-            self._overtaken |= lost.position > lost.committed
+            if lost.position > lost.committed:
+                repeated.append(partition)
+        if repeated:
+            self._overtaken = True
+            log.warning(
+                "group %s of %s: partitions %s have moved to another member, which gets their "
+                "uncommitted records again. This consumer can no longer commit them",
+                self.group,
+                self.topic,
+                repeated,
+            )
         gained = [partition for partition in partitions if partition not in self._readings]
         firsts: dict[int, int] = {}
         # The offsets come before the ends of the logs, or a new commit could seem beyond the end.
@@ -367,7 +378,10 @@ class Consumer:
             with suppress(CommitFenced):
                 await self._commit(firsts, None)
         if self._on_rebalance is not None and (revoked or gained):
-            self._on_rebalance(revoked, gained)
+            result = self._on_rebalance(revoked, gained)
+            if isinstance(result, Coroutine):
+                result.close()
+                log.warning("on_rebalance was not run: it must be a plain function, not async def")
         self._news.set()
 
     def _begin(self, found: PartitionOffsets, position: int) -> None:
@@ -433,8 +447,8 @@ class Consumer:
 
     async def page(self) -> Page | None:
         """Return the next records of one partition, or ``None`` if the consumer has ended."""
-        self.cursor.finish()
-        return Page(self.cursor, waiting.current()) if await self.ready() else None
+        self.cursor.go_on(reader := waiting.current())
+        return Page(self.cursor, reader) if await self.ready() else None
 
     async def ready(self, timeout: float | None = None) -> bool:
         """Wait until the cursor has records, and take none. Raises ``TimeoutError``.

@@ -53,9 +53,11 @@ class Cursor:
 
     def take(self, reader: Flow | Holder) -> Record | None:
         """Finish the records in hand, and return the next record if the page has one."""
-        # This method runs for every record, so it repeats finish() instead of calling it.
+        # This method runs for every record, so it repeats go_on() instead of calling it.
         reading = self.in_hand
         if reading is not None:
+            if reader is not self._reader:
+                self.custody.pass_over()
             reading.processed = reading.position
         if reader is not self._reader and self.has_records:
             self._hand_to(reader)
@@ -70,7 +72,7 @@ class Cursor:
 
     def take_many(self, reader: Flow | Holder, most: int | None) -> list[Record]:
         """Finish the records in hand, and return the rest of the page, or ``most`` records."""
-        self.finish()
+        self.go_on(reader)
         if reader is not self._reader and self.has_records:
             self._hand_to(reader)
         reading = self.reading
@@ -88,6 +90,12 @@ class Cursor:
         self.in_hand = self.looping = None
         holder = reader if isinstance(reader, Holder) else self.custody.follow(reader)
         self.custody.holder, self._reader = holder, reader
+
+    def go_on(self, reader: Flow | Holder) -> None:
+        """Finish the records in hand, because ``reader`` asks for more."""
+        if reader is not self._reader and self.in_hand is not None:
+            self.custody.pass_over()
+        self.finish()
 
     def finish(self) -> None:
         """Count the records in hand as processed."""

@@ -135,7 +135,7 @@ class Portal:
         if self.is_current:
             text = (
                 "a callback such as on_rebalance runs in the client's own thread and cannot wait "
-                "for the client; use commit_soon(), or make this call in another thread"
+                "for the client; make this call in the thread that reads the records"
             )
             raise InvalidRequest(text, code="called_in_callback")
 

@@ -9,10 +9,10 @@ import pytest
 from server.running import RunningBroker
 
 import cursus
-from client.closings import PROGRAMS, execute
+from client.closings import PROGRAMS, execute, fail
 from client.help import run
 from cursus.broker.runtime import Runtime
-from cursus.client import Client, Consumer, InvalidRequest, sync
+from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
 
 
 @pytest.fixture(scope="module")
@@ -71,10 +71,9 @@ def test_a_callback_cannot_wait_for_its_own_client(address):
 
     def changed(_revoked, _gained):
         for call in (consumer.commit, consumer.close, client.topics, client.close):
-            with pytest.raises(InvalidRequest, match="commit_soon") as caught:
+            with pytest.raises(InvalidRequest, match="own thread") as caught:
                 call()
             codes.append(caught.value.code)
-        consumer.commit_soon()
 
     client = sync.Client(address)
     consumer = sync.Consumer(client, "t", group="callback", on_rebalance=changed)
@@ -84,6 +83,47 @@ def test_a_callback_cannot_wait_for_its_own_client(address):
     assert codes == ["called_in_callback"] * 4
     assert consumer.get(60).value == b"a"
     client.close()
+
+
+@pytest.mark.parametrize("way", ["get", "get_many", "page"])
+def test_reading_on_after_a_failed_task_is_not_silent(address, caplog, way):
+    async def main():
+        async with Client(address) as client, Consumer(client, "t", group=f"on-{way}") as consumer:
+            await asyncio.gather(consumer.get())
+            await asyncio.gather(fail(consumer), return_exceptions=True)
+            assert not caplog.messages
+            await getattr(consumer, way)()
+
+    run(main())
+    assert ["count as processed" in message for message in caplog.messages] == [True]
+
+
+def test_a_partition_that_moves_with_uncommitted_records_is_named(address, caplog):
+    async def main():
+        async with Client(address) as client, Producer(client) as producer:
+            await client.create_topic("two", 2)
+            for partition in (0, 1):
+                await producer.send("two", "x", partition=partition)
+            async with Consumer(client, "two", group="m", commit=None, heartbeat=0.02) as first:
+                assert len([await first.get(), await first.get()]) == 2
+                async with Consumer(client, "two", group="m", commit=None) as second:
+                    while len(first.status()) == 2:
+                        await asyncio.sleep(0.01)
+                    assert f"{list(second.assignment.partitions)} have moved" in caplog.text
+
+    run(main())
+
+
+def test_a_callback_that_would_never_run_is_named(address, caplog):
+    async def changed(_revoked, _gained):
+        raise AssertionError
+
+    async def main():
+        async with Client(address) as client:
+            await Consumer(client, "t", group="never", on_rebalance=changed).start()
+
+    run(main())
+    assert "must be a plain function" in caplog.text
 
 
 def test_the_official_consumer_commits_a_close_with_a_time_limit(address):

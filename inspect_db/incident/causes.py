@@ -242,6 +242,10 @@ def _kind(item: Finding, plan: Plan) -> Kind:
         return "unknown"
     if item.code == "producer_checkpoint_ahead_of_log" and item.detail.get("explained"):
         return "crash"  # the broker writes the records when it finishes the commit
+    if item.code == "committed_offset_behind_journal":
+        # Without a manifest, no other finding says that the whole folder is gone.
+        there = any(topic == layout.INTERNAL_TOPIC for topic, _ in plan.partitions)
+        return "different_times" if there else "missing"
     if item.code == "index_entry_beyond_log":
         # A power cut can keep the entry of a record that it has torn, so the record decides.
         name = layout.classify(tuple(item.path.split("/")), directory=False)

@@ -17,6 +17,12 @@ def test_events_after_a_gap_are_left_out_although_the_manifest_is_lost(logs):
     assert ("b", "missing_versions") not in found
 
 
+def test_offsets_that_are_gone_with_the_manifest_are_not_from_another_time(logs):
+    (logs / layout.MANIFEST).unlink()
+    shutil.rmtree(logs / layout.INTERNAL_TOPIC)
+    assert kinds(assessed(logs)) == ["missing"]
+
+
 def test_without_a_manifest_any_topic_may_be_lost(logs):
     (logs / layout.MANIFEST).unlink()
     for topic in ("rides", "carts"):

@@ -450,6 +450,10 @@ class Consumer:
         self.cursor.go_on(reader := waiting.current())
         return Page(self.cursor, reader) if await self.ready() else None
 
+    def caller(self) -> object:
+        """Return the running task. Only programs written for 0.3.0 need this."""
+        return None if self._loop is None else asyncio.current_task(self._loop)
+
     async def ready(self, timeout: float | None = None) -> bool:
         """Wait until the cursor has records, and take none. Raises ``TimeoutError``.
 

@@ -136,7 +136,7 @@ def _woken_by(callback: Any, future: Ending, patience: float) -> list[Wait]:
     if isinstance(owner, asyncio.Task):
         return [Wait(owner)]
     if isinstance(callback, partial):
-        return _waits(callback.args[0], patience) if callback.func is _RELEASE else []
+        return _waits_with_limit(callback.args[0], patience) if callback.func is _RELEASE else []
     if isinstance(owner, asyncio.TaskGroup) and (parent := vars(owner).get("_parent_task")):
         wait = Wait(parent)
         wait.site = owner
@@ -154,6 +154,14 @@ def _woken_by(callback: Any, future: Ending, patience: float) -> list[Wait]:
             waits = _waits(following, patience)
             return [wait for wait in waits if _passes(wait, future, following, name)]
     return []
+
+
+def _waits_with_limit(alarm: asyncio.Future[Any], patience: float) -> list[Wait]:
+    """``wait_for()`` still returns a result that comes between its time-out and its waking."""
+    if not alarm.done():
+        return _waits(alarm, patience)
+    tasks = asyncio.all_tasks(alarm.get_loop())
+    return [Wait(task) for task in tasks if getattr(task, "_fut_waiter", None) is alarm]
 
 
 def _passes(wait: Wait, future: Ending, following: Ending, callback: str) -> bool:

@@ -246,6 +246,17 @@ async def a_result_comes_after_the_wait(consumer):
 
 
 @program(COMMITTED)
+async def a_result_comes_together_with_a_cancellation(consumer):
+    await consumer.page()
+    asyncio.current_task().cancel()
+    await asyncio.wait_for(consumer.get(), 60)
+    with suppress(asyncio.CancelledError):  # from Python 3.12 on, it is still pending
+        await asyncio.sleep(0)
+    asyncio.current_task().uncancel()
+    await consumer.close()
+
+
+@program(COMMITTED)
 async def a_result_comes_first(consumer):
     task, stop = asyncio.create_task(consumer.get()), asyncio.Future()
     await asyncio.wait([task, stop], return_when=asyncio.FIRST_COMPLETED)

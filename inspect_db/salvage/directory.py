@@ -201,7 +201,8 @@ class Directory:
     @cached_property
     def borrowed_groups(self) -> list[SavedGroup]:
         """The groups that only a copy has, if the directory shows that it has lost groups."""
-        found = self._unknown_groups if self.named and self._own_positions.missing else ()
+        lost = self.named and self._own_positions.missing
+        found = self._unknown_groups(self._own_positions.groups) if lost else ()
         return [
             structs.replace(group, offsets={}, doubt=f"only {copy.label} has this group")
             for copy, group in found
@@ -217,10 +218,9 @@ class Directory:
         journals = [item.copy.plan.journal for item in self.named]
         return positions_of(self.plan, self._journal, journals, self.log)
 
-    @cached_property
-    def _unknown_groups(self) -> list[tuple[Copy, SavedGroup]]:
+    def _unknown_groups(self, own: Sequence[SavedGroup]) -> list[tuple[Copy, SavedGroup]]:
         topics = {topic for topic, _ in self.wanted}
-        return list(unknown_groups(self.plan, self._own_positions.groups, topics, self.named))
+        return list(unknown_groups(self.plan, own, topics, self.named))
 
     def leftovers(self, *, filled: bool, partitions: bool = True) -> list[Leftover]:
         """What the named copies have, and the salvage or else the directory itself lacks.
@@ -267,7 +267,9 @@ class Directory:
         if not filled:
             found += [leftovers.of_settings(it.copy, name) for name, it in self.borrowed.items()]
         if self.named and not (filled and self.borrowed_groups):
-            found += [leftovers.of_group(*item) for item in self._unknown_groups]
+            # A broker does not load a group whose registration is lost, but a salvage has it.
+            own = self._own_positions.groups if filled else definitions.replayed_groups(self.plan)
+            found += [leftovers.of_group(*item) for item in self._unknown_groups(own)]
         return found
 
     def save_all(self, target: Path, progress: Progress) -> list[Salvaged]:

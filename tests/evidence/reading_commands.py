@@ -40,6 +40,7 @@ NOT_RUN = {
     "fleet query": "reads exports, and no directory",
     "fleet verdict": "runs verdict in a child process for each source",
     "orphan archive": "moves a directory",
+    "recover": "starts a broker; test_untouched.py runs it once by itself",
     "serve": "reads evidence when a page asks for it, by the functions of query",
 }
 _FIRST_RECORDS = "select record_hex(file_id, 0) from files where kind = 'segment_log'"

@@ -10,6 +10,7 @@ from reading_commands import NOT_RUN, commands, registered, watching, wrong_ends
 from support.fixture_cases import FIXTURES
 
 from inspect_db import fixtures
+from inspect_db.cli.program import run as inspect
 
 #: 2001-09-09. A relative access time moves when it is older than the other times, or than a day.
 OLD = 10**18
@@ -59,6 +60,9 @@ def test_nothing_of_a_directory_is_touched(name: str, tmp_path: Path) -> None:
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     every = [*commands(log_dir, elsewhere), watching(log_dir, elsewhere)]
+    if name == CAPTURES[0]:
+        words = ["recover", str(log_dir), "-o", str(elsewhere / "new"), "--allow-missing"]
+        every.append((inspect, words, frozenset({0})))
     paths = [log_dir, *sorted(log_dir.rglob("*"))]
     for path in paths:
         os.utime(path, ns=(OLD, OLD), follow_symlinks=False)

@@ -57,3 +57,8 @@ def test_the_law_about_copies_notices_an_offer_that_is_not_made(accident, monkey
     accept = Operator.accept
     monkeypatch.setattr(Operator, "accept", lambda operator, _: accept(operator, []))
     assert "no command gets" in advice.run([10], only={accident})[1][0]
+
+
+@pytest.mark.full_size
+def test_a_group_without_its_registration_is_offered_if_the_directory_is_kept():
+    assert advice.run([20113])[1] == []

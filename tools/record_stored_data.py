@@ -3,8 +3,8 @@
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
-expectations, an export, a backup and a database of each kind (``record_databases.py``) go to
-``tests/released/VERSION``, and the larger databases of a new schema to
+expectations, an export, a backup, a recovery and a database of each kind (``record_databases.py``)
+go to ``tests/released/VERSION``, and the larger databases of a new schema to
 ``tests/released/databases``. Then replace the three texts in ``case.json`` that begin with DRAFT.
 """
 
@@ -98,15 +98,19 @@ def main(version: str) -> None:
     kept.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
         write(f"{scratch}/logs")
+        Path(scratch, "recovery").mkdir()
         for words in (
             ["fixture", "new", "logs", f"written-by-{version}", "--into", ROOT / "fixtures"],
             ["salvage", "logs", "--topic", "parcels", "-o", kept / "salvage"],
             ["bootstrap-plan", "logs", "--expect", kept / "expectations.json"],
             ["export", "logs", "-o", "exports", "--broker", "node1", "--payload-bytes", "16"],
+            ["recover", "logs", "-o", "recovery/new"],
         ):
             subprocess.run([sys.executable, "-m", "inspect_db", *words], cwd=scratch, check=True)
         back_up(f"{scratch}/logs", f"{scratch}/backup")
-        for name in ("exports", "backup"):
+        for report in Path(scratch, "recovery").glob("new-report.*"):
+            report.write_text(report.read_text().replace(scratch, "/srv/cursus"))
+        for name in ("exports", "backup", "recovery"):
             shutil.make_archive(str(kept / name), "xztar", scratch, name)
     subprocess.run([sys.executable, ROOT / "tools" / "record_databases.py", version], check=True)
     databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"

@@ -17,6 +17,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.target import resolve
 from cursus.formats.record import Record
 from inspect_db import fixtures
+from inspect_db.recovery import result
 
 HERE = Path(__file__).parent
 PARCELS = [
@@ -130,6 +131,20 @@ def test_the_checksum_list_of_a_backup_still_guards_it(release, tmp_path):
     log = backup / "parcels" / "partition_1_segment_00000000000000000000.log"
     log.write_bytes(log.read_bytes().replace(b"other", b"Other"))
     assert subprocess.run(command, capture_output=True, check=False).returncode == 1
+
+
+@releases_with("recovery.tar.xz")
+def test_a_recovery_has_its_report_and_goes_into_service(release, tmp_path):
+    with tarfile.open(HERE / release / "recovery.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    report = result.decode((tmp_path / "recovery/new-report.json").read_bytes())
+    assert (report.complete, report.records) == (True, 5)
+    (tmp_path / "logs").mkdir()
+    words = ["replace", "--log-dir", "logs", "--with", "recovery/new", "--archive", "old"]
+    program = Path(sys.executable).with_name("cursus")
+    subprocess.run([program, *words, "--execute"], cwd=tmp_path, check=True)
+    with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
+        assert parcels(runtime.storage) == PARCELS
 
 
 @releases_with("profiles.yaml")

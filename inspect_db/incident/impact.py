@@ -59,7 +59,7 @@ def of_partition(loss: Loss, *, restored: bool) -> Iterator[Impact]:
     yield from row("possibly_missing", beyond, **subject)
     if restored:
         yield from row("left_out", loss.left_out(), **subject)
-    yield from row("recoverable", Count(loss.filled, loss.filled), **subject)
+    yield from row("recoverable", Count(loss.recovered, loss.recovered), **subject)
 
 
 def of_lost_manifest(

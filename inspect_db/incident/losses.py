@@ -61,6 +61,8 @@ class Loss:
     undecided: list[int] = field(default_factory=list)
     saved: int = 0
     filled: int = 0
+    #: Those of the ``filled`` records that a restore sends.
+    recovered: int = 0
     #: Why a copy does not fill a hole.
     unfilled: tuple[str, ...] = ()
     #: The number of saved versions of each aggregate, and the highest one.
@@ -108,6 +110,10 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     found = directory.preview(log, see)
     loss.saved = found.records
     loss.filled, loss.unfilled = sum(item.records for item in found.filled), found.unfilled
+    loss.recovered = loss.filled - sum(
+        bisect_right(loss.held_back, item.last) - bisect_left(loss.held_back, item.first)
+        for item in found.filled
+    )
     loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in found.lost]
     _, implied, synced = log.implied_end()
     # An offset index is written before the sync. And in an intact log, the higher offset of a

@@ -201,7 +201,8 @@ def _epoch(plan: Plan, topic: str) -> int:
     storage = plan.topics.topics.get(topic)
     if storage is None:
         return 1
-    if storage.definition is not None and storage.state == "live":
+    # A folder that is gone has lost its marker too, which looks like an unfinished truncation.
+    if storage.definition is not None and (storage.state == "live" or not storage.directory):
         return storage.definition.lifecycle_epoch
     return storage.marker_epoch or 1
 

@@ -37,7 +37,7 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
     ``settings`` are those of the broker's configuration file, or ``None`` if they are unknown.
     """
     storage = log.plan.topics.topics.get(log.key[0])
-    if storage is not None and storage.state != "live":
+    if storage is not None and storage.directory and storage.state != "live":
         return  # somebody has deleted or truncated the topic
     refusals: list[tuple[int, int, str]] = []
     fillings = []

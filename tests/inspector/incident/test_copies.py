@@ -7,7 +7,7 @@ import shutil
 import time
 
 import pytest
-from support.rides import ACTIVE, FIRST, SECOND, assessed, copy, figures, follow, work
+from support.rides import ACTIVE, CARTS, FIRST, SECOND, assessed, copy, figures, follow, work, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -103,6 +103,21 @@ def test_a_removed_topic_that_was_created_again_does_not_get_its_old_records(log
     shutil.rmtree(logs / "rides")
     assert save(logs, backup)[1] == []
     assert ("other_history", "rides", 20) in offered(assessed(logs, backup))
+
+
+def test_a_removed_topic_comes_back_although_it_was_once_truncated(logs, tmp_path):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.truncate_topic("rides", runtime.storage.topics["rides"].revision)
+        runtime.storage.publish("rides", 0, [Record(payload=b"second life")])
+    backup = copy(logs, tmp_path / "after")
+    shutil.rmtree(logs / "rides")
+    assert save(logs, backup)[1] == ["second life"]
+
+
+def test_an_event_from_a_copy_that_cannot_be_sent_is_not_called_recovered(logs, backup):
+    zero(backup / CARTS, 2, 2)  # version 2 of a
+    zero(logs / CARTS, 2, 5)  # and also versions 2 and 3 of b, and version 3 of a
+    assert figures(assessed(logs, backup))["carts", "recoverable"] == ("exact", 2)
 
 
 def protect(logs):

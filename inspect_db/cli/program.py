@@ -124,15 +124,22 @@ def run(arguments: Sequence[str]) -> int:
     except (KeyboardInterrupt, click.Abort):
         return _fail("interrupted", INTERRUPTED)
     except BrokenPipeError:
-        # The program that reads stdout has exited. Redirect stdout, so that buffered output causes
-        # no error.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        _silence()  # the program that reads stdout has exited
         return CLOSED_PIPE
     except OSError as error:
+        try:
+            sys.stdout.flush()
+        except OSError:
+            _silence()
         name = f"{error.filename}: " if error.filename else ""
         return _fail(f"{name}{error.strerror or error}")
     except MemoryError:
         return _fail("out of memory")
+
+
+def _silence() -> None:
+    """Prevent a second error when the interpreter flushes a broken stdout at exit."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _fail(text: str, code: int = 1) -> int:

@@ -97,7 +97,8 @@ def inspect(*words: object, **options: object) -> subprocess.CompletedProcess[st
     )
 
 
-def test_a_full_output(database: Path) -> None:
+def test_a_full_output(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     with open("/dev/full", "w") as full:
         done = inspect("query", database, "--sql", "select path from files", stdout=full)
     assert (done.returncode, done.stderr) == (1, "error: No space left on device\n")

@@ -11,6 +11,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -169,8 +170,9 @@ def test_a_page_says_the_verdict_the_cause_and_what_to_do(tmp_path: Path) -> Non
     assert lines[steps + 2] == "  2  topic storage        REFUSES      1 error"
 
 
-def test_a_crash_fits_one_screen_without_notes_and_actions(tmp_path: Path) -> None:
-    lines = shown("verdict", *AS_OF, built("shop-killed", tmp_path / "a")).splitlines()
+def test_a_crash_fits_one_screen_without_notes_and_actions() -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as short:  # a long path needs further rows
+        lines = shown("verdict", *AS_OF, built("shop-killed", Path(short, "a"))).splitlines()
     assert len(lines) <= 24
     assert [line for line in lines[2:] if line[:1].isalpha()] == [
         "What happened", "Impact, after the way out", "Way out", "Findings (--all explains them)",

@@ -73,6 +73,8 @@ class Comparison:
         Otherwise the directory is older than the copy, or has another history.
         """
         for topic, keys in self.keys.items():
+            if topic not in self._plan.topics.topics:
+                continue  # a deleted topic has no epoch that the copy could exceed
             relation = self.relation(topic)
             if relation in {"newer", "diverged"}:
                 return False

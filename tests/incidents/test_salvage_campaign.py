@@ -60,5 +60,10 @@ def test_the_law_about_copies_notices_an_offer_that_is_not_made(accident, monkey
 
 
 @pytest.mark.full_size
+def test_a_deletion_is_deliberate_although_the_topic_was_once_truncated():
+    assert advice.run([20446])[1] == []
+
+
+@pytest.mark.full_size
 def test_a_group_without_its_registration_is_offered_if_the_directory_is_kept():
     assert advice.run([20113])[1] == []

@@ -42,7 +42,11 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
     refusals: list[tuple[int, int, str]] = []
     fillings = []
     start, size = min(log.reasons.bases, default=None), sum(it.ref.size for it in log.own)
-    for comparison in comparisons:
+    # Only a copy from after a compaction shows exactly which records that has kept.
+    markers = [item.path for item in log.files.files.markers]
+    for comparison in sorted(
+        comparisons, key=lambda it: not all(map(it.copy.evidence.get, markers))
+    ):
         if theirs := comparison.copy.plan.partitions.get(log.key):
             limits = expiry(
                 comparison.copy, log.key, log.definition, settings, start=start, size=size

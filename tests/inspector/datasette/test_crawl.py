@@ -114,7 +114,9 @@ def test_partial_evidence(kind, tmp_path, size):
 @pytest.mark.full_size
 @pytest.mark.parametrize(("release", "kind"), [it for it in KINDS if it[1] in STORED])
 def test_databases_of_earlier_releases(release, kind):
-    assert not advice_of(crawl(kinds_of(release) / f"{kind}.db"))
+    # The way out that 0.4.0 has stored is still the current one, so its overview shows it.
+    current = {HOME: "orphan archive"} if (release, kind) == ("0.4.0", "orphan") else {}
+    assert advice_of(crawl(kinds_of(release) / f"{kind}.db")) == current
 
 
 @pytest.mark.parametrize(

@@ -86,24 +86,32 @@ def _create(server: Server, partitions: int) -> Caller:
     return caller
 
 
+def _figures(count: int, pairs: list[tuple[float, float]], name: str = "of_server") -> Figures:
+    """``pairs`` has the seconds of the yardstick and ours for ``count`` records, for each run."""
+    return {
+        "records_per_s": count / statistics.median(ours for _, ours in pairs),
+        name: statistics.median(alone / ours for alone, ours in pairs),
+    }
+
+
 def produce(scale: Scale) -> Figures:
     """Compare sending records of 200 bytes from one task with sending prepared batches."""
     rounds = 2 if scale.quick else 60
-    ratios = []
+    pairs = []
     with scale.place() as place, served(place / "log_dir") as server:
         caller = _create(server, 1)
         for run in range(scale.runs):
             frames = _numbered(rounds, run)
             alone = seconds(partial(list, map(caller.ask, frames)))
-            ratios.append(alone / _timed(server, partial(_put, rounds * _BATCH)))
-    return {"of_server": statistics.median(ratios)}
+            pairs.append((alone, _timed(server, partial(_put, rounds * _BATCH))))
+    return _figures(rounds * _BATCH, pairs)
 
 
 def consume(scale: Scale) -> Figures:
     """Compare consuming a partition with fetching the same records without decoding them."""
     rounds = 2 if scale.quick else 60
     fields = {"topic": _TOPIC, "partition": 0, "member": "m", "generation": 0}
-    ratios = []
+    pairs = []
 
     async def read(client: Client) -> None:
         async with Consumer(client, _TOPIC, until="end") as consumer:
@@ -125,8 +133,8 @@ def consume(scale: Scale) -> Figures:
                 offset += int.from_bytes(found[at : at + 4], "big")
 
         for _ in range(scale.runs):
-            ratios.append(seconds(pages) / _timed(server, read))
-    return {"of_server": statistics.median(ratios)}
+            pairs.append((seconds(pages), _timed(server, read)))
+    return _figures(rounds * _BATCH, pairs)
 
 
 def one_of_64(scale: Scale) -> Figures:
@@ -138,7 +146,7 @@ def one_of_64(scale: Scale) -> Figures:
     count = 200 if scale.quick else 6000
     value = "x" * 100
     frame = command(Command.PUBLISH, topic=_TOPIC, partition=0, producerId="p", message=value)
-    ratios = []
+    pairs = []
 
     async def send(client: Client) -> None:
         async with Producer(client) as producer:
@@ -154,8 +162,8 @@ def one_of_64(scale: Scale) -> Figures:
         callers = [Caller(server.port) for _ in range(CALLERS)]
         for _ in range(scale.runs):
             alone = seconds(partial(all_at_once, callers, lambda _: frame, count))
-            ratios.append(alone / _timed(server, send))
-    return {"of_server": statistics.median(ratios)}
+            pairs.append((alone, _timed(server, send)))
+    return _figures(count, pairs)
 
 
 def lines(scale: Scale) -> Figures:
@@ -164,7 +172,7 @@ def lines(scale: Scale) -> Figures:
     The command reads lines from a pipe. Its startup time is not included.
     """
     count = 2000 if scale.quick else 1_000_000
-    ratios = []
+    pairs = []
     with scale.place() as place, served(place / "log_dir") as server:
         _create(server, 1)
         words = [sys.executable, "-m", "cursus.cli.main", "produce", _TOPIC, "--broker"]
@@ -176,10 +184,9 @@ def lines(scale: Scale) -> Figures:
         for _ in range(1 if scale.quick else min(scale.runs, 3)):
             alone = _timed(server, partial(_put, count))
             start = pipe(b"x\n")
-            ratios.append(
-                alone / max(pipe((_VALUE.hex()[:200] + "\n").encode() * count) - start, 1e-3)
-            )
-    return {"of_producer": statistics.median(ratios)}
+            whole = pipe((_VALUE.hex()[:200] + "\n").encode() * count)
+            pairs.append((alone, max(whole - start, 1e-3)))
+    return _figures(count, pairs, "of_producer")
 
 
 def imports(scale: Scale) -> Figures:
@@ -201,4 +208,7 @@ def imports(scale: Scale) -> Figures:
         client=partial(start, "import cursus.client"),
     )
     python, asyncio_, client = (min(spent[name]) for name in ("python", "asyncio", "client"))
-    return {"times_asyncio": (client - python) / max(asyncio_ - python, 1e-3)}
+    return {
+        "import_ms": (client - python) * 1e3,
+        "times_asyncio": (client - python) / max(asyncio_ - python, 1e-3),
+    }

@@ -31,7 +31,7 @@ from bench.callers import (
     latencies,
     request,
 )
-from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, seconds
+from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio, seconds
 from bench.index_data import Shape, make
 from bench.raw_file import RawFile
 from bench.served import run
@@ -126,7 +126,7 @@ def _times_raw(
     count: int = 4000,
 ) -> Figures:
     """Measure how many requests the server handles in the time that a write and an fsync take."""
-    ratios, busy = [], []
+    ratios, rates, busy = [], [], []
     count = count // 20 if scale.quick else count
     connections = [Caller(server.port) for _ in range(callers)]
     for _ in range(scale.runs):
@@ -135,7 +135,12 @@ def _times_raw(
         spent = seconds(partial(all_at_once, connections, frames, count))
         busy.append((server.processor_time - before) / count)
         ratios.append(alone / (spent / count))
-    return {"times_raw": statistics.median(ratios), "cpu_us": statistics.median(busy) * 1e6}
+        rates.append(count / spent)
+    return {
+        "per_s": statistics.median(rates),
+        "times_raw": statistics.median(ratios),
+        "cpu_us": statistics.median(busy) * 1e6,
+    }
 
 
 def _create(server: Server, **fields: object) -> None:
@@ -210,12 +215,15 @@ def fetches(scale: Scale) -> Figures:
         back = request(Command.PUBLISH, answer[32:])
         echo = Caller(prepared.port)
         echo.ask(back)
-        ratios = []
-        for _ in range(scale.runs):
-            slow = seconds(lambda: [caller.ask(frame) for _ in range(rounds)])
-            fast = seconds(lambda: [echo.ask(frame) for _ in range(rounds)])
-            ratios.append(fast / slow)
-    return {"of_prepared": statistics.median(ratios)}
+        spent = in_turns(
+            scale.runs,
+            ours=lambda: [caller.ask(frame) for _ in range(rounds)],
+            prepared=lambda: [echo.ask(frame) for _ in range(rounds)],
+        )
+    return {
+        "mb_per_s": rounds * len(answer) / statistics.median(spent["ours"]) / 1e6,
+        "of_prepared": ratio(spent, "prepared", "ours"),
+    }
 
 
 def beside(scale: Scale) -> Figures:

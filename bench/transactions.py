@@ -107,7 +107,7 @@ def _run(callers: Sequence[Caller], steps: Sequence[Sequence[_Step]]) -> None:
 def commits(producers: int, scale: Scale) -> Figures:
     """Commit transactions of 10 records from several producers, on a slow disk."""
     each = 2 if scale.quick else max(60 // producers, 15)
-    ratios, busy = [], []
+    ratios, rates, busy = [], [], []
     with scale.place() as place, served(place / "log_dir", SLOW) as server:
         callers, raw = [Caller(server.port) for _ in range(producers)], RawFile(place / "raw", SLOW)
         callers[0].ask(command(Command.CREATE, topic="orders", partitions=1))
@@ -122,8 +122,13 @@ def commits(producers: int, scale: Scale) -> Figures:
             spent = seconds(partial(_run, callers, steps)) / (each * producers)
             busy.append((server.processor_time - before) / (each * producers))
             ratios.append(serial / spent)
+            rates.append(1 / spent)
         raw.close()
-    return {"times_serial": statistics.median(ratios), "cpu_us": statistics.median(busy) * 1e6}
+    return {
+        "per_s": statistics.median(rates),
+        "times_serial": statistics.median(ratios),
+        "cpu_us": statistics.median(busy) * 1e6,
+    }
 
 
 def pipelined(scale: Scale) -> Figures:
@@ -148,13 +153,15 @@ def appends(scale: Scale) -> Figures:
         everybody[0].ask(command(Command.CREATE, topic="orders", partitions=1))
         everybody[0].ask(command(Command.CREATE, topic="carts", partitions=1, event_sourcing=True))
         for callers, requests in ((everybody[:1], 100), (everybody, 4000)):
-            work = partial(_send, callers, requests // 20 if scale.quick else requests)
+            count = requests // 20 if scale.quick else requests
+            work = partial(_send, callers, count)
             keys = [f"{len(callers)}-{number}" for number in range(len(callers))]
             events = [_frames(Command.APPEND_STREAM, "carts", key, "version") for key in keys]
             records = [_frames(Command.PUBLISH, "orders", key, "seqNum") for key in keys]
             spent = in_turns(
                 scale.runs, publish=partial(work, records), append=partial(work, events)
             )
+            found[f"per_s_{len(callers)}"] = count / statistics.median(spent["append"])
             found[f"of_publish_{len(callers)}"] = ratio(spent, "publish", "append")
     return found
 

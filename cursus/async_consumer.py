@@ -134,7 +134,7 @@ class AsyncConsumer:
             raise
         except CursusError as error:
             raise official(error, refusals=False) from error
-        return message(record, consumer)
+        return consumer.cursor.custody.instead_of(record, message(record, consumer))
 
     async def anext(self) -> Message:
         """Return the next record."""

@@ -1,7 +1,8 @@
 """The rule for the records in hand at a close (docs/client.md, "When a record is processed").
 
 1. The task or thread that received the records holds them.
-2. A holder that ends well passes them to the one that waited for it.
+2. A holder that ends well passes them to the one that waited for it. If nobody did for certain,
+   and they are its result, they pass to the one that first uses them.
 3. A close commits them if their holder closes, or waits for nothing but the close, and no
    exception is in flight.
 
@@ -16,13 +17,16 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from concurrent.futures import Future as Job
+from typing import Any, Final, TypeVar
 
 from cursus.client import waiting
+from cursus.client.first_use import Watch
 from cursus.client.waiting import Ending, Flow, Wait
 
 log = logging.getLogger("cursus.client")
 
+_Result = TypeVar("_Result")
 _PATIENCE_SECONDS: Final = 0.25
 #: Ends a chain of tasks that wait for each other.
 _LONGEST_CHAIN: Final = 32
@@ -55,6 +59,7 @@ class Holder:
 
     def __init__(self, flow: Flow) -> None:
         self.flow = flow
+        self._thread = threading.current_thread() if isinstance(flow, Job) else None
 
     def watch(self, wait: Wait | None) -> None:
         """Note at the end of the flow what cannot be seen later."""
@@ -92,6 +97,23 @@ class Holder:
             collected &= not self._wait.bridge.cancelled()
         return self.heir.last() if collected or flow.result() is None else self
 
+    def may_go_uncollected(self) -> bool:
+        """If the records become a result, may the program leave it uncollected?"""
+        if isinstance(self.flow, threading.Thread):
+            return False
+        return self.heir is None or not self._awaited or self.heir.may_go_uncollected()
+
+    def has_returned(self, result: object) -> bool:
+        """Has the flow ended with this result?"""
+        flow = self.flow
+        if isinstance(flow, threading.Thread) or not flow.done() or waiting.has_failed(flow):
+            return False
+        return flow.result() is result
+
+    def pass_to(self, heir: Holder) -> None:
+        """Note that ``heir`` has collected the result."""
+        self.heir, self._awaited, self._wait, self._rivals = heir, True, None, ()
+
     def is_passed_in(self, wait: Wait) -> bool:
         """Will the waiting flow see the records only after this wait?"""
         if self.heir is None or wait.site is None:
@@ -100,7 +122,12 @@ class Holder:
         return here or self.heir.is_passed_in(wait)
 
     def leaves_only(self, askers: list[Flow]) -> bool:
-        """Has the task ended well without a result, and can only ``askers`` have waited for it?"""
+        """Has it ended well without a result, and can only ``askers`` go on with its work?
+
+        After a job that nobody awaited, that is the next job of its thread.
+        """
+        if isinstance(self.flow, Job) and self.heir is None:
+            return self.has_returned(None) and self._thread is threading.current_thread()
         if self._bystanders is None or not isinstance(self.flow, asyncio.Task):
             return False
         tasks = (*self._bystanders, *asyncio.all_tasks(self.flow.get_loop()))
@@ -133,6 +160,11 @@ class Custody:
         self._in_hand = in_hand
         self._patience = _PATIENCE_SECONDS
         self._warned = False
+        #: Of the records in hand, if they may become a result that nobody collects.
+        self.watch: Watch[Any] | None = None
+        #: Who has collected and used the result of the holder, and that of the one before.
+        self._user: Holder | None = None
+        self._expected: Holder | None = None
 
     def follow(self, flow: Flow, depth: int = 0) -> Holder:
         """Return a holder for a running flow. Who waits for it cannot be seen after its end."""
@@ -155,6 +187,39 @@ class Custody:
                 self._patience = 0  # or a program that never waits would be slowed at each read
             holder.watch(wait)
         return holder
+
+    def hand_to(self, reader: Flow | Holder) -> None:
+        """Make a new reader the holder."""
+        self._expected, self._user = self._user, None
+        if isinstance(reader, Holder):
+            self.holder = reader
+        elif self._expected is not None and waiting.is_relay(reader):
+            # The program uses its results, which tells more than a search and takes less time.
+            self.holder = Holder(reader)
+        else:
+            self.holder = self.follow(reader)
+
+    def watched(self, result: _Result) -> _Result:
+        """Return what a new holder receives. If necessary, it reports its first use."""
+        if self.name is None or self.holder is None or not self.holder.may_go_uncollected():
+            return result
+        watch: Watch[_Result] = Watch(result, self._used)
+        self.watch = watch
+        return watch.value
+
+    def instead_of(self, taken: object, result: _Result) -> _Result:
+        """Return what a wrapping class has made of the records, and watch it in their place."""
+        return self.watched(result) if self.watch and self.watch.value is taken else result
+
+    def _used(self, result: object) -> None:
+        assert self.holder is not None
+        holder, flow = self.holder.last(), waiting.current()
+        if holder.has_returned(result):
+            known = self._expected
+            self._user = known if known is not None and known.flow is flow else self.follow(flow)
+            holder.pass_to(self._user)
+        elif holder.flow is flow and holder is not self.holder:
+            self._user = holder
 
     def decide(self, closer: Flow | None, *, failed: bool) -> bool | None:
         """Are the records processed? Return ``None`` if a later call may still finish them.

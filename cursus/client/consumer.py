@@ -401,6 +401,7 @@ class Consumer:
     def __aiter__(self) -> Self:
         return self
 
+    @waiting.relay
     async def __anext__(self) -> Record:
         # The same reader goes on in the same page. Calling take() and current_task() for each
         # record would make the loop a fifth slower.
@@ -420,6 +421,7 @@ class Consumer:
             cursor.looping = coroutine
         return record
 
+    @waiting.relay
     async def get(self, timeout: float | None = None) -> Record:
         """Return the next record.
 
@@ -440,7 +442,7 @@ class Consumer:
         """
         check_max_records(max_records)
         reader = asyncio.current_task(self._loop) or waiting.current()
-        while not (records := self.cursor.take_many(reader, max_records)):
+        while (records := self.cursor.take_many(reader, max_records)) is None:
             if not await self.ready(timeout):
                 return ()
         return records

@@ -18,6 +18,7 @@ from operator import length_hint
 from types import CoroutineType
 from typing import Any
 
+from cursus.client import waiting
 from cursus.client.batches import Record
 from cursus.client.closing import Custody, Holder
 from cursus.client.subscription import Reading
@@ -53,16 +54,18 @@ class Cursor:
 
     def take(self, reader: Flow | Holder) -> Record | None:
         """Finish the records in hand, and return the next record if the page has one."""
-        # This method runs for every record, so it repeats go_on() instead of calling it.
+        if reader is not self._reader:
+            if waiting.is_relay(reader):  # so wait_for() does not change the reader each time
+                reader = waiting.awaiting_task(reader) or reader
+            if reader is not self._reader:
+                record = self.take(reader) if self._hand_to(reader) else None
+                return record and self.custody.watched(record)
+        # This method runs for every record, so it repeats finish() instead of calling it.
         reading = self.in_hand
         if reading is not None:
-            if reader is not self._reader:
-                self.custody.pass_over()
             reading.processed = reading.position
-        if reader is not self._reader and self.has_records:
-            self._hand_to(reader)
         reading = self.reading
-        if reading is not None and reader is self._reader:
+        if reading is not None:
             for record in reading.rest:
                 self.in_hand = reading
                 reading.position = record.offset + 1
@@ -70,26 +73,34 @@ class Cursor:
         self.in_hand = None
         return None
 
-    def take_many(self, reader: Flow | Holder, most: int | None) -> list[Record]:
+    def take_many(self, reader: Flow | Holder, most: int | None) -> list[Record] | None:
         """Finish the records in hand, and return the rest of the page, or ``most`` records."""
-        self.go_on(reader)
-        if reader is not self._reader and self.has_records:
-            self._hand_to(reader)
+        if reader is not self._reader:
+            records = self.take_many(reader, most) if self._hand_to(reader) else None
+            return records and self.custody.watched(records)
+        self.finish()
         reading = self.reading
-        if reading is None or reader is not self._reader:
-            return []
+        if reading is None:
+            return None
         rest = reading.rest
         records = list(rest if most is None or most >= length_hint(rest) else islice(rest, most))
         if records:
             self.in_hand = reading
             reading.position = records[-1].offset + 1
-        return records
+        return records or None
 
-    def _hand_to(self, reader: Flow | Holder) -> None:
-        """This may wait for another thread, so it comes before a record is taken."""
-        self.in_hand = self.looping = None
-        holder = reader if isinstance(reader, Holder) else self.custody.follow(reader)
-        self.custody.holder, self._reader = holder, reader
+    def _hand_to(self, reader: Flow | Holder) -> bool:
+        """Change the reader, if the page has records for it.
+
+        This may wait for another thread, so it comes before a record is taken.
+        """
+        self.go_on(reader)
+        if not self.has_records:
+            return False
+        self.looping = None
+        self.custody.hand_to(reader)
+        self._reader = reader
+        return True
 
     def go_on(self, reader: Flow | Holder) -> None:
         """Finish the records in hand, because ``reader`` asks for more."""
@@ -99,7 +110,7 @@ class Cursor:
 
     def finish(self) -> None:
         """Count the records in hand as processed."""
-        reading, self.in_hand = self.in_hand, None
+        reading, self.in_hand, self.custody.watch = self.in_hand, None, None
         if reading is not None:
             reading.processed = reading.position
 
@@ -140,13 +151,21 @@ class Page:
             self.reading.rest = self._rest
         return self._cursor.reading is self.reading and self.reading.rest is self._rest
 
+    def _holder(self) -> Holder:
+        """A page that was left as the result of a task belongs to the one that uses it."""
+        if (holder := self._reader.last()).has_returned(self):
+            holder.pass_to(self._cursor.custody.follow(waiting.current()))
+        return self._reader
+
     def __iter__(self) -> Iterator[Record]:
-        while self._is_current() and (record := self._cursor.take(self._reader)) is not None:
+        holder = self._holder()
+        while self._is_current() and (record := self._cursor.take(holder)) is not None:
             yield record
 
     def take_all(self) -> Sequence[Record]:
         """Return the records that no loop has taken."""
-        return self._cursor.take_many(self._reader, None) if self._is_current() else ()
+        records = self._cursor.take_many(self._holder(), None) if self._is_current() else ()
+        return [] if records is None else records
 
 
 def check_max_records(most: int | None) -> None:

@@ -462,6 +462,7 @@ class Consumer:
         """Iterate over records until the consumer is closed or reaches the end."""
         portal, taking, take = self.portal, self._taking, self._cursor.take
         current_thread = threading.current_thread
+        self._thread = None  # it may have begun to run tasks
         while not portal.inherited:
             thread = current_thread()
             with taking:
@@ -477,8 +478,8 @@ class Consumer:
 
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
-        for record in self.get_many(timeout, max_records=1):
-            return record
+        for record in (records := self.get_many(timeout, max_records=1)):
+            return self._cursor.custody.instead_of(records, record)
         raise consuming.ended()
 
     def get_many(
@@ -494,18 +495,20 @@ class Consumer:
         thread = threading.current_thread()
         while True:
             with self._taking:
-                reader = thread if thread is self._thread else self._reader(thread)
-                records = self._cursor.take_many(reader, max_records)
-            if records:
+                records = self._cursor.take_many(self._reader(thread), max_records)
+            if records is not None:
                 return records
             if not self._ready(None if deadline is None else deadline - time.monotonic()):
                 return ()
 
     def _reader(self, thread: threading.Thread) -> waiting.Flow:
         """Return the running flow. Searching the stack for each record would be slow."""
-        known, job = self._job
-        if known is thread and job is not None and not job.done():
-            return job
+        if waiting.running_loop() is None:
+            if thread is self._thread:
+                return thread
+            known, job = self._job
+            if known is thread and job is not None and not job.done():
+                return job
         flow = waiting.current()
         if flow is thread:
             self._thread = thread

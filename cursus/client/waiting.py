@@ -18,11 +18,14 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future as Job
 from functools import partial
-from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
-from typing import Any, Final, TypeAlias
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType
+from typing import Any, Final, TypeAlias, TypeGuard, TypeVar
 
 Ending: TypeAlias = "asyncio.Future[Any] | Job[Any]"
 Flow: TypeAlias = "Ending | threading.Thread"
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+#: A set would hash each code object anew.
+_relays: Final[list[CodeType]] = []
 #: The variable in which a callback of asyncio has the future that it completes.
 _COMPLETES: Final = {
     "gather.<locals>._done_callback": "outer",
@@ -32,6 +35,8 @@ _COMPLETES: Final = {
 }
 #: The callback of ``wait_for()`` in Python 3.11.
 _RELEASE: Final = getattr(asyncio.tasks, "_release_waiter", None)
+#: Returns ``None`` outside a loop, where the public function raises an exception.
+running_loop: Final = asyncio._get_running_loop
 _INNER: Final = {
     CoroutineType: "cr_await",
     GeneratorType: "gi_yieldfrom",
@@ -76,7 +81,7 @@ class Wait:
 
 def current() -> Flow:
     """Return the flow that is running."""
-    loop = asyncio._get_running_loop()
+    loop = running_loop()
     task = None if loop is None else asyncio.current_task(loop)
     return task or _flow_in(threading.current_thread(), inspect.currentframe())
 
@@ -94,6 +99,17 @@ def awaiting_task(flow: Flow) -> asyncio.Task[Any] | None:
         return awaiting_task(callback.args[0])
     owner = getattr(callback, "__self__", None)
     return owner if isinstance(owner, asyncio.Task) else None
+
+
+def relay(method: _Method) -> _Method:
+    """Mark a coroutine function that returns records at once, for :func:`is_relay`."""
+    _relays.append(method.__code__)
+    return method
+
+
+def is_relay(flow: object) -> TypeGuard[asyncio.Task[Any]]:
+    """Is this a task that only returns records?"""
+    return isinstance(flow, asyncio.Task) and getattr(flow.get_coro(), "cr_code", None) in _relays
 
 
 def waiter(flow: Flow, patience: float) -> Wait | None:
@@ -146,7 +162,7 @@ def _woken_by(callback: Any, future: Ending, patience: float) -> list[Wait]:
     name = getattr(callback, "__qualname__", "")
     if name == "_run_until_complete_cb" and not isinstance(future, Job):
         thread = threading.current_thread()
-        here = future.get_loop() is asyncio._get_running_loop()
+        here = future.get_loop() is running_loop()
         return [Wait(_flow_in(thread, inspect.currentframe()), thread)] if here else []
     if name in _COMPLETES and _COMPLETES[name] in callback.__code__.co_freevars:
         cell = callback.__closure__[callback.__code__.co_freevars.index(_COMPLETES[name])]
@@ -245,7 +261,7 @@ def is_our_close(future: Ending) -> bool:
 
 def when_ended(future: Ending, callback: Callable[[Any], object]) -> None:
     """Add a callback to a future from any thread."""
-    if isinstance(future, Job) or future.get_loop() is asyncio._get_running_loop():
+    if isinstance(future, Job) or future.get_loop() is running_loop():
         future.add_done_callback(callback)
     elif not future.get_loop().is_closed():
         future.get_loop().call_soon_threadsafe(future.add_done_callback, callback)

@@ -265,6 +265,97 @@ async def a_result_comes_first(consumer):
     await consumer.close()
 
 
+async def left(work):
+    """Return a task that has ended while nobody awaited it."""
+    await until_done(task := asyncio.ensure_future(work))
+    return task
+
+
+@program(WARNED)
+async def a_result_is_only_logged_with_its_task(consumer):
+    assert "result=Record(" in repr(await left(consumer.get()))
+    await consumer.close()
+
+
+@program(WARNED)
+async def a_batch_is_not_collected(consumer):
+    await left(consumer.get_many())
+    await consumer.close()
+
+
+@program(WARNED)
+async def a_late_result_is_used_by_a_task_that_fails(consumer):
+    async def process(task):
+        raise KeyError((await task).value)
+
+    await asyncio.gather(process(await left(consumer.get())), return_exceptions=True)
+    await consumer.close()
+
+
+@program(WARNED)
+async def a_late_result_is_used_by_a_task_that_is_still_at_work(consumer):
+    async def process(task):
+        used.set_result((await task).value)
+        await asyncio.Event().wait()
+
+    used = asyncio.Future()
+    worker = asyncio.create_task(process(await left(consumer.get())))
+    await used
+    await consumer.close()
+    worker.cancel()
+
+
+@program(WARNED)
+async def a_record_is_used_while_its_reader_is_at_work(consumer):
+    async def reader():
+        shown.set_result(await consumer.get())
+        await asyncio.Event().wait()
+
+    shown = asyncio.Future()
+    worker = asyncio.create_task(reader())
+    assert (await shown).value == b"a"
+    await consumer.close()
+    worker.cancel()
+
+
+@program(REPEATED)
+async def a_late_result_is_used_and_the_work_fails(consumer):
+    async with consumer:
+        raise KeyError((await (await left(consumer.get()))).value)
+
+
+@program(COMMITTED)
+async def a_late_page_is_used(consumer):
+    assert next(iter(await (await left(consumer.page())))).value == b"a"
+    await consumer.close()
+
+
+@program(COMMITTED)
+async def a_late_result_is_used_in_a_thread(consumer):
+    record = await (await left(consumer.get()))
+    assert await asyncio.to_thread(lambda: record.value) == b"a"
+    await consumer.close()
+
+
+async def read_or_stop(consumer):
+    task = asyncio.create_task(consumer.get())
+    await asyncio.wait([task, asyncio.Future()], return_when=asyncio.FIRST_COMPLETED)
+    return task
+
+
+@program((3, 0))
+async def a_loop_uses_each_result(consumer):
+    assert [(await read_or_stop(consumer)).result().value for _ in "abc"] == [b"a", b"b", b"c"]
+    await consumer.close()
+
+
+@program((2, 1))
+async def a_loop_stops_before_it_uses_its_last_result(consumer):
+    assert [(await read_or_stop(consumer)).result().value for _ in "ab"] == [b"a", b"b"]
+    await read_or_stop(consumer)
+    await consumer.close()
+
+
 @program(COMMITTED)
 def loop_reads_and_closes(consumer, call):
     call(consumer.get())
@@ -335,4 +426,37 @@ def sync_thread_that_has_ended(consumer):
     thread = threading.Thread(target=consumer.get)
     thread.start()
     thread.join()
+    consumer.close()
+
+
+@program(COMMITTED)
+def sync_jobs_of_one_thread_that_nobody_awaits(consumer):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: consumer.get() and None)
+        pool.submit(consumer.close)
+
+
+@program(WARNED)
+def sync_result_of_a_job_is_not_collected(consumer):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(consumer.get)
+        pool.submit(consumer.close)
+
+
+@program(COMMITTED)
+def sync_result_of_a_job_is_collected_late(consumer):
+    with ThreadPoolExecutor(1) as pool:
+        job = pool.submit(consumer.get)
+    assert job.result().value == b"a"
+    consumer.close()
+
+
+@program((1, 1))
+def sync_task_fails_in_a_thread_that_has_read_before(consumer):
+    async def main():
+        raise KeyError(consumer.get())
+
+    consumer.get()
+    with suppress(KeyError):
+        asyncio.run(main())
     consumer.close()

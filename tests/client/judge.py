@@ -40,7 +40,7 @@ HAS_MAX_RECORDS = "max_records" in inspect.signature(core.Consumer.get_many).par
 WAIT_FOR_MAKES_A_TASK = sys.version_info < (3, 12)
 cancel_points = st.none() | st.integers(0, 11)
 #: Selects one of the runner's detours.
-detours = st.integers(0, 7)
+detours = st.integers(0, 10)
 #: How often each kind of program has got the warning.
 WARNED = Counter()
 
@@ -304,17 +304,20 @@ class Programs(RuleBasedStateMachine):
         for way in ways:
             await self.take(way, count)
 
-    def detour(self, number):
-        return self.runner.detours[number % len(self.runner.detours)]
-
-    @rule(detour=detours, body=st.sampled_from(["call", "work", "failure"]), closer=detours)
+    @rule(
+        detour=detours,
+        body=st.sampled_from(["call", "work", "failure"]),
+        closer=detours,
+        closes=st.booleans(),
+    )
     @step
-    async def read_through(self, detour, body, closer):
+    async def read_through(self, detour, body, closer, closes):
         """Another task or thread only makes the call, or also works on the records."""
         await self.usable()
         if not self.pending():
             await self.write(0, 3, transactional=False)
-        detour = self.detour(detour)
+        ways = self.runner.detours + self.runner.hidden
+        detour = ways[detour % len(ways)]
         ask = partial(self.consumer.get_many, self.runner.patience, max_records=2)
 
         def receive(records):
@@ -338,11 +341,14 @@ class Programs(RuleBasedStateMachine):
                 self.finish()  # the reader itself has caught the exception
             else:
                 self.excuse = "the reader failed"
+        elif detour == "thread" or (body == "work" and detour in self.runner.hidden):
+            self.excuse = f"reader: {detour}, {body}"  # release 0.3.0 commits none of these
+        if closes and body != "failure":
+            self.finish()
+        if closes or body == "failure":
             await self.close_through(closer)
             await self.check_close()
-            return await self.open()
-        if detour == self.runner.detours[-1]:
-            self.excuse = f"reader: {detour}, {body}"
+            await self.open()
 
     @rule(rival=st.booleans(), closer=detours)
     @step
@@ -358,9 +364,9 @@ class Programs(RuleBasedStateMachine):
         await self.open()
 
     async def close_through(self, detour):
-        if detour is None or self.detour(detour) == self.runner.detours[-1]:
+        if detour >= len(self.runner.detours):
             return await call(self.consumer.close())
-        await self.runner.through(self.detour(detour), self.consumer.close)
+        await self.runner.through(self.runner.detours[detour], self.consumer.close)
 
     async def interrupted(self, work, cancel):
         if cancel is None:

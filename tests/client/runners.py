@@ -36,8 +36,10 @@ class Simulated:
     """All steps run in one task, in virtual time."""
 
     api, patience, prefix = core, 10.0, ""
-    #: Ways to make a call through another task. The last one hides who waits for it.
-    detours = ("task", "wait_for", "gather", "wait", "shield", "task group", "nested", "late")
+    #: Ways to make a call through another task.
+    detours = ("task", "wait_for", "gather", "wait", "shield", "task group", "nested")
+    #: Further ways, which hide who gets the result.
+    hidden = ("late", "late wait_for", "as_completed", "with a rival")
 
     def __init__(self):
         self.universe = Universe(random.Random(0), {}, 0.0, Accidents())
@@ -143,18 +145,27 @@ class Simulated:
             return task.result()
         if detour == "late":
             return await unasked(work())
+        if detour == "late wait_for":
+            return await unasked(asyncio.wait_for(work(), 60))
+        if detour == "as_completed":
+            return await next(iter(asyncio.as_completed([work()])))
         task = asyncio.ensure_future(work())
+        if detour == "with a rival":
+            await self._with_a_rival(task)
         if detour == "wait":
             await asyncio.wait([task], return_when=asyncio.FIRST_COMPLETED)
         return await task
+
+    async def _with_a_rival(self, task):
+        other = self.loop.create_future()
+        task.add_done_callback(other.set_result)
+        await asyncio.wait([task, other], return_when=asyncio.FIRST_COMPLETED)
 
     async def ignore(self, work, rival):
         """Let a task get a result that the program never looks at."""
         task = asyncio.ensure_future(work())
         if rival:
-            other = self.loop.create_future()
-            task.add_done_callback(other.set_result)
-            await asyncio.wait([task, other], return_when=asyncio.FIRST_COMPLETED)
+            await self._with_a_rival(task)
         while not task.done():
             await asyncio.sleep(0.001)
 
@@ -191,8 +202,10 @@ class Blocking:
     """All steps run in the main thread. Only a time-out can interrupt a call."""
 
     api, patience = sync, 60.0
-    #: Ways to make a call through another thread or a loop. The last one hides how it ends.
-    detours = ("pool", "to_thread", "run_until_complete", "thread")
+    #: Ways to make a call through another thread or a loop.
+    detours = ("pool", "to_thread", "run_until_complete")
+    #: Further ways, which hide who gets the result, or how the thread ends.
+    hidden = ("late job", "thread")
     _numbers = itertools.count()
 
     def __init__(self, address):
@@ -265,6 +278,9 @@ class Blocking:
 
         if detour == "pool":
             return self._threads.submit(done).result()
+        if detour == "late job":
+            (job := self._threads.submit(done)).exception()
+            return job.result()
         if detour == "to_thread":
             return asyncio.run(asyncio.to_thread(done))
         if detour == "run_until_complete":

@@ -9,7 +9,7 @@ import pytest
 from server.running import RunningBroker
 
 import cursus
-from client.closings import PROGRAMS, execute, fail
+from client.closings import PROGRAMS, execute, fail, left
 from client.help import run
 from cursus.broker.runtime import Runtime
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
@@ -137,3 +137,17 @@ def test_the_official_consumer_commits_a_close_with_a_time_limit(address):
     run(main())
     with sync.Client(address) as client:
         assert client.committed("official", "t", 0) == 1
+
+
+@pytest.mark.parametrize("collected", [0, 1])
+def test_the_official_consumer_commits_a_late_result_only_if_it_is_used(address, collected):
+    async def main():
+        config = cursus.ConsumerConfig(topic="t", brokers=[address], group_id=f"late-{collected}")
+        async with cursus.AsyncConsumer(config) as consumer:
+            task = await left(consumer.anext())
+            if collected:
+                assert (await task).payload == "a"
+
+    run(main())
+    with sync.Client(address) as client:
+        assert client.committed(f"late-{collected}", "t", 0) == collected

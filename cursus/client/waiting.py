@@ -161,15 +161,23 @@ def _woken_by(callback: Any, future: Ending, patience: float) -> list[Wait]:
         return [wait]
     name = getattr(callback, "__qualname__", "")
     if name == "_run_until_complete_cb" and not isinstance(future, Job):
-        thread = threading.current_thread()
-        here = future.get_loop() is running_loop()
-        return [Wait(_flow_in(thread, inspect.currentframe()), thread)] if here else []
+        return _waits_for_loop(future.get_loop())
     if name in _COMPLETES and _COMPLETES[name] in callback.__code__.co_freevars:
         cell = callback.__closure__[callback.__code__.co_freevars.index(_COMPLETES[name])]
         if (following := cell.cell_contents) is not None and not following.done():
             waits = _waits(following, patience)
             return [wait for wait in waits if _passes(wait, future, following, name)]
     return []
+
+
+def _waits_for_loop(loop: asyncio.AbstractEventLoop) -> list[Wait]:
+    """The thread that runs a loop waits for its main task."""
+    if loop is running_loop():
+        thread = threading.current_thread()
+        return [Wait(_flow_in(thread, inspect.currentframe()), thread)]
+    ident = getattr(loop, "_thread_id", 0)
+    threads = [thread for thread in threading.enumerate() if thread.ident == ident]
+    return [Wait(_flow_in(thread, sys._current_frames().get(ident)), thread) for thread in threads]
 
 
 def _waits_with_limit(alarm: asyncio.Future[Any], patience: float) -> list[Wait]:

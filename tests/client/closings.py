@@ -404,6 +404,27 @@ def sync_to_thread_after_a_failure(consumer):
     asyncio.run(main())
 
 
+@program(COMMITTED)
+def sync_thread_runs_a_loop_that_closes_in_a_job(consumer):
+    consumer.get()
+    asyncio.run(asyncio.to_thread(consumer.close))
+    consumer.inner.abandon()  # or the close of the client would commit
+
+
+@program(WARNED)
+def sync_thread_runs_a_loop_that_closes_in_a_job_after_a_failure(consumer):
+    try:
+        raise KeyError(consumer.get())
+    finally:
+        asyncio.run(asyncio.to_thread(consumer.close))
+
+
+@program(COMMITTED)
+def sync_thread_runs_a_loop_that_reads_in_a_job(consumer):
+    asyncio.run(asyncio.to_thread(consumer.get))
+    consumer.close()
+
+
 @program(WARNED)
 def sync_to_thread_and_sigterm(consumer):
     async def main():

@@ -104,11 +104,14 @@ class Holder:
         return self.heir is None or not self._awaited or self.heir.may_go_uncollected()
 
     def has_returned(self, result: object) -> bool:
-        """Has the flow ended with this result?"""
+        """Has the flow ended with this result, also as in ``return topic, record``?"""
         flow = self.flow
         if isinstance(flow, threading.Thread) or not flow.done() or waiting.has_failed(flow):
             return False
-        return flow.result() is result
+        returned = flow.result()
+        if result is not None and isinstance(returned, tuple):
+            return any(item is result for item in returned)
+        return returned is result
 
     def pass_to(self, heir: Holder) -> None:
         """Note that ``heir`` has collected the result."""

@@ -325,6 +325,16 @@ async def a_late_result_is_used_and_the_work_fails(consumer):
 
 
 @program(COMMITTED)
+async def a_late_result_comes_with_its_topic(consumer):
+    async def read():
+        return consumer.topic, await consumer.get()
+
+    for result in asyncio.as_completed([read()]):
+        assert (await result)[1].value == b"a"
+    await consumer.close()
+
+
+@program(COMMITTED)
 async def a_late_page_is_used(consumer):
     assert next(iter(await (await left(consumer.page())))).value == b"a"
     await consumer.close()

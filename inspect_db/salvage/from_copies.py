@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cmp_to_key
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -112,4 +113,20 @@ def _raised(plan: Plan, group: SavedGroup, epoch: int) -> dict[str, dict[int, in
 
 
 def _newest_first(named: Sequence[Comparison]) -> list[Comparison]:
-    return sorted(named, key=lambda item: -item.copy.changed_ns)
+    return sorted(named, key=cmp_to_key(_lead), reverse=True)
+
+
+def _lead(first: Comparison, second: Comparison) -> int:
+    """Positive if the first copy is newer. Times come last, because ``cp -r`` resets them."""
+    one, other = first.copy, second.copy
+    ours, theirs = (
+        sum(
+            it.log.next_offset
+            for (topic, _), it in copy.plan.partitions.items()
+            if topic == layout.INTERNAL_TOPIC
+        )
+        for copy in (one, other)
+    )
+    relation = Comparison(one.evidence, one.plan, other).relation(layout.INTERNAL_TOPIC)
+    same = relation == "same" and ours != theirs
+    return ours - theirs if same else one.changed_ns - other.changed_ns

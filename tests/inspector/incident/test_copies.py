@@ -172,6 +172,16 @@ def test_lost_groups_come_back_and_their_old_offsets_are_only_offered(logs, back
     assert not any(dated.name in (step["command"] or "") for step in document["way_out"])
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+def test_the_newest_copy_is_not_the_one_that_was_copied_last(logs, backup, tmp_path, reverse):
+    newer = copy(logs, tmp_path / "newer")
+    age(newer, 3)
+    age(backup, 1)
+    shutil.rmtree(logs / layout.INTERNAL_TOPIC)
+    (offer,) = assessed(logs, *sorted([backup, newer], reverse=reverse))["offers"]
+    assert (offer["kind"], offer["copy"]) == ("positions", str(newer))
+
+
 @pytest.mark.parametrize("state", ["empty", "older"])
 def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, state, capsys):
     directory = backup

@@ -7,7 +7,7 @@ import time
 import click
 
 from cursus.cli.output import json_option, say, show
-from cursus.cli.target import REFUSED, Target, target_options
+from cursus.cli.target import REFUSED, Target, target_options, with_hint
 
 
 @click.command()
@@ -36,7 +36,7 @@ def ping(target: Target, as_json: bool) -> None:
     try:
         seconds = asyncio.run(ask())
     except CursusError as error:
-        say(str(error))
+        say(with_hint(error))
         if as_json:
             show({"broker": target.broker, "ok": False, "code": error.code}, True)
         raise click.exceptions.Exit(REFUSED) from None

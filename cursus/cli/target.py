@@ -29,12 +29,18 @@ from cursus.formats.typed_text import decode_typed
 from cursus.user_files import SETTINGS_BYTES, read_limited
 
 if TYPE_CHECKING:
-    from cursus.client import Client
+    from cursus.client import Client, CursusError
 
 #: The exit codes for a refused request and for an unknown outcome.
 REFUSED: Final = 1
 UNKNOWN: Final = 3
 _NAMES: Final = ("broker", "principal", "token", "token_file", "tls", "ca")
+#: The client's errors name no option, because programs get them too.
+_HINTS: Final = {
+    "tls_required": "add --tls",
+    "unknown_authority": "for a private authority, add --ca FILE",
+    "authentication_required": "add --principal and --token-file",
+}
 
 
 class Target(NamedTuple):
@@ -229,6 +235,11 @@ def _secret(path: Path) -> str:
         raise click.ClickException(f"cannot read the token: {error}") from error
 
 
+def with_hint(error: CursusError) -> str:
+    """The text of an error, and the option that the command lacks."""
+    return f"{error}; {_HINTS[error.code]}" if error.code in _HINTS else str(error)
+
+
 def run(target: Target, work: Callable[[Client], Awaitable[int | None]]) -> None:
     """Connect and run ``work``. Exit with its exit code, or with the exit code for its error."""
     import asyncio
@@ -243,7 +254,7 @@ def run(target: Target, work: Callable[[Client], Awaitable[int | None]]) -> None
         with client_warnings():
             status = asyncio.run(main())
     except CursusError as error:
-        say(f"error: {error}")
+        say(f"error: {with_hint(error)}")
         status = UNKNOWN if isinstance(error, OutcomeUnknown) else REFUSED
     except ValueError as error:
         raise click.UsageError(str(error)) from error

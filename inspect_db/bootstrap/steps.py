@@ -109,9 +109,18 @@ def owner_step(target: Target) -> Step | None:
     """The step that applies the positions of all groups, or ``None`` if no group has any."""
     command = _lines(target).positions
     text = "Outside the supported bootstrap: the application's owner lets the groups continue."
-    if target.settings.get("enable_sasl"):
-        text += " Use a login that may read their topics."
+    text += about_owner_access(target.settings)
     return None if command is None else Step(text, command, owner=True)
+
+
+def about_owner_access(settings: Mapping[str, Any]) -> str:
+    """What the owner must add to the command. The broker's settings name neither of these files."""
+    text = ""
+    if settings.get("use_tls"):
+        text += " Add --ca if the certificate is from a private authority."
+    if settings.get("enable_sasl"):
+        text += " Add --principal and --token-file of a user who may read the groups' topics."
+    return text
 
 
 def steps(target: Target, *, safe: bool) -> Steps:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cursus.cli.target import Target, target_options
+from cursus.cli.target import Target, target_options, with_hint
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import say, write_json, write_rows
 from inspect_db.failure import Failure
@@ -114,7 +114,7 @@ def command(
             )
         )
     except CursusError as error:
-        raise Failure(str(error)) from error
+        raise Failure(with_hint(error)) from error
     found = [
         {"check": name, "result": result, "detail": detail} for name, result, detail in checks.found
     ]

@@ -241,7 +241,7 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
     if source is None or not os.path.isfile(beside.report):
         yield START
         return
-    without = "Without it, they read from the beginning."
+    without = "Without this step, they read from the beginning."
     yield from route.after_replace(
         beside, at.settings, without if os.path.isfile(beside.positions) else None
     )

@@ -11,7 +11,7 @@ from typing import Any, Final
 from cursus.evidence import recovered
 from cursus.formats import positions
 from cursus.formats.terminal import counted
-from inspect_db.bootstrap.steps import addresses, quote
+from inspect_db.bootstrap.steps import about_owner_access, addresses, quote
 from inspect_db.incident.result import Step
 
 # Nothing in a log directory says how its broker is run.
@@ -109,7 +109,8 @@ def remaining_steps(
     )
     without = None
     if read_again is not None:
-        without = f"Without it, they read up to {counted(read_again, 'more record')} again."
+        again = counted(read_again, "more record")
+        without = f"Without this step, they read up to {again} again."
     yield from after_replace(beside, settings, without, older_release=older_release)
 
 
@@ -121,10 +122,9 @@ def after_replace(
     current = Step("Start the current broker, not the older one, for example:", START.command)
     yield current if older_release else START
     if without is not None:
-        login = " Use a login that may read their topics." * bool(settings.get("enable_sasl"))
         yield Step(
             "Optional, for the application's owner: restore the groups' offsets, which the "
-            f"runbook's bootstrap leaves empty.{login}",
+            f"runbook's bootstrap leaves empty.{about_owner_access(settings)}",
             f"cursus offset reset{addresses(settings)[0]} --from {quote(beside.positions)} "
             "--execute",
             owner=True,

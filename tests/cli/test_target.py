@@ -1,4 +1,4 @@
-"""Half a login is refused with the name of the missing setting."""
+"""A command that cannot connect or log in names the missing setting."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from cli.conftest import Cursus
+from client.test_causes import certificate
 from server.running import RunningBroker
 
 
@@ -36,3 +37,25 @@ def test_half_a_login(
         assert found.status == 1
         assert missing in found.err
         assert "s3cret" not in found.err
+
+
+def test_each_refusal_of_a_protected_broker_names_the_next_option(cursus, tmp_path):
+    pem, key = certificate(tmp_path, "localhost")
+    token = tmp_path / "token"
+    token.touch(0o600)
+    token.write_text("s3cret")
+    settings = {"tls_cert_path": str(pem), "tls_key_path": str(key), "sasl_users": "ann:s3cret:*"}
+    with RunningBroker(tmp_path / "logs", use_tls="true", enable_sasl="true", **settings) as broker:
+        words = ["--broker", f"localhost:{broker.port}"]
+        for hint, more in (
+            ("add --tls", ["--tls"]),
+            ("add --ca FILE", ["--ca", str(pem)]),
+            ("add --principal and --token-file", ["--principal", "ann", f"--token-file={token}"]),
+        ):
+            found = cursus("topic", "list", *words)
+            assert (found.status, found.err.count("\n")) == (1, 1)
+            assert hint in found.err
+            if "--ca" not in words:  # a broker answers a ping without a login
+                assert hint in cursus("ping", *words).err
+            words += more
+        assert cursus("topic", "list", *words).status == 0

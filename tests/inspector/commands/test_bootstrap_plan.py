@@ -204,7 +204,7 @@ def test_the_short_route_says_how_to_reach_a_protected_broker(logs):
     *_, restore, owner = plan(str(logs), {"use_tls": True, "enable_sasl": True}).route
     assert "--ca" in restore.text
     assert "CURSUS_TOKEN" in restore.text
-    assert "may read" in owner.text
+    assert all(words in owner.text for words in ("--ca", "--token-file", "may read"))
 
 
 @pytest.mark.parametrize("word", ["a\n", "-\t'%s\\\n\n", "\u202e1", "a!b", "\udcff7"])

@@ -150,6 +150,7 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
     assert "Producer IDs and transactional IDs begin anew" in said
     assert f"cursus replace --log-dir {source} --with {out}/new --archive" in said
     assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said
+    assert "--token-file" in said
     assert (out / "new-report.txt").read_text() == said
     assert (sorted(os.listdir(out)), trap.exists(), entries(source)) == (MADE, False, before)
     assert not any(stat.S_IMODE((out / name).stat().st_mode) & 0o077 for name in MADE)

@@ -22,7 +22,8 @@ _REASONS: Final = {
     "other": "from another log with this name",
     "diverged": "from a history that has continued differently",
     "truncated": "from before a truncation",
-    "newer": "from after a truncation that the directory lacks",
+    # A topic that is created again begins at epoch 1, so the files look alike in both cases.
+    "newer": "from after a truncation that the directory lacks, or from before a deletion",
 }
 
 

@@ -9,6 +9,8 @@ JOBS ?= 2
 WORKERS ?= $(shell expr $(JOBS) + 1)
 # Without a wheel, pip would silently compile NumPy or DuckDB, which can take an hour.
 WHEELS = PIP_ONLY_BINARY=$${PIP_ONLY_BINARY:-:all:}
+# Newer Pythons warn if the path of their environment contains "..".
+CAMPAIGN = cd tests && "$(abspath $(BIN))/python"
 INSTALL = -m pip install --quiet --disable-pip-version-check
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	found=$$($(PYTHON) --version 2>&1) || found='not found'; \
@@ -102,8 +104,8 @@ fuzz: setup
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500; half an hour.
 incidents: setup
-	@cd tests && ../$(BIN)/python -m incidents.campaign
-	@cd tests && ../$(BIN)/python -m incidents.advice
+	@$(CAMPAIGN) -m incidents.campaign
+	@$(CAMPAIGN) -m incidents.advice
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup
@@ -113,21 +115,21 @@ bench: setup
 # to the laws of tests/crash/harness.py; half an hour. With FAULTS=8 the disk fails
 # instead, at every operation of the named workloads and of eight random ones.
 crash: setup
-	@cd tests && ../$(BIN)/python -m crash.campaign --jobs $(JOBS) \
+	@$(CAMPAIGN) -m crash.campaign --jobs $(JOBS) \
 		$(if $(FAULTS),--faults $(FAULTS),--states 100000)
 
 # A broker and its clients on virtual time, with power cuts and failing disks. MINUTES=60 runs for
 # an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats one seed. ENGINE=1 runs only the
 # storage engine, and BANK=1 transactions and event streams.
 simulate: setup
-	@cd tests && ../$(BIN)/python -m simulation.campaign --jobs $(JOBS) $(if $(ENGINE),--engine) \
+	@$(CAMPAIGN) -m simulation.campaign --jobs $(JOBS) $(if $(ENGINE),--engine) \
 		$(if $(BANK),--bank) $(if $(BACKUPS),--backups) $(if $(MINUTES),--minutes $(MINUTES)) \
 		$(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000) --from $(or $(FROM),1000))
 
 # 20,000 generated programs that use the client, against the simulated broker; twenty minutes.
 # PROGRAMS=250 SEED=7 repeats one part.
 programs: setup
-	@cd tests && ../$(BIN)/python -m client.judge --programs $(or $(PROGRAMS),20000) \
+	@$(CAMPAIGN) -m client.judge --programs $(or $(PROGRAMS),20000) \
 		--seed $(or $(SEED),1)
 
 # Kill a storage engine 200 times and a broker 20 times, under load; then 15 minutes of mixed load
@@ -137,7 +139,7 @@ soak: setup
 	@$(BIN)/python -m pytest -s $(if $(MINUTES),tests/evidence/test_beside_a_broker.py \
 		--minutes $(MINUTES),tests/broker/test_kill.py --kill-rounds 200 \
 		tests/server/test_kill.py tests/simulation/test_bank_processes.py --server-kill-rounds 20)
-	$(if $(MINUTES),,@cd tests && ../$(BIN)/python -m soak.campaign)
+	$(if $(MINUTES),,@$(CAMPAIGN) -m soak.campaign)
 
 # Producers and groups beside a broker that restarts twenty times, with fifty members that come
 # and go, and a handler that takes a minute; minutes.

@@ -186,6 +186,9 @@ def describe(name: str, target: Target, as_json: bool) -> None:
 
     The column lag counts offsets. The column record_lag leaves out the markers that end
     transactions, which no consumer receives.
+
+    The state Dead only means that no member is connected; the group keeps its offsets. The offset
+    "0 or none" means that the broker answers 0, as it also does before the first commit.
     """
 
     async def work(client: Client) -> None:

@@ -93,15 +93,21 @@ class Holder:
         if not flow.done() or waiting.has_failed(flow):
             return self
         collected = self._awaited and not any(rival.done() for rival in self._rivals)
-        if self._wait is not None and self._wait.bridge is not None:
-            collected &= not self._wait.bridge.cancelled()
+        collected &= not self.is_abandoned
         return self.heir.last() if collected or flow.result() is None else self
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Has an exception ended the heir's wait?"""
+        return self._wait is not None and self._wait.is_broken
 
     def may_go_uncollected(self) -> bool:
         """If the records become a result, may the program leave it uncollected?"""
         if isinstance(self.flow, threading.Thread):
             return False
-        return self.heir is None or not self._awaited or self.heir.may_go_uncollected()
+        if self.heir is None or not self._awaited or (self._wait and self._wait.site):
+            return True
+        return self.heir.may_go_uncollected()
 
     def has_returned(self, result: object) -> bool:
         """Has the flow ended with this result, also as in ``return topic, record``?"""
@@ -271,10 +277,14 @@ class Custody:
 
     def pass_over(self) -> None:
         """Another reader asks for more, which finishes the records even if their holder failed."""
-        if self.name is not None and self.holder and _has_failed(self.holder.last().flow):
+        if self.name is None or self.holder is None:
+            return
+        holder = self.holder.last()
+        if _has_failed(holder.flow) or (holder.is_abandoned and _has_ended(holder.flow)):
             log.warning(
-                "%s: the task that held the last records failed or was cancelled, and they count "
-                "as processed because the program reads on. Start a new consumer to get them again",
+                "%s: the task that held the last records, or the wait for it, failed or was "
+                "cancelled. They count as processed because the program reads on. Start a new "
+                "consumer to get them again",
                 self.name,
             )
 

@@ -70,6 +70,15 @@ class Wait:
         return self.loose is None or self.loose[1] is getattr(self.flow, "_fut_waiter", None)
 
     @property
+    def is_broken(self) -> bool:
+        """Has the wait ended with an exception? The flow then gets no result, even an early one."""
+        if isinstance(self.site, asyncio.TaskGroup):
+            return bool(vars(self.site).get("_aborting", True))
+        if isinstance(self.site, asyncio.Future) and self.site.done() and has_failed(self.site):
+            return True
+        return self.bridge is not None and self.bridge.cancelled()
+
+    @property
     def has_exception(self) -> bool:
         """Is an exception in flight in the flow? For a task, one in a variable counts too."""
         if self.thread is not None:

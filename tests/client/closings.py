@@ -353,6 +353,60 @@ async def read_or_stop(consumer):
     return task
 
 
+async def in_a_group(*works):
+    async with asyncio.TaskGroup() as group:
+        for each in works:
+            group.create_task(each)
+
+
+async def interrupted(together, work, *, cancel):
+    """The work ends well. Then its sibling fails, or the wait for both is cancelled."""
+    ended, parent = asyncio.Future(), asyncio.current_task()
+
+    async def first():
+        ended.set_result(await work)
+        return ended.result()
+
+    async def second():
+        await until_done(ended)
+        await asyncio.sleep(0.001)
+        if not cancel:
+            raise OSError
+        parent.cancel()
+        await asyncio.sleep(0.01)
+
+    with suppress(OSError, ExceptionGroup, asyncio.CancelledError):
+        await together(first(), second())
+    parent.uncancel()
+    return ended.result()
+
+
+def after_an_interrupted_wait(name, together, cancel):
+    async def dropped(consumer):
+        await interrupted(together, consumer.get(), cancel=cancel)
+        await consumer.close()
+
+    async def used(consumer):
+        assert (await interrupted(together, consumer.get(), cancel=cancel)).value == b"a"
+        await consumer.close()
+
+    async def finished(consumer):
+        await interrupted(together, work(consumer), cancel=cancel)
+        await consumer.close()
+
+    for function, outcome in ((dropped, WARNED), (used, COMMITTED), (finished, COMMITTED)):
+        PROGRAMS[f"{function.__name__}_after_{name}"] = function, (outcome,)
+
+
+after_an_interrupted_wait("a_failed_gather", asyncio.gather, False)
+after_an_interrupted_wait("a_cancelled_gather", asyncio.gather, True)
+after_an_interrupted_wait("a_failed_group", in_a_group, False)
+after_an_interrupted_wait("a_cancelled_group", in_a_group, True)
+after_an_interrupted_wait(
+    "a_cancelled_wait", lambda *works: asyncio.wait(map(asyncio.create_task, works)), True
+)
+
+
 @program((3, 0))
 async def a_loop_uses_each_result(consumer):
     assert [(await read_or_stop(consumer)).result().value for _ in "abc"] == [b"a", b"b", b"c"]

@@ -9,7 +9,7 @@ import pytest
 from server.running import RunningBroker
 
 import cursus
-from client.closings import PROGRAMS, execute, fail, left
+from client.closings import PROGRAMS, execute, fail, in_a_group, interrupted, left
 from client.help import run
 from cursus.broker.runtime import Runtime
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
@@ -93,6 +93,18 @@ def test_reading_on_after_a_failed_task_is_not_silent(address, caplog, way):
             await asyncio.gather(fail(consumer), return_exceptions=True)
             assert not caplog.messages
             await getattr(consumer, way)()
+
+    run(main())
+    assert ["count as processed" in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("together", [asyncio.gather, in_a_group])
+def test_reading_on_after_a_dropped_result_is_not_silent(address, caplog, together):
+    async def main():
+        group = f"on-{together.__name__}"
+        async with Client(address) as client, Consumer(client, "t", group=group) as consumer:
+            await interrupted(together, consumer.get(), cancel=True)
+            assert (await consumer.get()).value == b"b"
 
     run(main())
     assert ["count as processed" in message for message in caplog.messages] == [True]

@@ -39,6 +39,7 @@ _NAMES: Final = ("broker", "principal", "token", "token_file", "tls", "ca")
 _HINTS: Final = {
     "tls_required": "add --tls",
     "unknown_authority": "for a private authority, add --ca FILE",
+    "wrong_host_name": "give --broker a name that the certificate has",
     "authentication_required": "add --principal and --token-file",
 }
 

@@ -158,7 +158,13 @@ def addresses(settings: Mapping[str, Any]) -> tuple[str, str]:
     """The options for the broker, and those for its health and metrics pages."""
     host = str(settings.get("host") or "")
     host = "localhost" if host in {"", "0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
-    address = f"{host}:{settings.get('broker_port', 9000)}"
+    port = settings.get("broker_port", 9000)
+    address = f"{host}:{port}"
+    # The certificate has the name that clients use, and seldom the address of the interface.
+    name = settings.get("advertised_client_host") or settings.get("advertised_host")
+    if name and settings.get("use_tls"):
+        name = f"[{name}]" if ":" in name and not name.startswith("[") else name
+        address = f"{name}:{settings.get('advertised_broker_port') or port}"
     # Without a configuration, the operator's profile or CURSUS_BROKER knows the address best.
     broker = f" --broker {quote(address)}" if settings else ""
     broker += " --tls" if settings.get("use_tls") else ""

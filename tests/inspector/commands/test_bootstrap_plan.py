@@ -200,6 +200,22 @@ def test_the_last_steps_use_the_given_file_and_ports(logs):
     assert "--health http://localhost:9081/ready" in steps[6][1][0]
 
 
+@pytest.mark.parametrize(
+    ("settings", "address"),
+    [
+        ({"use_tls": True, "advertised_host": "b.example"}, "b.example:9000 --tls"),
+        (
+            {"use_tls": True, "advertised_client_host": "c", "advertised_broker_port": 7},
+            "c:7 --tls",
+        ),
+        ({"use_tls": True, "host": "10.0.0.1", "advertised_broker_port": 7}, "10.0.0.1:9000 --tls"),
+        ({"advertised_host": "b.example"}, "localhost:9000"),
+    ],
+)
+def test_with_tls_the_steps_use_the_name_that_clients_use(logs, settings, address):
+    assert f"--broker {address} " in plan(str(logs), settings).route[-1].command
+
+
 def test_the_short_route_says_how_to_reach_a_protected_broker(logs):
     *_, restore, owner = plan(str(logs), {"use_tls": True, "enable_sasl": True}).route
     assert "--ca" in restore.text

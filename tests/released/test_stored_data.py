@@ -4,6 +4,7 @@ The tests of all fixtures hold each ``fixtures/written-by-*`` to its ``case.json
 """
 
 import json
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -15,6 +16,7 @@ from server.running import RunningBroker
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.target import resolve
+from cursus.client.sync import Client
 from cursus.formats.record import Record
 from inspect_db import fixtures
 from inspect_db.recovery import result
@@ -89,11 +91,19 @@ def test_expectations_and_salvage_fill_a_new_broker(release, tmp_path):
 @pytest.mark.parametrize("expect", [False, True])
 def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path):
     kept = HERE / release
-    command = [Path(sys.executable).with_name("cursus"), "restore", kept / "salvage", "--execute"]
+    # A restore writes its positions.json into the salvage, which would replace the recorded one.
+    salvage = shutil.copytree(kept / "salvage", tmp_path / "salvage")
+    program, positions = Path(sys.executable).with_name("cursus"), kept / "salvage/positions.json"
+    command = [program, "restore", salvage, "--execute"]
     command += ["--expect", kept / "expectations.json"] * expect
     with RunningBroker(tmp_path / "logs") as broker:
         command.append(f"--broker=127.0.0.1:{broker.port}")
         said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+        if positions.exists():
+            reset = [program, "offset", "reset", "--from", positions, "--execute", command[-1]]
+            subprocess.run(reset, capture_output=True, check=True)
+            with Client(f"127.0.0.1:{broker.port}") as client:
+                assert [client.committed("readers", "parcels", n) for n in (0, 1)] == [2, 1]
     only_records = release == "244212b"  # later ones also save the settings and groups of a topic
     assert "holds only the topic parcels" in said or only_records
     assert ("lacks the settings of topics, empty topics and partitions" in said) == only_records

@@ -143,7 +143,8 @@ def obstacles(
 ) -> Iterator[str]:
     """The reasons not to empty a directory on disk. ``checked`` is its startup check.
 
-    ``salvage`` reads the directory as it would be without renames.
+    ``salvage`` reads the directory as it would be without renames. A broker that may be running is
+    no such reason: every route stops it first, and ``cursus replace`` takes the lock itself.
     """
     resolved, owners = os.path.realpath(evidence.log_dir), ownership.ownership(evidence, checked)
     yield from filter(None, [ownership.forbidden_place(resolved)])
@@ -170,9 +171,10 @@ def _plan_of(
     resolved, judged = os.path.realpath(evidence.log_dir), salvage.plan
     owners = ownership.ownership(evidence, checked)
     parts = tuple(_parts(evidence, owners))
-    dangers = list(
-        obstacles(evidence, checked, salvage, settings, delete_later_release=delete_later_release)
-    )
+    dangers = [
+        *_use(evidence),
+        *obstacles(evidence, checked, salvage, settings, delete_later_release=delete_later_release),
+    ]
     doubts: list[str] = []
     expectations = expectations_of(salvage.evidence, doubts, known=salvage.settings_of_topics)
     doubts += salvage.about_borrowed()
@@ -237,12 +239,19 @@ def _parts(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
         yield Part(entry.path, str(kind), files[entry.path], sizes[entry.path])
 
 
-def _dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
-    """The reasons in the directory itself not to empty it."""
+def _use(evidence: Evidence) -> Iterator[str]:
+    """Scripts delete by themselves after a safe plan, so it needs the proof that no broker runs."""
     if evidence.in_use:
         yield "a broker is using the directory; stop it first"
     elif evidence.in_use is None:
-        yield "it is unknown whether a broker is using the directory"
+        yield (
+            "it is unknown whether a broker is using the directory. In a container, follow the way "
+            "out of `inspect-db verdict`, or use `cursus replace`, which takes the lock itself"
+        )
+
+
+def _dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
+    """The reasons in the directory itself not to empty it."""
     yield from ownership.dangers(evidence, owners)
     if not owners.ours and not owners.foreign:
         yield folder.recognise(evidence.log_dir).mistake or "there is nothing of a broker in it"

@@ -57,7 +57,7 @@ def _can_serve(copy: Copy, at: CommandContext) -> bool:
     """Would ``cursus replace`` take the copy, and is it whole?"""
     source = copy.source
     on_disk = source is not None and source.kind == "directory" and source.archive is None
-    intact = not weighty(copy.plan.findings) and copy.plan.in_use is False
+    intact = not weighty(copy.plan.findings) and not copy.plan.in_use
     return on_disk and intact and not at.archived
 
 

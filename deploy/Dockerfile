@@ -1,7 +1,4 @@
-# This image runs a broker. Build and start it in the root directory of the checkout:
-#   docker build -f deploy/Dockerfile -t cursus .
-#   docker run -d --read-only --tmpfs /tmp -v cursus:/var/lib/cursus \
-#     -p 9000:9000 -p 9080:9080 -p 9100:9100 cursus
+# This image runs a broker. README.md in this folder says how to build, start and repair it.
 FROM python:3.11-slim AS build
 WORKDIR /source
 COPY pyproject.toml constraints.txt README.md LICENSE ./
@@ -12,8 +9,10 @@ RUN python -m venv /opt/cursus \
     && /opt/cursus/bin/pip install --no-cache-dir --constraint constraints.txt .
 
 FROM python:3.11-slim
+# A new volume takes the owner of the folder on which it is mounted. The second folder is no VOLUME,
+# because `docker run --rm` would delete an unnamed one, and the only copy of the old files with it.
 RUN useradd --system --uid 10001 --home-dir /nonexistent --shell /usr/sbin/nologin cursus \
-    && install -d -o cursus -g cursus -m 0750 /var/lib/cursus
+    && install -d -o cursus -g cursus -m 0750 /var/lib/cursus /var/backups/cursus
 COPY --from=build /opt/cursus /opt/cursus
 ENV PATH=/opt/cursus/bin:$PATH \
     LOG_DIR=/var/lib/cursus \

@@ -1,0 +1,34 @@
+# A pod with the account and the volumes of kubernetes.yaml, but without a broker. Set the image.
+# If you have given the broker a configuration file, mount it here too.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: cursus-repair
+spec:
+  restartPolicy: Never
+  enableServiceLinks: false
+  automountServiceAccountToken: false
+  # As process 1, sleep ignores SIGTERM.
+  terminationGracePeriodSeconds: 1
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    fsGroup: 10001
+    fsGroupChangePolicy: OnRootMismatch
+  containers:
+    - name: repair
+      image: registry.example.com/cursus
+      command: [sleep, infinity]
+      securityContext:
+        readOnlyRootFilesystem: true
+        allowPrivilegeEscalation: false
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/cursus}
+        - {name: backups, mountPath: /var/backups/cursus}
+        - {name: tmp, mountPath: /tmp}
+  volumes:
+    - {name: data, persistentVolumeClaim: {claimName: cursus-data}}
+    - {name: backups, persistentVolumeClaim: {claimName: cursus-backups}}
+    - {name: tmp, emptyDir: {medium: Memory}}

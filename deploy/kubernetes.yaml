@@ -1,0 +1,80 @@
+# One broker with two volumes. Set the image and the sizes. README.md in this folder has the commands.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: cursus-data
+spec:
+  accessModes: [ReadWriteOnce]
+  resources: {requests: {storage: 20Gi}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: cursus-backups
+spec:
+  accessModes: [ReadWriteOnce]
+  # Beside the backups, a repair keeps a salvage, the new directory and the old files here.
+  resources: {requests: {storage: 120Gi}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: cursus
+spec:
+  clusterIP: None
+  selector: {app: cursus}
+  # A broker whose disk is full is not ready, but its consumers and Prometheus must still reach it.
+  publishNotReadyAddresses: true
+  ports:
+    - {name: clients, port: 9000}
+    - {name: metrics, port: 9100}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: cursus
+spec:
+  serviceName: cursus
+  # Never more than 1. A second broker would find the log directory locked.
+  replicas: 1
+  selector:
+    matchLabels: {app: cursus}
+  template:
+    metadata:
+      labels: {app: cursus}
+    spec:
+      # The broker reads its settings from variables, so other services must not add any.
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      # A shutdown takes at most a minute (shutdown_timeout_ms).
+      terminationGracePeriodSeconds: 90
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        # Otherwise every start changes the modes of all files, also in read-only archives.
+        fsGroupChangePolicy: OnRootMismatch
+      containers:
+        - name: cursus
+          image: registry.example.com/cursus
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          # Never use /ready for liveness. A restart does not repair a log directory.
+          livenessProbe:
+            httpGet: {path: /live, port: 9080}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /ready, port: 9080}
+            timeoutSeconds: 5
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/cursus}
+            - {name: backups, mountPath: /var/backups/cursus}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: data, persistentVolumeClaim: {claimName: cursus-data}}
+        - {name: backups, persistentVolumeClaim: {claimName: cursus-backups}}
+        - {name: tmp, emptyDir: {medium: Memory}}

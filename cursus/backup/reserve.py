@@ -6,9 +6,9 @@ import os
 from typing import Final
 
 from cursus.backup.copying import BackupError
+from cursus.host.room import reserve_bytes
 from cursus.settings.table import DEFAULTS
 from cursus.storage.durable import real_file_system
-from cursus.storage.free_space import reserve_bytes
 
 #: Room for the writes of the broker and of the copying threads between two checks.
 _MARGIN: Final = 8 << 20

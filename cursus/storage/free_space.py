@@ -10,10 +10,10 @@ Source: docs/spec/segments.md, section 16; docs/spec/broker.md, section 9.2.
 
 from __future__ import annotations
 
-import math
 from typing import Final
 
 from cursus.formats.timestamps import UnixClock
+from cursus.host.room import reserve_bytes
 from cursus.storage.durable import FileSystem
 from cursus.storage.episode import Episode
 from cursus.storage.errors import WriteRefusedError, reason
@@ -21,11 +21,6 @@ from cursus.storage.errors import WriteRefusedError, reason
 _SECOND_NS: Final = 1_000_000_000
 #: If a write of this size in bytes still fits, the refusal of a larger one is no shortage.
 _USUAL_WRITE: Final = 1 << 20
-
-
-def reserve_bytes(total: int, min_bytes: int, min_percent: float) -> int:
-    """Return how many bytes must stay free on a disk of ``total`` bytes."""
-    return max(min_bytes, math.ceil(total * max(min_percent, 0) / 100))
 
 
 class FreeSpaceGuard:

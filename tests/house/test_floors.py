@@ -65,6 +65,11 @@ ALLOWED["cursus.user_files"] = {"cursus.formats"}
 for _part in ("settings", "storage", "backup", "restore", "cli"):
     ALLOWED[f"cursus.{_part}"] = ALLOWED[f"cursus.{_part}"] | {"cursus.user_files"}
 ALLOWED["inspect_db"] |= {"cursus.user_files"}
+#: The rules about accounts, room and mounts, which the broker and the inspector share.
+ALLOWED["cursus.host"] = {"cursus.layout", "cursus.formats", "cursus.settings"}
+for _part in ("evidence", "storage", "broker", "backup", "server", "cli"):
+    ALLOWED[f"cursus.{_part}"] = ALLOWED[f"cursus.{_part}"] | {"cursus.host"}
+ALLOWED["inspect_db"] |= {"cursus.host"}
 for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
     ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue"}
 #: Old names. These two modules import by name, and only when a program uses an old name. So their

@@ -71,6 +71,8 @@ def _watched(plain: type) -> type:
 
     methods: dict[str, object] = {"__getattribute__": attribute, "__repr__": shown}
     methods |= {name: operator(name) for name in _OPERATORS if getattr(plain, name, None)}
+    if hasattr(plain, "__dataclass_fields__"):  # orjson does not look for it in a base class
+        methods["__dataclass_fields__"] = plain.__dataclass_fields__
     if not hasattr(plain, "__struct_fields__"):  # msgspec sets the slots itself
         methods["__slots__"] = ()
     watched: type = type(plain)(plain.__name__, (plain,), methods)

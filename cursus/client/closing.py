@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 
 from cursus.client import waiting
 from cursus.client.first_use import Watch
-from cursus.client.waiting import Ending, Flow, Wait
+from cursus.client.waiting import Ending, Flow, Thread, Wait
 
 log = logging.getLogger("cursus.client")
 
@@ -33,11 +33,13 @@ _LONGEST_CHAIN: Final = 32
 
 
 def _has_ended(flow: Flow) -> bool:
-    return not flow.is_alive() if isinstance(flow, threading.Thread) else flow.done()
+    if isinstance(flow, Thread):  # an ended greenlet claims to be alive
+        return flow not in threading.enumerate() or not flow.is_alive()
+    return flow.done()
 
 
 def _has_failed(flow: Flow) -> bool:
-    return not isinstance(flow, threading.Thread) and flow.done() and waiting.has_failed(flow)
+    return not isinstance(flow, Thread) and flow.done() and waiting.has_failed(flow)
 
 
 def _is_idle(future: Ending, harmless: Callable[[Ending], bool] = waiting.is_ours) -> bool:
@@ -88,7 +90,7 @@ class Holder:
     def last(self) -> Holder:
         """Return who holds the records now."""
         flow = self.flow
-        if self.heir is None or isinstance(flow, threading.Thread):
+        if self.heir is None or isinstance(flow, Thread):
             return self
         if not flow.done() or waiting.has_failed(flow):
             return self
@@ -103,7 +105,7 @@ class Holder:
 
     def may_go_uncollected(self) -> bool:
         """If the records become a result, may the program leave it uncollected?"""
-        if isinstance(self.flow, threading.Thread):
+        if isinstance(self.flow, Thread):
             return False
         if self.heir is None or not self._awaited or (self._wait and self._wait.site):
             return True
@@ -112,7 +114,7 @@ class Holder:
     def has_returned(self, result: object) -> bool:
         """Has the flow ended with this result, also as in ``return topic, record``?"""
         flow = self.flow
-        if isinstance(flow, threading.Thread) or not flow.done() or waiting.has_failed(flow):
+        if isinstance(flow, Thread) or not flow.done() or waiting.has_failed(flow):
             return False
         returned = flow.result()
         if result is not None and isinstance(returned, tuple):
@@ -264,13 +266,13 @@ class Custody:
         """A holder that is at work usually comes back, so the warning waits for its end."""
         if _has_ended(flow):
             self.warn("the client cannot tell whether they were processed")
-        elif not isinstance(flow, threading.Thread):
+        elif not isinstance(flow, Thread):
             waiting.when_ended(flow, self._holder_ended)
 
     def _holder_ended(self, _flow: object) -> None:
         assert self.holder is not None
         flow = self.holder.last().flow
-        if isinstance(flow, threading.Thread):
+        if isinstance(flow, Thread):
             self.warn()
         else:
             self._await_end(flow)

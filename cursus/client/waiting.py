@@ -3,7 +3,8 @@
 A *flow* is a task, a job of a thread pool, or a thread. Python has no public way to ask who waits
 for one before 3.14, and none across threads. So this module reads the callbacks of futures and the
 frames of threads, and is the only one that does. If it does not recognise a way of waiting, it
-finds nobody, and :mod:`cursus.client.closing` has the record delivered again.
+finds nobody, and :mod:`cursus.client.closing` has the record delivered again. Under gevent, each
+greenlet counts as a thread, and only the running one shows its frames.
 ``tests/client/test_closing.py`` fails if a new Python changes one of these ways.
 """
 
@@ -19,7 +20,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future as Job
 from functools import partial
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType
-from typing import Any, Final, TypeAlias, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeGuard, TypeVar
+
+if TYPE_CHECKING:
+    from threading import Thread as Thread
+else:
+    # gevent replaces the class with a subclass, of which a greenlet is no instance.
+    Thread = threading.Thread.__mro__[-2]
 
 Ending: TypeAlias = "asyncio.Future[Any] | Job[Any]"
 Flow: TypeAlias = "Ending | threading.Thread"
@@ -33,6 +40,8 @@ _COMPLETES: Final = {
     "_wait.<locals>._on_completion": "waiter",
     "_chain_future.<locals>._call_set_state": "destination",
 }
+#: The callback of ``run_until_complete()``, in asyncio and in uvloop.
+_STOPS_LOOP: Final = ("_run_until_complete_cb", "run_until_complete.<locals>.done_cb")
 #: The callback of ``wait_for()`` in Python 3.11.
 _RELEASE: Final = getattr(asyncio.tasks, "_release_waiter", None)
 #: Returns ``None`` outside a loop, where the public function raises an exception.
@@ -82,6 +91,8 @@ class Wait:
     def has_exception(self) -> bool:
         """Is an exception in flight in the flow? For a task, one in a variable counts too."""
         if self.thread is not None:
+            if self.thread is threading.current_thread():
+                return sys.exception() is not None
             found: object = sys._current_exceptions().get(self.thread.ident or 0)
             return (found[1] if isinstance(found, tuple) else found) is not None
         held = gc.get_referents(*_coroutines(self.flow))
@@ -126,7 +137,7 @@ def waiter(flow: Flow, patience: float) -> Wait | None:
 
     A thread begins to wait only after it has handed out the work, and gets ``patience`` seconds.
     """
-    if isinstance(flow, threading.Thread):
+    if isinstance(flow, Thread):
         return None
     found = _waits(flow, patience)
     if len(found) > 1 and any(wait.flow is not found[0].flow for wait in found):
@@ -150,7 +161,7 @@ def _waits_for_job(job: Job[Any]) -> list[Wait]:
     callbacks = list(getattr(job, "_done_callbacks", ()))
     found = [wait for callback in callbacks for wait in _woken_by(callback, job, 0)]
     for thread in () if found else threading.enumerate():
-        for frame in _frames(sys._current_frames().get(thread.ident or 0)):
+        for frame in _frames(_top(thread)):
             if frame.f_code is Job.result.__code__ and frame.f_locals.get("self") is job:
                 found.append(Wait(_flow_in(thread, frame), thread))
     return found
@@ -169,7 +180,7 @@ def _woken_by(callback: Any, future: Ending, patience: float) -> list[Wait]:
         wait.busy = vars(owner).get("_on_completed_fut") is None
         return [wait]
     name = getattr(callback, "__qualname__", "")
-    if name == "_run_until_complete_cb" and not isinstance(future, Job):
+    if name in _STOPS_LOOP and not isinstance(future, Job):
         return _waits_for_loop(future.get_loop())
     if name in _COMPLETES and _COMPLETES[name] in callback.__code__.co_freevars:
         cell = callback.__closure__[callback.__code__.co_freevars.index(_COMPLETES[name])]
@@ -185,8 +196,8 @@ def _waits_for_loop(loop: asyncio.AbstractEventLoop) -> list[Wait]:
         thread = threading.current_thread()
         return [Wait(_flow_in(thread, inspect.currentframe()), thread)]
     ident = getattr(loop, "_thread_id", 0)
-    threads = [thread for thread in threading.enumerate() if thread.ident == ident]
-    return [Wait(_flow_in(thread, sys._current_frames().get(ident)), thread) for thread in threads]
+    tops = [(thread, _top(thread)) for thread in threading.enumerate() if thread.ident == ident]
+    return [Wait(_flow_in(thread, top), thread) for thread, top in tops if top is not None]
 
 
 def _waits_with_limit(alarm: asyncio.Future[Any], patience: float) -> list[Wait]:
@@ -227,6 +238,12 @@ def _coroutines(flow: Flow) -> Iterator[object]:
             item = next((inner for inner in gc.get_referents(item) if type(inner) in _INNER), None)
 
 
+def _top(thread: threading.Thread) -> FrameType | None:
+    if thread is threading.current_thread():
+        return sys._getframe(1)
+    return sys._current_frames().get(thread.ident or 0)
+
+
 def _frames(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
@@ -246,11 +263,11 @@ def is_interrupted(thread: threading.Thread) -> bool:
     """Is the thread in a signal handler or an ``atexit`` function?
 
     These know as little about its work as another thread does. Python passes a handler the frame
-    that it interrupts.
+    that it interrupts. Under gevent, it can interrupt any greenlet.
     """
-    if thread is not threading.main_thread():
+    if thread is not threading.main_thread() and threading.Thread is Thread:
         return False
-    for frame in _frames(sys._current_frames().get(thread.ident or 0)):
+    for frame in _frames(_top(thread)):
         names, rest, _, values = inspect.getargvalues(frame)
         given = [values.get(name) for name in names]
         if rest is not None and isinstance(values.get(rest), tuple):

@@ -22,6 +22,7 @@ from typing import Final
 
 import apsw
 
+from cursus.evidence.progress import tick
 from inspect_db.database import as_stored
 from inspect_db.schema import PACKED_TABLES, described, schema_objects
 from inspect_db.schema.coverage import lacking
@@ -101,6 +102,8 @@ def _digest(connection: apsw.Connection, table: str, columns: list[str]) -> tupl
     for row in rows:
         value.update(repr(row).encode("utf-8", "surrogatepass"))
         count += 1
+        if not count % 1024:
+            tick()
     return count, value.hexdigest()
 
 

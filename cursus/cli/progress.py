@@ -1,13 +1,13 @@
 """Show the stages of ``cursus.evidence.progress`` in one line of a terminal.
 
-A timer signal draws the line. A thread would forbid the fork of a scan, and a forked child does not
-inherit the timer. The line is removed when the last stage ends, so it never meets a pager.
+The line is drawn when the work reports. A thread would forbid the fork of a scan, and a timer
+signal would interrupt file calls on a FUSE mount. The line is removed when the last stage ends, so
+it never meets a pager.
 """
 
 from __future__ import annotations
 
 import os
-import signal
 import sys
 import time
 from contextlib import suppress
@@ -17,7 +17,6 @@ from cursus.evidence import progress
 
 #: Seconds before the line appears, so that a quick command does not flicker.
 DELAY: Final = 0.5
-_INTERVAL: Final = 0.2
 _BAR: Final = 20
 _ERASE: Final = "\r\x1b[K"
 
@@ -40,26 +39,20 @@ def _clock(seconds: float) -> str:
 
 class _Line:
     def __init__(self) -> None:
-        self._stage: progress.Stage | None = None
         self._from = 0.0
         self._drawn = False
-
-    def changed(self, stage: progress.Stage | None) -> None:
-        self._stage = stage
-        interval = _INTERVAL if stage else 0
-        if not stage or not signal.getitimer(signal.ITIMER_REAL)[0]:
-            signal.setitimer(signal.ITIMER_REAL, interval, interval)
-        if not stage:
-            self.erase()
 
     def show_from(self, moment: float) -> None:
         self._from = moment
 
-    def draw(self, *_: object) -> None:
-        stage, now = self._stage, time.monotonic()
-        if stage is None or now < self._from or _in_background():
+    def draw(self, stage: progress.Stage | None) -> None:
+        if stage is None:
+            self.erase()
             return
-        with suppress(OSError, ValueError):  # an error would appear in the interrupted code
+        now = time.monotonic()
+        if now < self._from or _in_background():
+            return
+        with suppress(OSError, ValueError):  # the caller would blame the file that it reads
             line = text(stage.activity, stage.done(), stage.total, now - stage.begun)
             width = os.get_terminal_size(2).columns or 80
             self._drawn = True
@@ -95,8 +88,7 @@ def show_on_terminal(delay: float = DELAY) -> None:
     if logging.lastResort is not None:
         logging.lastResort.addFilter(before_warning)
     _line.show_from(time.monotonic() + delay)
-    signal.signal(signal.SIGALRM, _line.draw)
-    progress.watch(_line.changed)
+    progress.watch(_line.draw)
 
 
 def make_room() -> None:

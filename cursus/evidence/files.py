@@ -13,7 +13,9 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from cursus.evidence import progress
 
@@ -24,6 +26,43 @@ DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLO
 FILE_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
 #: Linux only.
 _NOATIME: Final = getattr(os, "O_NOATIME", 0)
+#: A file system that answers every call with EINTR must not cause a hang.
+_REPETITIONS: Final = 100
+_T = TypeVar("_T")
+
+
+def _repeated(call: Callable[[], _T]) -> _T:
+    """Repeat a call that a signal has interrupted, as even Ctrl-Z does on a FUSE mount.
+
+    Python repeats ``open``, ``read`` and ``fstat`` itself, but not the calls below.
+    """
+    progress.tick()
+    for _ in range(_REPETITIONS):
+        try:
+            return call()
+        except InterruptedError:
+            continue
+    return call()
+
+
+def status_of(path: str, dir_fd: int | None = None) -> os.stat_result:
+    """Call ``lstat``. Raises ``OSError``."""
+    return _repeated(lambda: os.lstat(path, dir_fd=dir_fd))
+
+
+def names_at(fd: int) -> list[str]:
+    """List the names in an open directory. Raises ``OSError``."""
+    return _repeated(lambda: os.listdir(fd))
+
+
+def entries_at(directory: int | str) -> dict[str, bool]:
+    """Say for each name in a directory whether it is a directory. Raises ``OSError``."""
+
+    def listed() -> dict[str, bool]:
+        with os.scandir(directory) as entries:
+            return {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
+
+    return _repeated(listed)
 
 
 class EvidenceFile:
@@ -67,7 +106,8 @@ class EvidenceFile:
     def close(self) -> None:
         """Close the file. You can call this twice."""
         if self._fd >= 0:
-            os.close(self._fd)
+            with suppress(InterruptedError):  # the descriptor is closed nevertheless
+                os.close(self._fd)
             self._fd = -1
 
     def __enter__(self) -> EvidenceFile:
@@ -95,7 +135,7 @@ def names_in(directory: str) -> list[str]:
     """
     fd = open_untouched(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        return sorted(os.listdir(fd))
+        return sorted(names_at(fd))
     finally:
         os.close(fd)
 
@@ -105,7 +145,7 @@ def open_file(path: str) -> EvidenceFile:
 
     Raises ``OSError``, and ``ValueError`` for an invalid path.
     """
-    before = os.lstat(path)
+    before = status_of(path)
     if not stat.S_ISREG(before.st_mode):
         raise OSError(errno.EINVAL, "not a regular file")
     fd = open_untouched(path, FILE_FLAGS)

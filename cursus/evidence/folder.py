@@ -16,7 +16,7 @@ from functools import cache
 from typing import Final, Literal
 
 from cursus import layout
-from cursus.evidence.files import DIRECTORY_FLAGS, open_untouched
+from cursus.evidence.files import DIRECTORY_FLAGS, entries_at, open_untouched
 from cursus.evidence.walk import LogDirectoryError
 from cursus.layout import FileKind
 
@@ -190,8 +190,7 @@ def _list(path: str) -> dict[str, bool] | None:
     try:
         fd = open_untouched(layout.absolute(path), DIRECTORY_FLAGS)
         try:
-            with os.scandir(fd) as entries:
-                return {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
+            return entries_at(fd)
         finally:
             os.close(fd)
     except (OSError, ValueError):

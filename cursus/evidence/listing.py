@@ -31,7 +31,14 @@ from typing import Final
 
 from cursus import layout
 from cursus.evidence.entry_findings import changed_while_reading, unreadable
-from cursus.evidence.files import DIRECTORY_FLAGS, FILE_FLAGS, entry_type, open_untouched
+from cursus.evidence.files import (
+    DIRECTORY_FLAGS,
+    FILE_FLAGS,
+    entry_type,
+    names_at,
+    open_untouched,
+    status_of,
+)
 from cursus.findings import Finding, finding
 from cursus.layout import FileKind, Name
 from cursus.replay.interfaces import Entry
@@ -123,9 +130,9 @@ class _Walk:
         self.top: tuple[str, ...] = ()
 
     def root(self, log_dir: int) -> Listing:
-        names = os.listdir(log_dir)
+        names = names_at(log_dir)
         listing = self._look_at(log_dir, (), names)
-        if set(os.listdir(log_dir)) != set(names) or not _as_before(log_dir, listing):
+        if set(names_at(log_dir)) != set(names) or not _as_before(log_dir, listing):
             listing.steady = False
         return listing
 
@@ -147,10 +154,10 @@ class _Walk:
         except OSError as error:
             return Listing(findings=[_cannot_list(parts, error)])
         try:
-            names = os.listdir(fd)
+            names = names_at(fd)
             for _ in range(_TRIES):
                 listing = self._look_at(fd, parts, names)
-                before, names = names, os.listdir(fd)
+                before, names = names, names_at(fd)
                 if set(before) == set(names):
                     return listing
                 listing.release()
@@ -209,7 +216,7 @@ class _Walk:
 
 def _look(directory: int, path: str, parts: tuple[str, ...], listing: Listing) -> Entry | None:
     try:
-        found = os.lstat(parts[-1], dir_fd=directory)
+        found = status_of(parts[-1], dir_fd=directory)
     except FileNotFoundError:
         return None  # removed after it was listed; the next listing will show this
     except OSError as error:
@@ -239,7 +246,7 @@ def _as_before(log_dir: int, listing: Listing) -> bool:
     for path in (layout.MANIFEST, layout.JOURNAL):
         entry = listing.entries.get(path)
         try:
-            now = os.lstat(path, dir_fd=log_dir)
+            now = status_of(path, dir_fd=log_dir)
         except OSError:
             now = None
         if entry is None or now is None:

@@ -1,8 +1,9 @@
 """What a command is doing, and how many bytes it has read for that.
 
 Code that can take long opens a :func:`stage`. Every read of an ``EvidenceFile`` counts for the open
-stages, also in a forked child, so nobody passes a callback. Nothing is counted or shown unless the
-program has called :func:`watch`; see ``cursus/cli/progress.py``.
+stages, also in a forked child, so nobody passes a callback. The work itself reports, because no
+timer runs beside it: a long loop that reads no evidence calls :func:`tick`. Nothing is counted or
+shown unless the program has called :func:`watch`; see ``cursus/cli/progress.py``.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from typing import Final
 
 #: Each process has a counter of its own, because a killed child would keep a lock for ever.
 _COUNTERS: Final = 64
+#: Seconds between two reports of the same stage.
+INTERVAL = 0.2
 
 
 @dataclass(slots=True)
@@ -31,8 +34,9 @@ class Stage:
 
 
 class _Meter:
-    def __init__(self, changed: Callable[[Stage | None], None]) -> None:
-        self.changed = changed
+    def __init__(self, report: Callable[[Stage | None], None]) -> None:
+        self._report = report
+        self.reported_at = 0.0
         self.stages: list[Stage] = []
         try:
             memory = memoryview(mmap.mmap(-1, 8 * _COUNTERS))
@@ -40,6 +44,10 @@ class _Meter:
             memory = memoryview(bytearray(8 * _COUNTERS))
         self.counters = memory.cast("q")
         self.own = self.forks = 0
+
+    def report(self) -> None:
+        self.reported_at = time.monotonic()
+        self._report(self.stages[-1] if self.stages else None)
 
     def before_fork(self) -> None:
         self.forks += 1
@@ -51,10 +59,10 @@ class _Meter:
 _meter: _Meter | None = None
 
 
-def watch(changed: Callable[[Stage | None], None]) -> None:
-    """Call ``changed`` whenever the main thread has another innermost stage, or none."""
+def watch(report: Callable[[Stage | None], None]) -> None:
+    """Call ``report`` with the main thread's innermost stage when it changes or advances."""
     global _meter  # noqa: PLW0603
-    _meter = _Meter(changed)
+    _meter = _Meter(report)
     os.register_at_fork(before=_meter.before_fork, after_in_child=_meter.in_child)
 
 
@@ -62,6 +70,14 @@ def count(size: int) -> None:
     """Count bytes that were read."""
     if _meter is not None:
         _meter.counters[_meter.own] += size
+        tick()
+
+
+def tick() -> None:
+    """Report the current stage again, unless that has just happened."""
+    meter = _meter
+    if meter and meter.stages and time.monotonic() - meter.reported_at >= INTERVAL and _watched():
+        meter.report()
 
 
 def _watched() -> _Meter | None:
@@ -83,8 +99,8 @@ def stage(activity: str, total: int = 0, done: Callable[[], int] | None = None) 
     before = sum(meter.counters)
     meter.stages.append(Stage(activity, total, done or (lambda: sum(meter.counters) - before)))
     try:
-        meter.changed(meter.stages[-1])
+        meter.report()
         yield
     finally:
         meter.stages.pop()
-        meter.changed(meter.stages[-1] if meter.stages else None)
+        meter.report()

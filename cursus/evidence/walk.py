@@ -24,7 +24,13 @@ from typing import Final, Self
 from cursus import layout
 from cursus.evidence.checksums import first_mismatch
 from cursus.evidence.entry_findings import changed_while_reading, findings_of_names, unreadable
-from cursus.evidence.files import DIRECTORY_FLAGS, FILE_FLAGS, EvidenceFile, open_untouched
+from cursus.evidence.files import (
+    DIRECTORY_FLAGS,
+    FILE_FLAGS,
+    EvidenceFile,
+    open_untouched,
+    status_of,
+)
 from cursus.evidence.in_use import is_in_use, is_path_in_use
 from cursus.evidence.listing import Listing, take_listing
 from cursus.evidence.location import Location
@@ -136,7 +142,7 @@ class LogDirectory:
             raise LogDirectoryError("log_dir_blank", "the log directory is not given")
         try:
             path = layout.absolute(path)
-            found = os.lstat(path)
+            found = status_of(path)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
             raise LogDirectoryError("log_dir_unreadable", f"{path}: {reason}") from None
@@ -201,7 +207,7 @@ class LogDirectory:
         """Is the open directory still the one at ``log_dir``?"""
         path = log_dir if isinstance(log_dir, str) else log_dir.path
         try:
-            found, own = os.lstat(path), os.fstat(self._fd)
+            found, own = status_of(path), os.fstat(self._fd)
         except (OSError, ValueError):
             return False
         return (found.st_dev, found.st_ino) == (own.st_dev, own.st_ino)
@@ -282,7 +288,7 @@ class LogDirectory:
             directory = self._directory_at(above)
             if entry is None or entry.type != "file":
                 # The walk has already checked the type of the files that it listed.
-                found = os.lstat(name, dir_fd=directory)
+                found = status_of(name, dir_fd=directory)
                 if not stat.S_ISREG(found.st_mode):
                     raise OSError(errno.EINVAL, "not a regular file")
             fd = open_untouched(name, FILE_FLAGS, directory)

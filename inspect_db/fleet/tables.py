@@ -18,6 +18,7 @@ import apsw
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from cursus.evidence.progress import tick
 from cursus.formats.terminal import counted
 from inspect_db.fleet.gaps import Gap, summary
 from inspect_db.schema import SchemaObject, empty_database, schema_objects
@@ -140,6 +141,7 @@ def _batches(
 ) -> Iterator[Any]:
     schema = schemas()[table]
     while part := list(islice(rows, slice_rows)):
+        tick()
         arrays = {"broker": pa.repeat(pa.scalar(broker, pa.string()), len(part))}
         for name, values in zip(columns, zip(*part, strict=True), strict=True):
             type_ = schema.field(name).type

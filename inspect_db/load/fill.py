@@ -20,7 +20,7 @@ import apsw
 
 from cursus.evidence.location import Location
 from cursus.evidence.looking import Looks, settled
-from cursus.evidence.progress import stage
+from cursus.evidence.progress import stage, tick
 from cursus.evidence.segment_scan import DEFAULT
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.checks.consumer_state import ConsumerResult
@@ -221,6 +221,7 @@ class _Fill:
 
     def _advanced(self, size: int) -> None:
         self._done += size
+        tick()
         if self.progress is not None:
             self.progress(self._done, self._to_scan)
 

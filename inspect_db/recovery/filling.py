@@ -10,7 +10,7 @@ import msgspec
 
 from cursus import restore
 from cursus.client import Client, CursusError
-from cursus.evidence.progress import stage
+from cursus.evidence.progress import stage, tick
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.restore.topics import accessible, admitting, settings_of
@@ -127,6 +127,7 @@ def _shown(activity: str, salvage: restore.Salvage, passes: int) -> Iterator[res
     def advance(_stage: str, count: int) -> None:
         nonlocal done
         done += count
+        tick()
 
     with stage(activity, size, lambda: size * done // max(lines, 1)):
         yield advance

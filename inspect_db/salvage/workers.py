@@ -16,7 +16,7 @@ from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from cursus.evidence.forked_scan import MIN_SHARE, end_child, usable_processes
-from cursus.evidence.progress import stage
+from cursus.evidence.progress import stage, tick
 from cursus.formats.salvage_report import Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.failure import Failure
@@ -41,6 +41,7 @@ def save_all(save: Save, sizes: Mapping[PartitionKey, int], progress: Progress) 
         nonlocal done
         done += size
         progress(done, total)
+        tick()
 
     with stage("saving", total, lambda: done), ExitStack() as stack:
         if processes > 1 and (workers := _start(save, processes, stack)):

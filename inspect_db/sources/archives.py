@@ -25,7 +25,7 @@ from typing import IO, Any, Final, cast
 from cursus.evidence import decompressing
 from cursus.evidence.decompressing import OPENERS
 from cursus.evidence.files import open_untouched
-from cursus.evidence.progress import stage
+from cursus.evidence.progress import stage, tick
 from inspect_db.failure import Failure
 from inspect_db.sources import unpacking
 from inspect_db.sources.file_types import is_tar_header
@@ -97,7 +97,6 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
 
 
 def _shown(file: IO[bytes]) -> AbstractContextManager[None]:
-    # ``tell`` needs the lock of the buffer, which the interrupted read may hold.
     fd = file.fileno()
     return stage("unpacking", os.fstat(fd).st_size, lambda: os.lseek(fd, 0, os.SEEK_CUR))
 
@@ -268,6 +267,7 @@ def _tar_chunks(stream: _TarStream, info: tarfile.TarInfo) -> Iterator[tuple[int
             raise tarfile.ReadError("the holes of a sparse file do not match its size")
         end = start + size
         for position in range(start, end, CHUNK_BYTES):
+            tick()
             yield position, stream.take(min(CHUNK_BYTES, end - position))
 
 
@@ -330,6 +330,7 @@ def _zip_chunks(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> Iterator[tup
     position = 0
     with archive.open(info) as source:
         while data := source.read(CHUNK_BYTES):
+            tick()
             yield position, data
             position += len(data)
     if position != info.file_size:

@@ -14,7 +14,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.evidence import folder
-from cursus.evidence.files import names_in, open_file
+from cursus.evidence.files import entries_at, names_in, open_file
 from cursus.evidence.location import Location
 from cursus.findings import FormatError
 from cursus.formats import later_records, record, record_older
@@ -149,10 +149,7 @@ def _at(place: Place, name: str) -> Place:
 
 
 def _list(place: Place) -> dict[str, bool]:
-    if not os.path.isdir(place.location.path):
-        return {}
-    with os.scandir(place.location.path) as entries:
-        return {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
+    return entries_at(place.location.path) if os.path.isdir(place.location.path) else {}
 
 
 def _topic_name(location: Location, found: folder.Folder) -> str:

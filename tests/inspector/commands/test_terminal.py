@@ -160,7 +160,7 @@ def test_the_commands_of_the_shell() -> None:
     assert "no command .nonsense" in ask(".nonsense").stderr
 
 
-#: The program on a disk so slow that the first read of each stage lasts until the timer has rung.
+#: The program on a disk so slow that the line is drawn after every read.
 SLOW_DISK = """
 import os, signal
 os.environ["OPENBLAS_NUM_THREADS"] = "1"
@@ -168,15 +168,12 @@ from cursus.cli import progress as line
 from cursus.evidence import progress
 from inspect_db.cli.program import main
 
-def count(size, count=progress.count, seen=set()):
+def count(size, count=progress.count):
     count(size)
-    stages = progress._meter.stages if progress._meter else ()
-    if stages and (key := (stages[-1].activity, stages[-1].total)) not in seen:
-        seen.add(key)
-        assert len(os.listdir("/proc/self/task")) == 1  # a thread would forbid the fork of a scan
-        signal.pause()
+    assert len(os.listdir("/proc/self/task")) == 1  # a thread would forbid the fork of a scan
+    assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)  # a signal would interrupt file calls
 
-progress.count = count
+progress.count, progress.INTERVAL = count, 0
 line.show_on_terminal(delay=0)
 main()
 """

@@ -66,6 +66,8 @@ class Shared:
         self._client = client
         self._link: Link | None = None
         self._connecting: asyncio.Task[Link] | None = None
+        #: Replaced connections on which calls still wait.
+        self._retired: set[Link] = set()
 
     async def link(self, deadline: float) -> Link:
         """Return the open connection.
@@ -75,9 +77,9 @@ class Shared:
         link = self._link
         if link is not None and link.usable:
             idle = asyncio.get_running_loop().time() - link.last_answer
-            if link.busy or idle < _IDLE_SECONDS:
+            if (link.busy or idle < _IDLE_SECONDS) and not link.may_be_dead:
                 return link
-            link.abort()
+            self._retire(link)
         if self._connecting is None:
             self._connecting = asyncio.ensure_future(self._client.connect(deadline))
             self._connecting.add_done_callback(self._connected)
@@ -103,6 +105,12 @@ class Shared:
         self._client.backoff.served()
         return answer
 
+    def _retire(self, link: Link) -> None:
+        self._link = None
+        self._retired.add(link)
+        link.closed.add_done_callback(lambda _: self._retired.discard(link))
+        link.retire()
+
     def _connected(self, task: asyncio.Task[Link]) -> None:
         self._connecting = None
         if not task.cancelled() and task.exception() is None:
@@ -114,8 +122,9 @@ class Shared:
             self._connecting.cancel()
             await asyncio.wait([self._connecting])
         link, self._link = self._link, None
-        if link is not None:
-            await link.close()
+        for other in (link, *self._retired):
+            if other is not None:
+                await other.close()
 
 
 class Attempts:

@@ -7,6 +7,9 @@ completely, the broker cannot have executed it.
 The link passes a frame to the transport only after all earlier frames were sent. So at most one
 frame is incomplete when the connection is lost, and the broker ignores incomplete frames.
 
+A request that expires fails alone. The link drops its late answer, and closes when no other request
+waits for one.
+
 Source: docs/spec/wire-v2.md, sections 1 and 2.1.
 """
 
@@ -14,6 +17,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -55,11 +60,26 @@ READS: Final = frozenset(
         Command.STREAM_VERSION,
     }
 )
+#: Requests that close their connection when they expire. The broker keeps a cursor for the fetches
+#: of a connection, and the steps of a transaction depend on each other. So a dropped answer could
+#: skip records.
+_IN_STEP: Final = frozenset(
+    {
+        Command.CONSUME,
+        Command.STREAM,
+        Command.INIT_PRODUCER_ID,
+        Command.BEGIN_TXN,
+        Command.TXN_PUBLISH,
+        Command.SEND_OFFSETS_TO_TXN,
+        Command.END_TXN,
+    }
+)
 #: Separates the two frames in the answer to ``READ_STREAM``. The first frame is JSON, so it cannot
 #: contain this byte.
 SEPARATOR: Final = b"\0"
 _FIRST_BYTES: Final = 16
 _LARGE: Final = 1 << 16
+_LATE: Final = "no answer before the deadline"
 
 
 class _Status(msgspec.Struct):
@@ -109,6 +129,9 @@ class Link(asyncio.BufferedProtocol):
         self._early: deque[Reply] = deque()
         self._reason: BaseException | None = None
         self._room = memoryview(b"")
+        #: If a request has expired since the last answer: the writes that were waiting then.
+        self._before_expiry: list[asyncio.Future[bytes]] | None = None
+        self._retired = False
 
     @property
     def usable(self) -> bool:
@@ -119,6 +142,22 @@ class Link(asyncio.BufferedProtocol):
     def busy(self) -> bool:
         """Are there requests without an answer?"""
         return bool(self._unanswered or self._waiting)
+
+    @property
+    def may_be_dead(self) -> bool:
+        """Has a request expired since the last answer, so that new ones need a new connection?
+
+        They stay on this one while an earlier write waits, because they must not overtake it.
+        """
+        writes = self._before_expiry
+        return writes is not None and all(answer.done() for answer in writes)
+
+    def _requests(self) -> Iterator[_Unanswered]:
+        """Yield the requests whose callers still wait, beginning with the newest."""
+        partial = () if self._partial is None else (self._partial,)
+        unsent = (request for request, _ in reversed(self._waiting))
+        requests = chain(unsent, partial, reversed(self._unanswered))
+        return (request for request in requests if not request.answer.done())
 
     # -- calls from the transport ----------------------------------------------------------
 
@@ -185,12 +224,17 @@ class Link(asyncio.BufferedProtocol):
         If the broker does not answer this request (``acks="0"``), the result is ``b""`` as soon as
         the request has been sent. Raises :class:`ConnectionFailed` if the link is not usable.
         """
+        return self._send(command, payload, answered).answer
+
+    def _send(
+        self, command: Command, payload: CommandPayload | Payload, answered: bool
+    ) -> _Unanswered:
         if not self.usable:
-            raise self._lost(False, command)
-        answer: asyncio.Future[bytes] = self._loop.create_future()
-        self._waiting.append((_Unanswered(command, answer, answered), payload))
+            raise self._lost(False, command, self._reason)
+        request = _Unanswered(command, self._loop.create_future(), answered)
+        self._waiting.append((request, payload))
         self._write()
-        return answer
+        return request
 
     async def ask(
         self,
@@ -201,22 +245,43 @@ class Link(asyncio.BufferedProtocol):
     ) -> bytes:
         """Send a request and wait for its answer until ``deadline``.
 
-        ``deadline`` is a time on the event loop's clock. Raises a :class:`CursusError`. If no
-        answer arrives in time, the link closes the connection.
+        ``deadline`` is a time on the event loop's clock. Raises a :class:`CursusError`.
         """
-        return await self.until(self.send(command, payload, answered), deadline)
+        request = self._send(command, payload, answered)
+        if command in _IN_STEP:
+            return await self.until(request.answer, deadline)
+        timer = self._loop.call_at(deadline, self._expire_alone, request)
+        try:
+            return await request.answer
+        finally:
+            timer.cancel()
+            if self._retired:
+                self.retire()
 
     async def until(self, answer: asyncio.Future[bytes], deadline: float) -> bytes:
-        """Wait for an answer from :meth:`send`, in the same way as :meth:`ask`."""
+        """Wait for an answer from :meth:`send`. Close the connection if it is not in time."""
         timer = self._loop.call_at(deadline, self._expire, answer)
         try:
             return await answer
         finally:
             timer.cancel()
+            if self._retired:
+                self.retire()
 
     def _expire(self, answer: asyncio.Future[bytes]) -> None:
         if not answer.done():
-            self.abort(TimeoutError("no answer before the deadline"))
+            self.abort(TimeoutError(_LATE))
+
+    def _expire_alone(self, request: _Unanswered) -> None:
+        if request.answer.done() or all(item is request for item in self._requests()):
+            self._expire(request.answer)
+            return
+        # The transport goes on sending a frame that it has begun.
+        sent = request.sent or request is self._partial
+        request.answer.set_exception(self._lost(sent, request.command, TimeoutError(_LATE)))
+        if self._before_expiry is None:
+            writes = (item for item in self._requests() if item.command not in READS)
+            self._before_expiry = [item.answer for item in writes]
 
     def _write(self) -> None:
         """Pass frames to the transport until its buffer is full."""
@@ -225,8 +290,8 @@ class Link(asyncio.BufferedProtocol):
             if transport.is_closing():
                 return
             request, payload = self._waiting.popleft()
-            if request.answer.cancelled():
-                continue  # the caller cancelled the request before it was sent
+            if request.answer.done():
+                continue  # the request was cancelled or has expired
             try:
                 pieces = self._wire.request(request.command, payload)[1]
             except WireError as error:
@@ -254,6 +319,7 @@ class Link(asyncio.BufferedProtocol):
 
     def _take(self, reply: Reply) -> None:
         self.last_answer = self._loop.time()
+        self._before_expiry = None
         if self._unanswered:
             request = self._unanswered[0]
             first = request.command == Command.READ_STREAM and not request.head
@@ -286,7 +352,7 @@ class Link(asyncio.BufferedProtocol):
             if not self._early and self._transport is not None:
                 self._transport.resume_reading()
         elif self._reason is not None:
-            raise self._lost(False, Command.STREAM)
+            raise self._lost(False, Command.STREAM, self._reason)
         else:
             self._unanswered.append(_Unanswered(Command.STREAM, answer, True))
         return await self.until(answer, deadline)
@@ -308,6 +374,12 @@ class Link(asyncio.BufferedProtocol):
         if self._transport is not None:
             self._transport.abort()
 
+    def retire(self) -> None:
+        """Close the connection as soon as no caller waits for an answer."""
+        self._retired = True
+        if next(self._requests(), None) is None:
+            self.abort()
+
     async def close(self) -> None:
         """Close the connection immediately, and wait until it is closed."""
         self.abort()
@@ -320,26 +392,25 @@ class Link(asyncio.BufferedProtocol):
         if not self.opened.done():
             self.opened.set_exception(self._reason)
             self.opened.exception()  # otherwise asyncio logs a warning if nobody awaits the future
-        left = [*self._unanswered, *(request for request, _ in self._waiting)]
-        if self._partial is not None:
-            left.append(self._partial)
+        left = [*self._requests()]
         self._unanswered.clear()
         self._waiting.clear()
-        for request in left:
+        for request in reversed(left):  # so the callers send them again in the same order
             if not request.answer.done():
-                request.answer.set_exception(self._lost(request.sent, request.command))
+                error = self._lost(request.sent, request.command, self._reason)
+                request.answer.set_exception(error)
                 request.answer.exception()
 
-    def _lost(self, sent: bool, command: Command) -> CursusError:
+    def _lost(self, sent: bool, command: Command, reason: BaseException | None) -> CursusError:
         """Return the error for a request that has no answer."""
         error: CursusError
         if sent and command not in READS:
             text = f"no complete answer to {command.name}; it may have been carried out"
             error = OutcomeUnknown(text, code="outcome_unknown", host=self.host)
         else:
-            late = isinstance(self._reason, TimeoutError)
+            late = isinstance(reason, TimeoutError)
             text = f"no answer to {command.name}" if late else "the connection was lost"
             code = "no_answer" if late else "connection_lost"
             error = ConnectionFailed(text, code=code, host=self.host)
-        error.__cause__ = self._reason
+        error.__cause__ = reason
         return error

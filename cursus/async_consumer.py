@@ -151,5 +151,6 @@ class AsyncConsumer:
         trace: TracebackType | None,
     ) -> None:
         if self._consumer is not None:
+            await self._consumer.await_askers()
             self._consumer.let_go(failed=error is not None)
         await self.close()

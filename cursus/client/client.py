@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from random import Random, SystemRandom
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Protocol, Self, runtime_checkable
 
 from cursus.client import answers
 from cursus.client.address import Address, Dial, connect, dial, parse_address
@@ -59,6 +59,11 @@ REPEATABLE: Final = READS | {
     Command.BATCH_COMMIT,
     Command.SAVE_SNAPSHOT,
 }
+
+
+@runtime_checkable
+class _Reader(Protocol):
+    def let_go(self, *, failed: bool) -> None: ...
 
 
 class Client:
@@ -126,6 +131,10 @@ class Client:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if error is not None:  # close() cannot see that a bare ``raise`` has ended the block
+            for part in self._parts:
+                if isinstance(part, _Reader):
+                    part.let_go(failed=True)
         await self.close()
 
     async def close(self) -> None:

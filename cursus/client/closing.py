@@ -4,7 +4,7 @@
 2. A holder that ends well passes them to the one that waited for it. If nobody did for certain,
    and they are its result, they pass to the one that first uses them.
 3. A close commits them if their holder closes, or waits for nothing but the close, and no
-   exception is in flight.
+   exception is in flight that was raised after they were received.
 
 In every other case they are delivered again, unless the holder still asks for more or closes. One
 warning says so, except after a close with an exception in flight.
@@ -14,20 +14,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future as Job
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from cursus.client import waiting
 from cursus.client.first_use import Watch
+from cursus.client.older import OlderExceptions
 from cursus.client.waiting import Ending, Flow, Thread, Wait
 
 log = logging.getLogger("cursus.client")
 
 _Result = TypeVar("_Result")
+#: How long a thread may take to begin its wait for a job.
 _PATIENCE_SECONDS: Final = 0.25
+#: The part of that time for which a call that the program makes on its event loop is delayed.
+_MOMENT_SECONDS: Final = 0.02
+_LOOK_SECONDS: Final = 0.005
 #: Ends a chain of tasks that wait for each other.
 _LONGEST_CHAIN: Final = 32
 
@@ -87,6 +93,13 @@ class Holder:
     def _drop_late_rivals(self) -> None:
         self._rivals = tuple(rival for rival in self._rivals if rival.done())
 
+    def exceptions_of_heirs(self) -> list[BaseException]:
+        """Return the exceptions that are in flight where the flow is awaited."""
+        if self.heir is None:
+            return []
+        thread = None if self._wait is None else self._wait.thread
+        return waiting.in_flight(thread or self.heir.flow) + self.heir.exceptions_of_heirs()
+
     def last(self) -> Holder:
         """Return who holds the records now."""
         flow = self.flow
@@ -145,10 +158,10 @@ class Holder:
         return all(task in askers or _is_idle(task) for task in tasks)
 
 
-def _askers(closer: Flow) -> Iterator[Wait]:
+def _askers(closer: Flow, unawaited: list[Job[Any]]) -> Iterator[Wait]:
     """Yield the flows that wait for nothing but this close, beginning with the nearest."""
     for _ in range(_LONGEST_CHAIN):
-        wait = waiting.waiter(closer, _PATIENCE_SECONDS)
+        wait = waiting.waiter(closer, unawaited)
         if wait is None or wait.busy:
             return
         if not all(_is_idle(other, waiting.is_our_close) for other in wait.others):
@@ -157,6 +170,15 @@ def _askers(closer: Flow) -> Iterator[Wait]:
             return
         yield wait
         closer = wait.flow
+
+
+class _Search(NamedTuple):
+    """A task on an event loop runs for ``job``, for which a thread may yet begin to wait."""
+
+    holder: Holder
+    job: Job[Any]
+    began: float
+    depth: int
 
 
 class Custody:
@@ -169,7 +191,12 @@ class Custody:
         self.name = name
         self.holder: Holder | None = None
         self._in_hand = in_hand
+        #: Used up by searches in vain, or a program that never waits would be slow at each read.
         self._patience = _PATIENCE_SECONDS
+        self._search: _Search | None = None
+        #: Has the reader come before the thread that may wait for it? See :meth:`await_heir`.
+        self.is_early = False
+        self.older = OlderExceptions()
         self._warned = False
         #: Of the records in hand, if they may become a result that nobody collects.
         self.watch: Watch[Any] | None = None
@@ -182,6 +209,8 @@ class Custody:
         known = self.holder
         while known is not None and known.flow is not flow:
             known = known.heir
+        if (search := self._search) is not None:
+            known = search.holder if search.holder.flow is flow else known
         if known is not None:
             return known
         holder = Holder(flow)
@@ -189,26 +218,78 @@ class Custody:
             return holder
         if (task := waiting.awaiting_task(flow)) is not None:
             holder.heir = self.follow(task, depth + 1)
-        else:
-            began = time.monotonic()
-            wait = waiting.waiter(flow, self._patience)
-            if wait is not None:
-                holder.heir = self.follow(wait.flow, depth + 1)
-            elif time.monotonic() - began >= self._patience:
-                self._patience = 0  # or a program that never waits would be slowed at each read
-            holder.watch(wait)
+            return holder
+        unawaited: list[Job[Any]] = []
+        wait = waiting.waiter(flow, unawaited)
+        if wait is None and unawaited and self._patience > 0:
+            if (loop := waiting.running_loop()) is not None:
+                self._give_up_search()
+                self._search = _Search(holder, unawaited[0], time.monotonic(), depth)
+                self.is_early = True
+                loop.call_soon(self._search_on, self._search)
+            elif waiting.block_until_awaited(unawaited[0], self._patience):
+                wait = waiting.waiter(flow, [])
+            else:
+                self._patience = 0
+        self._bequeath(holder, wait, depth)
         return holder
 
-    def hand_to(self, reader: Flow | Holder) -> None:
-        """Make a new reader the holder."""
-        self._expected, self._user = self._user, None
+    def _bequeath(self, holder: Holder, wait: Wait | None, depth: int) -> None:
+        if wait is not None:
+            holder.heir = self.follow(wait.flow, depth + 1)
+        holder.watch(wait)
+
+    def _search_on(self, search: _Search) -> None:
+        """Look for the waiting thread between the other callbacks of the loop."""
+        if search is self._search and not self._has_found(search):
+            if time.monotonic() - search.began < self._patience and not search.job.done():
+                asyncio.get_running_loop().call_later(_LOOK_SECONDS, self._search_on, search)
+            else:
+                self._give_up_search()
+
+    def _give_up_search(self) -> None:
+        search, self._search = self._search, None
+        if search is not None:
+            self._patience -= time.monotonic() - search.began
+
+    def _has_found(self, search: _Search) -> bool:
+        holder = search.holder
+        wait = None if holder.heir else waiting.waiter(holder.flow, [])
+        if wait is not None:
+            self._search = None
+            self._bequeath(holder, wait, search.depth)
+        return wait is not None
+
+    async def await_heir(self) -> None:
+        """Give a thread time to begin its wait, because the reader's job may end with this read.
+
+        A task of the program gets only a moment, because it may have a time limit of its own.
+        """
+        self.is_early = False
+        if (search := self._search) is not None:
+            flow = search.holder.flow
+            only_reads = isinstance(flow, asyncio.Task) and waiting.is_ours(flow)
+            seconds = self._patience if only_reads else min(self._patience, _MOMENT_SECONDS)
+            if await waiting.until_awaited(search.job, seconds) and search is self._search:
+                self._has_found(search)
+
+    def hand_to(self, reader: Flow | Holder) -> bool:
+        """Make a new reader the holder, unless :meth:`await_heir` must come first."""
         if isinstance(reader, Holder):
-            self.holder = reader
-        elif self._expected is not None and waiting.is_relay(reader):
+            holder = reader
+        elif self._user is not None and waiting.is_relay(reader):
             # The program uses its results, which tells more than a search and takes less time.
-            self.holder = Holder(reader)
+            holder = Holder(reader)
         else:
-            self.holder = self.follow(reader)
+            self.is_early = False
+            holder = self.follow(reader)
+            if self.is_early:
+                return False
+        self.holder, self._expected, self._user = holder, self._user, None
+        if (heir := holder.heir or self._expected) is not None:
+            errors = holder.exceptions_of_heirs() if holder.heir else waiting.in_flight(heir.flow)
+            self.older.note_heirs(errors)
+        return True
 
     def watched(self, result: _Result) -> _Result:
         """Return what a new holder receives. If necessary, it reports its first use."""
@@ -232,30 +313,57 @@ class Custody:
         elif holder.flow is flow and holder is not self.holder:
             self._user = holder
 
-    def decide(self, closer: Flow | None, *, failed: bool) -> bool | None:
+    def _waits_for(self, closer: Flow) -> tuple[list[Wait], list[Job[Any]]]:
+        """Return the waits that lead from a close towards the holder, and where they break off."""
+        assert self.holder is not None
+        flow = self.holder.last().flow
+        waits: list[Wait] = []
+        unawaited: list[Job[Any]] = []
+        if flow is closer or self.name is None or _has_failed(flow):
+            return [], []
+        for wait in _askers(closer, unawaited):
+            if self.holder.is_passed_in(wait):
+                return waits, []
+            waits.append(wait)
+            if wait.flow is flow:
+                return waits, []
+        return waits, unawaited
+
+    async def await_askers(self, closer: Flow) -> None:
+        """Give a thread time to begin its wait for a close on an event loop."""
+        for _ in range(_LONGEST_CHAIN):
+            jobs = self._waits_for(closer)[1]
+            if not (jobs and await waiting.until_awaited(jobs[-1], _PATIENCE_SECONDS)):
+                return
+
+    def decide(self, closer: Flow | None, *, failed: bool, blocks: bool = True) -> bool | None:
         """Are the records processed? Return ``None`` if a later call may still finish them.
 
-        ``closer`` is ``None`` in a signal handler. ``failed`` means an exception is in flight.
+        ``closer`` is ``None`` in a signal handler. ``failed`` means that an exception has ended its
+        work. A close that does not block has called :meth:`await_askers`.
         """
         assert self.holder is not None
+        waits: list[Wait] = []
+        if closer is not None:
+            waits, jobs = self._waits_for(closer)
+            seconds = _PATIENCE_SECONDS if waiting.running_loop() is None else _MOMENT_SECONDS
+            for _ in range(_LONGEST_CHAIN if blocks else 0):
+                if not (jobs and waiting.block_until_awaited(jobs[-1], seconds)):
+                    break
+                waits, jobs = self._waits_for(closer)
         holder = self.holder.last()
         flow = holder.flow
         if _has_failed(flow):
             self.warn("the task that held them ended with an exception or was cancelled")
             return False
-        if flow is closer:
-            return not failed
-        if closer is not None and self.name is not None:
-            waits: list[Wait] = []
-            for wait in _askers(closer):
-                if self.holder.is_passed_in(wait):
-                    break
-                waits.append(wait)
-                if wait.flow is flow:
-                    break
+        if closer is not None and (flow is closer or self.name is not None):
             askers = [closer, *(wait.flow for wait in waits)]
             if flow in askers or holder.leaves_only(askers):
-                if not failed and any(wait.has_exception for wait in waits):
+                if failed and self.older.includes(sys.exception()):
+                    self.warn("an earlier exception was raised again")
+                elif not failed and any(
+                    self.older.is_new(error) for wait in waits for error in wait.exceptions
+                ):
                     self.warn("the task or thread that asked for the close has an exception")
                     return False
                 return not failed

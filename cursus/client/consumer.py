@@ -17,10 +17,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from sys import exception
 from types import CoroutineType, TracebackType
 from typing import Any, Final, Literal, NamedTuple, Self
 
@@ -179,6 +179,7 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        await self.await_askers()
         self.let_go(failed=error is not None)
         interrupted = error is not None and not isinstance(error, Exception)
         await self._shut_down(_INTERRUPTED_SECONDS if interrupted else CLOSE_SECONDS)
@@ -214,17 +215,25 @@ class Consumer:
         Waits for a close that has already begun. Returns the processed offsets that could not be
         committed in time, by partition.
         """
-        self.let_go(failed=sys.exception() is not None)
+        await self.await_askers()
+        self.let_go(failed=self.cursor.has_new_exception())
         try:
             return await self._shut_down(timeout)
         finally:
             if self.client.closing:  # so the reader cannot commit later
                 self.cursor.custody.warn()
 
+    async def await_askers(self) -> None:
+        """Stop delivering, and give a thread time to begin its wait for this close."""
+        self._closed = True
+        self._stop_delivering()
+        if self.cursor.unfinished and not self.wrapped:
+            await self.cursor.custody.await_askers(waiting.current())
+
     def let_go(self, *, failed: bool) -> None:
         """Decide about the records in hand, because the running task is about to close."""
         if not self.wrapped:
-            self.cursor.closed_by(waiting.current(), failed=failed)
+            self.cursor.closed_by(waiting.current(), failed=failed, blocks=False)
 
     async def _shut_down(self, timeout: float) -> Mapping[int, int]:
         """Do what is left of closing.
@@ -409,6 +418,8 @@ class Consumer:
         reading = cursor.in_hand
         looping = cursor.looping
         if reading is cursor.reading and reading and looping is not None and looping.cr_running:
+            if exception() is not None:
+                cursor.custody.older.note_reader()
             for found in reading.rest:
                 reading.processed = reading.position
                 reading.position = found.offset + 1
@@ -450,7 +461,11 @@ class Consumer:
     async def page(self) -> Page | None:
         """Return the next records of one partition, or ``None`` if the consumer has ended."""
         self.cursor.go_on(reader := waiting.current())
-        return Page(self.cursor, reader) if await self.ready() else None
+        while await self.ready():
+            page = Page(self.cursor, reader)
+            if not self.cursor.custody.is_early:
+                return page
+        return None
 
     def caller(self) -> object:
         """Return the running task. Only programs written for 0.3.0 need this."""
@@ -461,6 +476,8 @@ class Consumer:
 
         Returns False if the consumer has ended.
         """
+        if self.cursor.custody.is_early:
+            await self.cursor.custody.await_heir()
         if not self._closed:
             async with asyncio.timeout(timeout):
                 if await self._wait():

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import length_hint
+from sys import exception
 from types import CoroutineType
 from typing import Any
 
@@ -57,9 +58,13 @@ class Cursor:
         if reader is not self._reader:
             if waiting.is_relay(reader):  # so wait_for() does not change the reader each time
                 reader = waiting.awaiting_task(reader) or reader
+                if errors := waiting.in_flight(reader):
+                    self.custody.older.note_heirs(errors)
             if reader is not self._reader:
                 record = self.take(reader) if self._hand_to(reader) else None
                 return record and self.custody.watched(record)
+        if exception() is not None:
+            self.custody.older.note_reader()
         # This method runs for every record, so it repeats finish() instead of calling it.
         reading = self.in_hand
         if reading is not None:
@@ -79,6 +84,8 @@ class Cursor:
             records = self.take_many(reader, most) if self._hand_to(reader) else None
             return records and self.custody.watched(records)
         self.finish()
+        if exception() is not None:
+            self.custody.older.note_reader()
         reading = self.reading
         if reading is None:
             return None
@@ -95,10 +102,9 @@ class Cursor:
         This may wait for another thread, so it comes before a record is taken.
         """
         self.go_on(reader)
-        if not self.has_records:
+        if not (self.has_records and self.custody.hand_to(reader)):
             return False
         self.looping = None
-        self.custody.hand_to(reader)
         self._reader = reader
         return True
 
@@ -118,9 +124,15 @@ class Cursor:
         """Give up the records in hand. Only a later record of their partition passes them."""
         self.in_hand = None
 
-    def closed_by(self, closer: Flow | None, *, failed: bool) -> None:
+    def has_new_exception(self) -> bool:
+        """Is an exception in flight in the running flow that can have ended the work?"""
+        return self.custody.older.is_new(exception())
+
+    def closed_by(self, closer: Flow | None, *, failed: bool, blocks: bool = True) -> None:
         """Decide about the records in hand at a close; see :meth:`Custody.decide`."""
-        processed = self.custody.decide(closer, failed=failed) if self.unfinished else None
+        if not self.unfinished:
+            return
+        processed = self.custody.decide(closer, failed=failed, blocks=blocks)
         if processed:
             self.finish()
         elif processed is not None:

@@ -88,15 +88,30 @@ class Wait:
         return self.bridge is not None and self.bridge.cancelled()
 
     @property
-    def has_exception(self) -> bool:
-        """Is an exception in flight in the flow? For a task, one in a variable counts too."""
+    def exceptions(self) -> list[BaseException]:
+        """The exception in flight in the flow. For a task, those in variables count too."""
         if self.thread is not None:
-            if self.thread is threading.current_thread():
-                return sys.exception() is not None
-            found: object = sys._current_exceptions().get(self.thread.ident or 0)
-            return (found[1] if isinstance(found, tuple) else found) is not None
+            return in_flight(self.thread)
         held = gc.get_referents(*_coroutines(self.flow))
-        return any(isinstance(item, BaseException) for item in held)
+        return [item for item in held if isinstance(item, BaseException)]
+
+
+def in_flight(flow: Flow) -> list[BaseException]:
+    """Return the exceptions that a thread or a suspended task is handling."""
+    if isinstance(flow, Thread):
+        found: object = sys._current_exceptions().get(flow.ident or 0)
+        if flow is threading.current_thread():
+            found = sys.exception()
+        found = found[1] if isinstance(found, tuple) else found
+        return [found] if isinstance(found, BaseException) else []
+    errors = []
+    item: Any = flow.get_coro() if isinstance(flow, asyncio.Task) else None
+    while type(item) is CoroutineType:
+        # A coroutine shows the garbage collector its exception last.
+        if isinstance(last := gc.get_referents(item)[-1], BaseException):
+            errors.append(last)
+        item = item.cr_await
+    return errors
 
 
 def current() -> Flow:
@@ -132,34 +147,51 @@ def is_relay(flow: object) -> TypeGuard[asyncio.Task[Any]]:
     return isinstance(flow, asyncio.Task) and getattr(flow.get_coro(), "cr_code", None) in _relays
 
 
-def waiter(flow: Flow, patience: float) -> Wait | None:
+def waiter(flow: Flow, unawaited: list[Job[Any]]) -> Wait | None:
     """Return the one flow that waits for ``flow``, if there is exactly one.
 
-    A thread begins to wait only after it has handed out the work, and gets ``patience`` seconds.
+    A thread begins to wait only after it has handed out a job. So a job at which the search ends
+    is added to ``unawaited``, and is worth another look.
     """
     if isinstance(flow, Thread):
         return None
-    found = _waits(flow, patience)
+    found = _waits(flow, unawaited)
     if len(found) > 1 and any(wait.flow is not found[0].flow for wait in found):
         return None
     return found[-1] if found else None
 
 
-def _waits(future: Ending, patience: float) -> list[Wait]:
+def block_until_awaited(job: Job[Any], seconds: float) -> bool:
+    """Block until somebody waits for the job, at most ``seconds``. Return whether somebody does."""
+    deadline = time.monotonic() + seconds
+    while not (found := _waits_for_job(job)) and time.monotonic() < deadline:
+        time.sleep(0.00002)
+    return bool(found)
+
+
+async def until_awaited(job: Job[Any], seconds: float) -> bool:
+    """Like :func:`block_until_awaited`, but the other tasks go on."""
+    deadline, pause = time.monotonic() + seconds, 0.0
+    while not (found := _waits_for_job(job)) and time.monotonic() < deadline:
+        await asyncio.sleep(pause)
+        pause = 0.001
+    return bool(found)
+
+
+def _waits(future: Ending, unawaited: list[Job[Any]]) -> list[Wait]:
     if isinstance(future, Job):
-        deadline = time.monotonic() + patience
-        while not (found := _waits_for_job(future)) and time.monotonic() < deadline:
-            time.sleep(0.00002)
+        if not (found := _waits_for_job(future)):
+            unawaited.append(future)
         return found
     found = []
     for callback, _context in getattr(future, "_callbacks", None) or ():
-        found += _woken_by(callback, future, patience)
+        found += _woken_by(callback, future, unawaited)
     return found
 
 
 def _waits_for_job(job: Job[Any]) -> list[Wait]:
     callbacks = list(getattr(job, "_done_callbacks", ()))
-    found = [wait for callback in callbacks for wait in _woken_by(callback, job, 0)]
+    found = [wait for callback in callbacks for wait in _woken_by(callback, job, [])]
     for thread in () if found else threading.enumerate():
         for frame in _frames(_top(thread)):
             if frame.f_code is Job.result.__code__ and frame.f_locals.get("self") is job:
@@ -167,12 +199,12 @@ def _waits_for_job(job: Job[Any]) -> list[Wait]:
     return found
 
 
-def _woken_by(callback: Any, future: Ending, patience: float) -> list[Wait]:
+def _woken_by(callback: Any, future: Ending, unawaited: list[Job[Any]]) -> list[Wait]:
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.Task):
         return [Wait(owner)]
     if isinstance(callback, partial):
-        return _waits_with_limit(callback.args[0], patience) if callback.func is _RELEASE else []
+        return _waits_with_limit(callback.args[0], unawaited) if callback.func is _RELEASE else []
     if isinstance(owner, asyncio.TaskGroup) and (parent := vars(owner).get("_parent_task")):
         wait = Wait(parent)
         wait.site = owner
@@ -185,7 +217,7 @@ def _woken_by(callback: Any, future: Ending, patience: float) -> list[Wait]:
     if name in _COMPLETES and _COMPLETES[name] in callback.__code__.co_freevars:
         cell = callback.__closure__[callback.__code__.co_freevars.index(_COMPLETES[name])]
         if (following := cell.cell_contents) is not None and not following.done():
-            waits = _waits(following, patience)
+            waits = _waits(following, unawaited)
             return [wait for wait in waits if _passes(wait, future, following, name)]
     return []
 
@@ -200,10 +232,10 @@ def _waits_for_loop(loop: asyncio.AbstractEventLoop) -> list[Wait]:
     return [Wait(_flow_in(thread, top), thread) for thread, top in tops if top is not None]
 
 
-def _waits_with_limit(alarm: asyncio.Future[Any], patience: float) -> list[Wait]:
+def _waits_with_limit(alarm: asyncio.Future[Any], unawaited: list[Job[Any]]) -> list[Wait]:
     """``wait_for()`` still returns a result that comes between its time-out and its waking."""
     if not alarm.done():
-        return _waits(alarm, patience)
+        return _waits(alarm, unawaited)
     tasks = asyncio.all_tasks(alarm.get_loop())
     return [Wait(task) for task in tasks if getattr(task, "_fut_waiter", None) is alarm]
 

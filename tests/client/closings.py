@@ -5,6 +5,7 @@ Each gets a started consumer, and is listed with what must become of the record.
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 
@@ -13,6 +14,8 @@ from cursus.client import Client, Consumer, sync
 #: Whether the record is committed, and the number of warnings.
 COMMITTED, REPEATED, WARNED = (1, 0), (0, 0), (0, 1)
 PROGRAMS = {}
+#: Seconds after which a slow thread begins to wait for its job.
+LATE = 0.03
 
 
 def program(*outcomes):
@@ -46,8 +49,8 @@ def execute(name, address, group):
             consumer.start()
             with suppress(KeyError):
                 function(consumer)
-    elif name.startswith(("loop_", "portal_")):
-        with (a_loop if name.startswith("loop_") else a_portal)() as call:
+    elif name.startswith(("loop_", "portal_", "late_portal_")):
+        with a_loop() if name.startswith("loop_") else a_portal(name.startswith("late_")) as call:
             consumer = call(start())
             with suppress(KeyError):
                 function(consumer, call)
@@ -64,11 +67,18 @@ def a_loop():
 
 
 @contextmanager
-def a_portal():
+def a_portal(late=False):
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
-    yield lambda work: asyncio.run_coroutine_threadsafe(work, loop).result()
+
+    def call(work):
+        job = asyncio.run_coroutine_threadsafe(work, loop)
+        if late:
+            time.sleep(LATE)
+        return job.result()
+
+    yield call
     loop.call_soon_threadsafe(loop.stop)
     thread.join()
     loop.close()
@@ -445,6 +455,115 @@ def portal_closes_in_another_thread(consumer, call):
     thread = threading.Thread(target=lambda: call(consumer.client.close()))
     thread.start()
     thread.join()
+
+
+@program(COMMITTED)
+def late_portal_reads_and_closes(consumer, call):
+    call(consumer.get())
+    call(consumer.close())
+
+
+@program(COMMITTED)
+def late_portal_reads_a_page(consumer, call):
+    next(iter(call(consumer.page())))
+    call(consumer.close())
+
+
+@program(COMMITTED)
+def late_portal_runs_a_worker(consumer, call):
+    async def worker():
+        await consumer.get()
+        await asyncio.sleep(4 * LATE)
+        return 1
+
+    call(worker())
+    call(consumer.close())
+
+
+PROGRAMS["late_portal_closes_after_a_failure"] = PROGRAMS["loop_closes_after_a_failure"]
+
+
+@program(COMMITTED)
+async def a_job_in_an_except_block(consumer):
+    try:
+        raise OSError
+    except OSError:
+        await consumer.get()
+        await consumer.close()
+
+
+@program((2, 0))
+async def a_loop_goes_on_in_an_except_block(consumer):
+    try:
+        async for _ in consumer:
+            raise OSError
+    except OSError:
+        await anext(consumer)
+        await consumer.client.close()
+
+
+@program((2, 0))
+async def time_limits_in_an_except_block(consumer):
+    await asyncio.wait_for(consumer.get(), 60)
+    try:
+        raise OSError
+    except OSError:
+        await asyncio.wait_for(consumer.get(), 60)
+        await asyncio.wait_for(consumer.close(), 60)
+
+
+@program(COMMITTED)
+async def a_worker_reads_for_an_inner_except_block(consumer):
+    try:
+        raise OSError
+    except OSError:
+        try:
+            raise ValueError
+        except ValueError:
+            await asyncio.gather(work(consumer))
+        await consumer.close()
+
+
+@program(REPEATED)
+async def the_work_fails_in_an_except_block(consumer):
+    try:
+        raise OSError
+    except OSError:
+        try:
+            raise KeyError(await consumer.get())
+        finally:
+            await consumer.close()
+
+
+@program(WARNED)
+async def the_work_raises_the_older_exception_again(consumer):
+    try:
+        raise KeyError
+    except KeyError as error:
+        try:
+            await consumer.get()
+            raise error
+        finally:
+            await consumer.close()
+
+
+@program(WARNED)
+async def a_bare_raise_ends_the_block_of_the_client(consumer):
+    try:
+        raise KeyError
+    except KeyError:
+        async with consumer.client:
+            await consumer.get()
+            raise
+
+
+@program(COMMITTED)
+def portal_job_in_an_except_block(consumer, call):
+    try:
+        raise OSError
+    except OSError:
+        call(consumer.get())
+        call(consumer.close())
 
 
 @program(COMMITTED)

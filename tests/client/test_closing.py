@@ -3,13 +3,15 @@
 import asyncio
 import inspect
 import threading
+import time
+from concurrent import futures
 from unittest.mock import patch
 
 import pytest
 from server.running import RunningBroker
 
 import cursus
-from client.closings import PROGRAMS, execute, fail, in_a_group, interrupted, left
+from client.closings import PROGRAMS, a_portal, execute, fail, in_a_group, interrupted, left
 from client.help import run
 from cursus.broker.runtime import Runtime
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
@@ -32,6 +34,69 @@ def test_a_close_commits_only_finished_work_and_is_not_silent(address, caplog, n
     with sync.Client(address) as client:
         assert (client.committed(name, "t", 0), warnings) in PROGRAMS[name][1]
         assert client.group(name).member_count == 0
+
+
+@pytest.mark.parametrize("way", ["get", "get_many", "page"])
+def test_the_search_for_a_waiting_thread_does_not_sleep_on_the_loop(address, monkeypatch, way):
+    sleep, sleepers = time.sleep, []
+
+    def noted(seconds):
+        sleepers.append(asyncio._get_running_loop())
+        sleep(seconds)
+
+    def call(work):
+        job = asyncio.run_coroutine_threadsafe(work, loop)
+        futures.wait([job])  # which the client does not recognise
+        return job.result()
+
+    async def start():
+        await consumer.start()
+        return asyncio.get_running_loop()
+
+    monkeypatch.setattr(time, "sleep", noted)
+    monkeypatch.setattr("cursus.client.closing._PATIENCE_SECONDS", 0.02)
+    consumer = Consumer(Client(address), "t", group=f"awake-{way}")
+    with a_portal() as waited:
+        loop = waited(start())
+        result = call(getattr(consumer, way)())
+        assert (result if way == "get" else next(iter(result))).value == b"a"
+        call(consumer.client.close())
+    assert loop not in sleepers
+
+
+def test_a_short_time_limit_survives_the_search_for_a_waiting_thread(address):
+    async def worker():
+        async with Client(address) as client, Consumer(client, "t", group="limit") as consumer:
+            await consumer.ready()
+            return (await consumer.get(0)).value
+
+    async def running():
+        return asyncio.get_running_loop()
+
+    with a_portal() as call:
+        job = asyncio.run_coroutine_threadsafe(worker(), call(running()))
+        futures.wait([job])
+    assert job.result() == b"a"
+    with sync.Client(address) as client:
+        assert client.committed("limit", "t", 0) == 1
+
+
+def test_a_late_result_commits_in_a_job_that_an_except_block_has_started(address):
+    async def job():
+        async with Client(address) as client:
+            consumer = Consumer(client, "t", group="fallback")
+            await consumer.start()
+            assert (await (await left(consumer.get()))).value == b"a"
+            await consumer.close()
+            assert await client.committed("fallback", "t", 0) == 1
+
+    async def main():
+        try:
+            raise FileNotFoundError
+        except FileNotFoundError:
+            await job()
+
+    run(main())
 
 
 def test_a_consumer_that_does_not_commit_does_not_warn(address, caplog):

@@ -5,6 +5,7 @@ import dataclasses
 import pickle
 
 import msgspec
+import orjson
 import pytest
 
 from cursus.client import Record
@@ -36,7 +37,7 @@ USES = [
     *((make, lambda it, m=make: (it == m(), it != m())) for make in (record, message, batch)),
     *((make, lambda it, m=make: (m() != it, m() == it)) for make in (record, message, batch)),
     *((record, use) for use in (lambda it: it.value, hash, matched)),
-    *((message, use) for use in (lambda it: it.offset, dataclasses.asdict, vars)),
+    *((message, use) for use in (lambda it: it.offset, dataclasses.asdict, vars, orjson.dumps)),
     *((batch, use) for use in (len, bool, list, lambda it: it[-1], lambda it: [*reversed(it)])),
 ]
 

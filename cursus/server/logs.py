@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from cursus.formats.display import safe_line
+from cursus.server import log_writer
 
 _LEVELS: Final = {
     "debug": logging.DEBUG,
@@ -64,7 +65,7 @@ def _harmless(line: str) -> str:
 
 def set_up(level: str, form: str = "text") -> None:
     """Log to stderr from now on, and omit lines below ``level``."""
-    handler = logging.StreamHandler()
+    handler = log_writer.handler()
     handler.setFormatter(_JsonLine() if form == "json" else _Line())
     logging.basicConfig(handlers=[handler], level=_LEVELS[level], force=True)
     logging.captureWarnings(True)

@@ -1,9 +1,10 @@
 """A broker that serves only the process that started it, as ``inspect-db recover`` needs.
 
-Its standard input is a socket to that process, and each side sends one line of JSON::
+Its standard streams are a socket to that process, and each side sends lines of JSON::
 
     to the broker     {"settings": {"log_dir": ...}, "principal": ..., "token": ...}
-    when it serves    [client port, health port, metrics port]
+    when it serves    {"ports": [client port, health port, metrics port]}
+    when it cannot    {"problem": text}, also if it later fails to write
 
 It reads no variable and no configuration file, and listens on free ports of 127.0.0.1. The token is
 the only login, and also the first part of the path of each page, because metrics contain names.
@@ -15,26 +16,50 @@ from __future__ import annotations
 import asyncio
 import hmac
 import json
+import logging
 import os
+import re
 import socket
 import sys
 from contextlib import suppress
 from functools import partial
 from threading import Thread
+from typing import Final
 
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from cursus.server import interpreter, logs
+from cursus.server import interpreter, listener, logs
 from cursus.server.process import FatalError, Process
 from cursus.server.security import EVERYTHING
 from cursus.server.tls import Certificate
 from cursus.settings.load import Loaded
 from cursus.settings.table import Config, User
+from cursus.storage import episode
+
+#: How a log line says that a usual broker waits for the end of a problem. This one is killed.
+_OUTLOOK: Final = re.compile("; (they resume when|the broker keeps trying).*")
+
+
+class _Problems(logging.Handler):
+    """Passes the errors of the disk and of the ports to the parent."""
+
+    def __init__(self, parent: socket.socket) -> None:
+        super().__init__(logging.ERROR)
+        self._parent = parent
+
+    def emit(self, record: logging.LogRecord) -> None:
+        _say(self._parent, problem=_OUTLOOK.sub("", record.getMessage()))
+
+
+def _say(parent: socket.socket, **message: object) -> None:
+    # The first line end separates the message from anything that was printed before it.
+    with suppress(OSError):
+        parent.sendall(f"\n{json.dumps(message)}\n".encode())
 
 
 def serve() -> None:
-    """Run the broker until SIGTERM. If it cannot serve, it logs the reason and exits with 1."""
+    """Run the broker until SIGTERM. If it cannot serve, it tells the parent why."""
     parent = socket.socket(fileno=0)
     with parent.makefile("rb") as lines:
         if not (line := lines.readline()):
@@ -51,11 +76,14 @@ def serve() -> None:
         sasl_users=(User(order["principal"], order["token"], frozenset({EVERYTHING})),),
     )
     logs.set_up("error")
+    for log in (episode.log, listener.log):
+        log.addHandler(_Problems(parent))
     guard = partial(_below, order["token"])
     try:
         interpreter.run(_run(Process(Loaded(config, {}), Certificate(config), guard=guard), parent))
     except FatalError as error:
-        sys.exit(str(error))
+        _say(parent, problem=str(error))
+        sys.exit(1)
 
 
 def _end_with(parent: socket.socket) -> None:
@@ -67,7 +95,10 @@ def _end_with(parent: socket.socket) -> None:
 async def _run(process: Process, parent: socket.socket) -> None:
     async def tell() -> None:
         await process.settled.wait()
-        parent.sendall(json.dumps(process.ports).encode() + b"\n")
+        if (found := process.readiness.diagnostics) is None:
+            _say(parent, ports=process.ports)
+        else:
+            _say(parent, problem=f"{found.path}: {found.reason}" if found.path else found.reason)
 
     telling = asyncio.create_task(tell())
     try:

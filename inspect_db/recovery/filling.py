@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import Final
 
 import msgspec
 
@@ -18,6 +19,8 @@ from inspect_db.failure import Failure
 from inspect_db.recovery import checks
 from inspect_db.recovery.private import PrivateBroker
 
+_LOOK_SECONDS: Final = 0.05
+
 
 async def fill(
     broker: PrivateBroker,
@@ -27,27 +30,29 @@ async def fill(
     """Return the finished plan, after the broker has stopped. Raises :class:`Failure`."""
     client = broker.client()
     work = asyncio.ensure_future(_fill(broker, client, salvage, expected))
-    died = asyncio.ensure_future(broker.died.wait())
     try:
-        await asyncio.wait([work, died], return_when=asyncio.FIRST_COMPLETED)
-        if not work.done():
-            raise broker.failure("has ended")
+        while not (work.done() or broker.failed):
+            await asyncio.wait([work], timeout=_LOOK_SECONDS)
+            tick()
+        if broker.failed:
+            raise broker.failure()
         return work.result()
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
     except CursusError as error:
         raise Failure(
-            f"the private broker refused: {error}. --config gives it the limits of your broker"
+            f"the private broker refused: {error.message}. If a limit is the cause, --config gives "
+            "it the limits of your broker"
         ) from error
     finally:
         # The folder will be removed, so the work need not tidy up on the broker.
         broker.kill()
-        died.cancel()
         while not work.done():
             work.cancel()
-            await asyncio.wait([work], timeout=0.05)
+            await asyncio.wait([work], timeout=_LOOK_SECONDS)
         if not work.cancelled():
             work.exception()
+        await broker.close()
         await client.close()
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import os
 import secrets
 import socket
 import subprocess
@@ -49,12 +51,15 @@ _PATIENT: Final = (
     "shutdown_timeout_ms",
 )
 _REQUEST_SECONDS: Final = 600.0
+#: The kernel accepts a local connection at once, however busy the broker is.
+_DIAL_SECONDS, _DIALS = 3.0, 3
 
 
 class PrivateBroker:
     """A broker on the workshop's log directory. ``settings`` has a value for each of ``TAKEN``.
 
-    Call :meth:`kill` at the end. ``died`` is set if the broker ends although nobody asked it to.
+    Call :meth:`close` at the end. ``failed`` is set if the broker ends although nobody asked it to,
+    reports a problem, or cannot be reached. The client would keep trying for minutes.
     """
 
     def __init__(self, workshop: Workshop, settings: Mapping[str, Any]) -> None:
@@ -73,76 +78,122 @@ class PrivateBroker:
         self._child: subprocess.Popen[bytes] | None = None
         self._line: socket.socket | None = None
         self._ports: list[int] | None = None
-        self.died = asyncio.Event()
+        self._heard = b""
+        self._last_words = ""
+        self._problem: str | None = None
+        self._listening: asyncio.Task[None] | None = None
+        self.failed = False
 
     async def start(self) -> None:
         """Return when the broker serves. Raises :class:`Failure`."""
         loop = asyncio.get_running_loop()
         self._line, theirs = socket.socketpair()
-        with theirs, open(self._workshop.broker_log, "wb") as log:
+        with theirs:
             self._child = subprocess.Popen(
                 children.command("cursus.server.private", "serve"),
                 stdin=theirs.fileno(),
-                stdout=log,
-                stderr=log,
+                stdout=theirs.fileno(),
+                stderr=theirs.fileno(),  # a file would lose the cause if the disk is full
                 pass_fds=[self._workshop.lock],  # the next run waits until this broker has ended
                 start_new_session=True,  # Ctrl-C reaches only the command
             )
         self._line.setblocking(False)
         order = {"settings": self._settings, "principal": self.principal, "token": self._token}
-        answer = b""
         with suppress(ConnectionError):
             await loop.sock_sendall(self._line, json.dumps(order).encode() + b"\n")
-            while not answer.endswith(b"\n") and (more := await loop.sock_recv(self._line, 256)):
-                answer += more
-        self._ports = json.loads(answer) if answer.endswith(b"\n") else None
-        if self._ports is None:
+        while self._ports is None and await self._hear():
+            pass
+        if self._ports is None or self._problem is not None:
             raise self.failure("did not start")
-        loop.add_reader(self._line, self._on_end)
+        self._listening = asyncio.create_task(self._listen())
 
-    def _on_end(self) -> None:
-        self._forget()
-        self.died.set()
+    async def _hear(self) -> bool:
+        """Take what the broker says next. Return False if it has ended or has a problem."""
+        assert self._line is not None
+        more = b""
+        with suppress(ConnectionError):
+            more = await asyncio.get_running_loop().sock_recv(self._line, 1 << 16)
+        *lines, self._heard = (self._heard + (more or b"\n")).split(b"\n")
+        for line in filter(None, lines):
+            said = None
+            with suppress(ValueError):
+                said = json.loads(line)
+            match said:
+                case {"ports": ports}:
+                    self._ports = ports
+                case {"problem": problem}:
+                    self._problem = self._problem or problem
+                case _:
+                    self._last_words = line.decode(errors="replace")
+        return bool(more) and self._problem is None
 
-    def _forget(self) -> None:
-        """Another program may get the ports next, so the client must not use them any more."""
-        if self._ports is not None and self._line is not None:
-            asyncio.get_running_loop().remove_reader(self._line)
-        self._ports = None
+    async def _listen(self) -> None:
+        while await self._hear():
+            pass
+        self.failed = self.failed or self._ports is not None
+        if self._problem is None:
+            self._ports = None  # it has ended, and another program may get its ports next
 
     async def stop(self) -> None:
         """Shut the broker down in order. Raises :class:`Failure`."""
         assert self._child is not None
-        self._forget()
+        assert self._listening is not None
+        self._ports = None
         self._child.terminate()
-        if await asyncio.to_thread(self._child.wait):
+        await self._listening
+        if self._problem is not None or await asyncio.to_thread(self._child.wait) != 0:
             raise self.failure("did not shut down in order")
-        self.kill()
+        await self.close()
 
     def kill(self) -> None:
         """End the broker at once, if it still runs."""
-        self._forget()
+        self._ports = None
         if self._child is not None:
             self._child.kill()
             self._child.wait()
+
+    async def close(self) -> None:
+        """Kill the broker, and close the socket to it."""
+        self.kill()
+        if self._listening is not None:
+            self._listening.cancel()
+            await asyncio.wait([self._listening])
         if self._line is not None:
             self._line.close()
 
-    def failure(self, what: str) -> Failure:
-        """An error with the last line of the broker's log."""
-        with open(self._workshop.broker_log, errors="replace") as log:
-            last = log.read().strip().rpartition("\n")[2]
-        return Failure(f"the private broker {what}: {last or 'it may have run out of memory'}")
+    def failure(self, what: str | None = None) -> Failure:
+        """An error with the broker's problem, or else with the last line that it has printed."""
+        what = what or ("cannot continue" if self._problem else "has ended")
+        cause = self._problem or self._last_words or "it may have run out of memory"
+        place = os.path.dirname(os.path.dirname(self._workshop.log_dir))
+        return Failure(
+            f"the private broker {what}: {cause}. The recovery was working in {place}, and has "
+            "changed nothing. Correct the cause, or choose another place with -o, and repeat it"
+        )
 
     def client(self) -> Client:
         """A client that follows the broker to its new port after a restart."""
+        failures = 0
 
         async def at_port(address: Address, link: Callable[[], Link], seconds: float) -> None:
+            nonlocal failures
             if self._ports is None:
                 raise ConnectionRefusedError
-            await dial(
-                structs.replace(address, host="127.0.0.1", port=self._ports[0]), link, seconds
-            )
+            local = structs.replace(address, host="127.0.0.1", port=self._ports[0])
+            try:
+                async with asyncio.timeout(_DIAL_SECONDS):
+                    await dial(local, link, seconds)
+            except OSError as error:
+                failures += 1
+                if failures >= _DIALS:
+                    why = os.strerror(error.errno or errno.ETIMEDOUT)
+                    self._problem = self._problem or (
+                        f"it cannot be reached on 127.0.0.1 ({why}). The loopback interface must "
+                        "be up, and no firewall may block it"
+                    )
+                    self.failed = True
+                raise
+            failures = 0
 
         return Client(
             "private-broker",
@@ -155,7 +206,7 @@ class PrivateBroker:
     def pages(self) -> tuple[str, str]:
         """The addresses of ``/ready`` and ``/metrics``. They contain the token."""
         if self._ports is None:
-            raise self.failure("has ended")
+            raise self.failure()
         _, health, metrics = (f"http://127.0.0.1:{port}/{self._token}" for port in self._ports)
         return f"{health}/ready", f"{metrics}/metrics"
 

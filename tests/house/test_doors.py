@@ -53,7 +53,6 @@ OTHER_FILES = {
     "inspect_db/salvage/output.py": "the new directory for what is saved",
     "inspect_db/sources/__init__.py": "the unpacked copy of an archive",
     "inspect_db/sources/archives.py": "an archive, which it opens with open_untouched",
-    "inspect_db/recovery/private.py": "the log of the private broker",
     "inspect_db/recovery/sealing.py": "the new log directory",
     "inspect_db/recovery/workshop.py": "the unfinished folder of a recovery",
     "inspect_db/sources/copying.py": "the unpacked copy of an archive",

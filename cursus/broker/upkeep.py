@@ -161,6 +161,7 @@ class Upkeep:
 
     async def monitor_transactions(self) -> None:
         """Abort overdue transactions, retry commits that an error stopped, and expire old IDs."""
+        await self._storage.transactions.journal.retry()
         if self._storage.transactions.journal.states:
             await self._run(("transactions", "", 0), self._monitor)
 

@@ -33,6 +33,7 @@ from cursus import __version__
 from cursus.broker.runtime import Progress, Runtime
 from cursus.evidence.walk import LogDirectoryError
 from cursus.formats.terminal import counted
+from cursus.host.access import Account, directory_warning
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.verdict_text import headline, page
 from cursus.server import health, interpreter, listener, logs, metrics
@@ -101,6 +102,7 @@ class Process:
             loop.add_signal_handler(number, self._stop.set)
         loop.add_signal_handler(signal.SIGHUP, lambda: self._reloader.reload(self._clients()))
         self._say_configuration()
+        self._check_access()
         self.config = within_descriptors(self.config)
         # The command blocks SIGHUP, which would end the process while no handler exists.
         blocked = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
@@ -125,6 +127,11 @@ class Process:
                 "the broker listens on every interface without logins, so anyone who can reach it "
                 "can read and delete data; use --host 127.0.0.1, or set enable_sasl"
             )
+
+    def _check_access(self) -> None:
+        log_dir = self.config.log_dir
+        if os.path.isdir(log_dir) and (found := directory_warning(log_dir, Account.current())):
+            log.warning("%s To correct this, run as root: %s", *found)
 
     # -- start -----------------------------------------------------------------------------
 

@@ -66,7 +66,7 @@ class Readiness:
             "storage": _joined(_storage_problems(self.services)),
             "topic_metadata": _joined(_manifest_problems(self.services)),
             "consumer_metadata": OK,
-            "transaction_journal": OK,
+            "transaction_journal": self.services.storage.transactions.journal.problem or OK,
         }
 
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
 
@@ -79,6 +80,8 @@ class Journal:
         self._loop = loop
         self._store = store
         self._episode = Episode()
+        #: The number of writes in a row that have failed, and its value at the last :meth:`retry`.
+        self._failures = self._failures_before = 0
         self._states = dict(store.transactions)
         #: The durable states that are open or committing. Most IDs are finished.
         self._unfinished = {name: s for name, s in self._states.items() if _is_unfinished(s)}
@@ -100,8 +103,10 @@ class Journal:
         try:
             self._store.append_all((state, frame or encoded(state)) for state, frame in items)
         except StoreError as error:
+            self._failures += 1
             self._episode.begin(f"requests of transactions fail: {error.message}")
             raise
+        self._failures = self._failures_before = 0
         self._episode.end("the transaction journal accepts writes again")
 
     def _look(self) -> None:
@@ -127,6 +132,11 @@ class Journal:
         The records of a finished transaction are only outlines (``transaction_journal.outlined``).
         """
         return MappingProxyType(self._states)
+
+    @property
+    def problem(self) -> str | None:
+        """The reason why writes keep failing, or ``None``. A single failure does not count."""
+        return self._episode.problem if self._failures > 1 else None
 
     @property
     def live_bytes(self) -> int:
@@ -241,6 +251,18 @@ class Journal:
         All states that were added earlier are then durable. Raises :class:`StoreError`.
         """
         await self._queue.alone(self._store.settle)
+
+    async def retry(self) -> None:
+        """After a failed write, find out whether writes work again. Call this at intervals.
+
+        A broker that is not ready may get no request that would show it. This does nothing while
+        requests keep failing, because an empty write proves less than theirs.
+        """
+        quiet, self._failures_before = self._failures == self._failures_before, self._failures
+        if self._failures and quiet:
+            with suppress(StoreError):
+                await self._queue.alone(partial(self._write, ()))
+            self._failures_before = self._failures
 
     async def compact(self) -> None:
         """Rewrite the journal with the last state of each ID."""

@@ -10,15 +10,15 @@ import errno
 import os
 import stat
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from cursus import layout
 from cursus.backup import moving
-from cursus.backup.copying import Owner
 from cursus.backup.guarding import Guard
 from cursus.backup.moving import Advance, Listing, ReplaceError
 from cursus.formats.replace_record import ReplaceRecord, Role
+from cursus.host.access import Account
+from cursus.host.attributes import Attributes
 from cursus.storage.durable import Durable
 
 _PRIVATE: Final = 0o700
@@ -107,14 +107,14 @@ class Archive:
         """The missing entries that need space in the archive."""
         return {n: it for n, it in self.missing.items() if not (rename and _may_rename(n, it))}
 
-    def begin(self, owner: Owner, *, rename: bool) -> None:
+    def begin(self, attributes: Attributes[str], *, rename: bool) -> None:
         """Create the archive and its guard, unless it is whole. ``origin`` does not change."""
         if self.whole:
             return
         if not os.path.lexists(self.path):
             self._disk.make_directory(self.path)
-        moving.set_mode(self._disk, self.path, _PRIVATE)
-        owner = self._possible(owner)
+        attributes.set_mode(self.path, _PRIVATE)
+        attributes.give(self.path)
         moving.sync_folders(self._disk, os.path.dirname(self.path))
         if self._resumed and self._guard.armed:
             self._guard.sync()
@@ -123,36 +123,31 @@ class Archive:
             moving.discard(self._disk, os.path.join(self.path, name))
         moving.sync_folders(self._disk, self.path)
         role: Role = "archive" if rename or self._resumed else "copy"
-        self._guard.arm(ReplaceRecord(role, self._origin, self.path), owner)
+        self._guard.arm(ReplaceRecord(role, self._origin, self.path), attributes)
 
-    def _possible(self, owner: Owner) -> Owner:
-        """A share may not let root give files away. That is no reason to have no archive."""
-        with suppress(OSError):
-            moving.give(self._disk, self.path, owner)
-            return owner
-        return None
-
-    def fill(self, owner: Owner, advance: Advance, *, rename: bool, seal: bool) -> None:
+    def fill(
+        self, attributes: Attributes[str], advance: Advance, *, rename: bool, seal: bool
+    ) -> None:
         """Make the archive whole and durable. With ``seal``, it becomes private and read-only."""
         if not self.whole:
-            owner = self._possible(owner)
-            moving.make_folders(self._disk, self.path, moving.folders_of(self.unit), owner)
+            attributes.give(self.path)
+            moving.make_folders(self._disk, self.path, moving.folders_of(self.unit), attributes)
         for name in moving.files_of(self.missing):
             if not (rename and self._rename(name)):
-                self._copy(name, owner, advance)
+                self._copy(name, attributes, advance)
         there = moving.listing(self.path, self._known)
         # An earlier run, or whoever made the archive, may have synced nothing.
         for name, status in reversed(there.items()):
             path = os.path.join(self.path, name)
             if moving.is_folder(status) or stat.S_ISREG(status.st_mode):
                 mode = _SEALED_FOLDER if moving.is_folder(status) else _SEALED_FILE
-                moving.set_mode(self._disk, path, mode if seal else self._mode_of(name, status))
+                attributes.set_mode(path, mode if seal else self._mode_of(name, status))
             if stat.S_ISREG(status.st_mode):
                 self._disk.sync_file(path)
         moving.sync_folders(self._disk, self.path, moving.folders_of(there))
         self._guard.remove()
         if seal:
-            moving.set_mode(self._disk, self.path, _SEALED_FOLDER)
+            attributes.set_mode(self.path, _SEALED_FOLDER)
         moving.sync_folders(self._disk, os.path.dirname(self.path), [os.path.basename(self.path)])
 
     def _mode_of(self, name: str, archived: os.stat_result) -> int:
@@ -170,10 +165,10 @@ class Archive:
         del self._leaving[name]
         return True
 
-    def _copy(self, name: str, owner: Owner, advance: Advance) -> None:
+    def _copy(self, name: str, attributes: Attributes[str], advance: Advance) -> None:
         original, temporary = os.path.join(self._origin, name), self._guard.copying
         moving.discard(self._disk, temporary)
-        moving.copy_file(self._disk, original, self.unit[name], temporary, owner, advance)
+        moving.copy_file(self._disk, original, self.unit[name], temporary, attributes, advance)
         self._disk.rename(temporary, os.path.join(self.path, name))
 
     def remove_originals(self) -> None:
@@ -196,19 +191,12 @@ def _may_rename(name: str, status: os.stat_result) -> bool:
     return own and name != layout.LOG_DIR_LOCK and not moving.is_folder(status)
 
 
-def require_space(disk: Durable, folder: str, needed: int, purpose: str, gain: int = 0) -> None:
-    """Raise :class:`ReplaceError` unless ``needed`` bytes fit, after ``gain`` are set free."""
-    if needed and needed > (free := disk.free_bytes(folder) + gain):
-        raise ReplaceError(
-            f"{purpose} needs {needed:,} bytes, but the disk of {folder} has room for "
-            f"{max(free, 0):,}. Make room first"
-        )
-
-
-def move_by_copy(origin: str, target: str, *, dry_run: bool, disk: Durable | None = None) -> None:
+def move_by_copy(
+    origin: str, target: str, *, dry_run: bool, disk: Durable | None = None
+) -> list[str]:
     """Move the folder of an orphan to another file system. A repeated call finishes the job.
 
-    Raises :class:`ReplaceError` and ``OSError``.
+    Returns warnings. Raises :class:`ReplaceError` and ``OSError``.
     """
     disk = disk or Durable()
     unit, top = moving.listing(origin), os.lstat(origin)
@@ -217,16 +205,15 @@ def move_by_copy(origin: str, target: str, *, dry_run: bool, disk: Durable | Non
             raise ReplaceError(f"{origin}/{name} is a link or a special file, and cannot be copied")
     archive = Archive(disk, origin, target, unit, lambda _: True, resumed=False)
     archive.examine(exact=False)
-    above = os.path.dirname(target)
-    while not os.path.lexists(above):
-        above = os.path.dirname(above)
-    needed, gain = (moving.space_of(it.values()) for it in (archive.missing, archive.outdated))
-    require_space(disk, above, needed, "the archive", gain)
+    needed = moving.space_for_copies(origin, archive.missing)
+    gain = moving.space_of(archive.outdated.values())
+    moving.require_space(os.path.dirname(target), needed, "the archive", gain)
     if dry_run:
-        return
-    owner = (top.st_uid, top.st_gid) if os.geteuid() == 0 else None
-    archive.begin(owner, rename=False)
-    archive.fill(owner, lambda _: None, rename=False, seal=False)
+        return []
+    attributes = Attributes(disk, Account.of(top))
+    archive.begin(attributes, rename=False)
+    archive.fill(attributes, lambda _: None, rename=False, seal=False)
     archive.remove_originals()
     disk.remove_directory(origin)
     moving.sync_folders(disk, os.path.dirname(origin))
+    return list(attributes.warnings(target))

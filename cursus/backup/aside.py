@@ -20,17 +20,18 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
 from typing import Final
 
 from cursus import layout
-from cursus.backup.copying import BackupError, Copier, Owner, Progress, Source, finish
-from cursus.backup.moving import space_of
+from cursus.backup.copying import BackupError, Copier, Progress, Source, finish
+from cursus.backup.moving import Listing, space_for_copies
 from cursus.backup.reserve import Reserve
-from cursus.backup.sources import is_unused_backup, owner_of, source_of
+from cursus.backup.sources import is_unused_backup, source_of
 from cursus.evidence.folder import recognise
 from cursus.formats import checksum_list
+from cursus.host.access import Account, advice_for
+from cursus.host.attributes import Attributes, Direct
 from cursus.storage.cut import CutLostError
 from cursus.storage.durable import DIRECTORY_MODE, FILE_MODE
 from cursus.storage.errors import reason
@@ -48,8 +49,7 @@ _UNSUPPORTED: Final = {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EBADF}
 class Backup:
     """A finished backup. ``size`` is in bytes, with holes. ``running`` says whether a broker ran.
 
-    ``left_out`` lists links and special files. ``owned`` is false if root could not give the copy
-    to the broker's account. ``warnings`` says what else the user must know.
+    ``left_out`` lists links and special files. ``warnings`` says what else the user must know.
     """
 
     path: str
@@ -57,7 +57,6 @@ class Backup:
     size: int
     running: bool
     left_out: tuple[str, ...]
-    owned: bool
     warnings: tuple[str, ...] = ()
 
 
@@ -65,17 +64,19 @@ def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: 
     """Copy ``log_dir`` to the new directory ``target``. Raises :class:`BackupError`."""
     try:
         log_dir, target = _checked(log_dir, target)
-        _remove_abandoned(os.path.dirname(target), log_dir)
+        parent = os.path.dirname(target)
+        _remove_abandoned(parent, log_dir, os.geteuid())
         for _ in range(_CUTS):
             try:
-                with _hidden_folder(os.path.dirname(target)) as hidden:
+                with _hidden_folder(parent) as hidden:
+                    if (shown := os.lstat(hidden).st_uid) != os.geteuid():  # as on some shares
+                        _remove_abandoned(parent, log_dir, shown)
                     return _back_up(log_dir, hidden, target, progress)
             except CutLostError as error:
                 lost = error
     except OSError as error:
-        denied = isinstance(error, PermissionError) and os.geteuid() != 0
-        advice = "; run the command as the broker's account or as root" if denied else ""
-        raise BackupError(f"{error.filename or target}: {reason(error)}{advice}") from error
+        text, advice = f"{error.filename or target}: {reason(error)}", advice_for(error)
+        raise BackupError(f"{text}. {advice}" if advice else text) from error
     raise BackupError(f"the directory changed too much during {_CUTS} attempts: {lost}")
 
 
@@ -113,21 +114,23 @@ def _is_in(path: str, folder: str) -> bool:
     for step in (Path(path), *Path(path).parents):
         with suppress(OSError):
             above.add(_identity(os.stat(step)))
-    return any(_identity(it) in above for it in chain([os.stat(folder)], _entries(folder)))
+    return any(_identity(it) in above for it in (os.stat(folder), *_entries(folder).values()))
 
 
 def _identity(status: os.stat_result) -> tuple[int, int]:
     return status.st_dev, status.st_ino
 
 
-def _entries(log_dir: str) -> Iterator[os.stat_result]:
-    """Yield the status of everything below ``log_dir``, except for the content of litter."""
+def _entries(log_dir: str) -> Listing:
+    """Everything below ``log_dir`` by its whole path, except for the content of litter."""
+    found = {}
     for parent, folders, files in os.walk(log_dir):
-        for name in (*folders, *files):
+        for path in (os.path.join(parent, name) for name in (*folders, *files)):
             with suppress(OSError):  # a broker may run
-                yield os.lstat(os.path.join(parent, name))
+                found[path] = os.lstat(path)
         if parent == log_dir:
             folders[:] = (it for it in folders if not layout.is_litter(it, directory=True))
+    return found
 
 
 def _exists(target: str) -> BackupError:
@@ -160,7 +163,8 @@ def _remove(hidden: str) -> None:
     shutil.rmtree(hidden, ignore_errors=True)
 
 
-def _remove_abandoned(parent: str, log_dir: str) -> None:
+def _remove_abandoned(parent: str, log_dir: str, uid: int) -> None:
+    """``uid`` is the owner that the folders of this account show."""
     with suppress(OSError):
         for name in os.listdir(parent):
             hidden = os.path.join(parent, name)
@@ -168,7 +172,7 @@ def _remove_abandoned(parent: str, log_dir: str) -> None:
                 continue
             with suppress(OSError, StorageLockedError):
                 # A command creates the copy only after it has taken its lock.
-                ours = os.lstat(hidden).st_uid == os.geteuid()
+                ours = os.lstat(hidden).st_uid == uid
                 if ours and {"lock", "copy"} <= set(os.listdir(hidden)):
                     FileLock(os.path.join(hidden, "lock")).close()
                     _remove(hidden)
@@ -181,25 +185,24 @@ def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Back
         reserve = None
         if not is_unused_backup(log_dir):
             reserve = Reserve(log_dir, os.path.dirname(target), source.reserve)
-            reserve.require(space_of(_entries(log_dir)))
+            reserve.require(space_for_copies(log_dir, _entries(log_dir)))
         directories = [path for path, item in source.others.items() if item.type == "directory"]
         for path in directories:
             os.mkdir(os.path.join(copy, path), DIRECTORY_MODE)
-        owner = owner_of(log_dir) if os.geteuid() == 0 else None
-        owned = owner is None or _can_give(copy, owner)
-        owner = owner if owned else None
+        attributes = Attributes[int](Direct(), _owner(log_dir))
 
         def place(path: str) -> str:
             return manifest if path == layout.MANIFEST else os.path.join(copy, path)
 
         before_write = reserve.require if reserve else lambda: None
-        digests = Copier(source, place, owner, before_write).run(progress)
+        digests = Copier(source, place, attributes, before_write).run(progress)
     if digests.pop(layout.CHECKSUM_LIST, None) is None:
-        _write_list(copy, digests, owner)
-    _finish_directories(log_dir, copy, directories, source, owner)
+        _write_list(copy, digests, attributes)
+    _finish_directories(log_dir, copy, directories, source, attributes)
     if layout.MANIFEST in digests:
         os.rename(manifest, os.path.join(copy, layout.MANIFEST))
-    warnings = [_finish_top(log_dir, copy, owner), reserve.warning if reserve else None]
+    _finish_top(log_dir, copy, attributes)
+    warnings = [*attributes.warnings(target), reserve.warning if reserve else None]
     if found := source.mismatch:
         warnings.append(
             f"{log_dir} differs from its checksum list, although no broker has run on it: "
@@ -208,47 +211,43 @@ def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Back
     _rename(hidden, target)
     left_out = tuple(sorted(source.others.keys() - directories))
     said = tuple(filter(None, warnings))
-    return Backup(target, len(digests), source.size, source.running, left_out, owned, said)
+    return Backup(target, len(digests), source.size, source.running, left_out, said)
 
 
-def _can_give(path: str, owner: tuple[int, int]) -> bool:
-    """Give ``path`` to ``owner``. A share may not let root do this."""
-    try:
-        os.chown(path, *owner)
-    except OSError:
-        return False
-    return True
+def _owner(log_dir: str) -> Account:
+    """The copy has the owner of the data. The directory itself may belong to root."""
+    with suppress(FileNotFoundError):
+        return Account.of(os.lstat(os.path.join(log_dir, layout.MANIFEST)))
+    return Account.of(os.stat(log_dir))
 
 
-def _write_list(copy: str, digests: Mapping[str, bytes], owner: Owner) -> None:
+def _write_list(copy: str, digests: Mapping[str, bytes], attributes: Attributes[int]) -> None:
     with open(os.path.join(copy, layout.CHECKSUM_LIST), "xb") as file:
         file.writelines(checksum_list.encode_line(*item) for item in sorted(digests.items()))
         file.flush()
-        finish(file.fileno(), file.fileno(), FILE_MODE, time.time_ns(), owner)
+        finish(file.fileno(), file.fileno(), FILE_MODE, time.time_ns(), attributes)
         os.fsync(file.fileno())
 
 
 def _finish_directories(
-    log_dir: str, copy: str, paths: list[str], source: Source, owner: Owner
+    log_dir: str, copy: str, paths: list[str], source: Source, attributes: Attributes[int]
 ) -> None:
     for path in reversed(paths):
         status = source.others[path]
         with _directory(os.path.join(copy, path)) as descriptor:
-            finish(descriptor, os.path.join(log_dir, path), status.mode, status.mtime_ns, owner)
+            finish(
+                descriptor, os.path.join(log_dir, path), status.mode, status.mtime_ns, attributes
+            )
             sync_folder(descriptor)
 
 
-def _finish_top(log_dir: str, copy: str, owner: Owner) -> str | None:
-    """Close the copy to all who cannot enter the source. Return a warning if that is impossible."""
+def _finish_top(log_dir: str, copy: str, attributes: Attributes[int]) -> None:
+    """Close the copy to all who cannot enter the source."""
     allowed = stat.S_IRWXU | stat.S_IMODE(os.stat(log_dir).st_mode)
     with _directory(copy) as descriptor:
         made = os.fstat(descriptor)
-        with suppress(PermissionError):  # a share with fixed modes also has a fixed owner
-            finish(descriptor, log_dir, made.st_mode & allowed, made.st_mtime_ns, owner)
+        finish(descriptor, log_dir, made.st_mode & allowed, made.st_mtime_ns, attributes)
         sync_folder(descriptor)
-        if os.fstat(descriptor).st_mode & 0o077 & ~allowed:
-            return "this file system has fixed modes, so more accounts can read the copy"
-    return None
 
 
 @contextmanager

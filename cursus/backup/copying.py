@@ -8,7 +8,6 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from threading import Event
@@ -18,6 +17,7 @@ from cursus import layout
 from cursus.backup.channel import OpenFile
 from cursus.findings import Finding
 from cursus.formats.offset_index import without_entries_from
+from cursus.host.attributes import Attributes, no_wider
 from cursus.layout import FileKind
 from cursus.storage.durable import FILE_MODE, FileStatus, ReadableFile
 from cursus.storage.errors import reason
@@ -27,8 +27,6 @@ _ZEROS: Final = memoryview(bytes(_PIECE))
 #: Some threads compute checksums while others wait for an fsync.
 _THREADS: Final = 4
 
-#: The user and the group that a file is given to, or ``None`` if it keeps its creator.
-Owner = tuple[int, int] | None
 #: Called with the number of bytes that were copied, and the number of all bytes.
 Progress = Callable[[int, int], None]
 
@@ -126,30 +124,13 @@ def _digest_of_hole(size: int) -> bytes:
     return digest.digest()
 
 
-def finish(descriptor: int, original: int | str, mode: int, mtime_ns: int, owner: Owner) -> None:
-    """Give the copy of a file or directory its mode, time and owner. Raises ``OSError``."""
-    mode = _no_wider(mode, original, os.fstat(descriptor).st_gid if owner is None else owner[1])
-    with suppress(PermissionError):  # some shares have fixed modes
-        os.fchmod(descriptor, mode)
-    os.utime(descriptor, ns=(mtime_ns, mtime_ns))
-    if owner is not None:
-        os.fchown(descriptor, *owner)
-
-
-def _no_wider(mode: int, original: int | str, group: int) -> int:
-    """Reduce ``mode``, so that a copy in ``group`` admits nobody whom ``original`` keeps out."""
-    private = mode & 0o700
-    if not mode & 0o077:
-        return private
-    with suppress(AttributeError, OSError):  # only Linux has this function
-        os.getxattr(original, "system.posix_acl_access")
-        return private  # with an access list, the mode does not say what the group may do
-    try:
-        same_group = os.stat(original).st_gid == group
-    except OSError:  # the broker has deleted the topic
-        return private
-    everybody = mode & mode >> 3 & 0o7
-    return mode & 0o777 if same_group else private | everybody << 3 | everybody
+def finish(
+    descriptor: int, original: int | str, mode: int, mtime_ns: int, attributes: Attributes[int]
+) -> None:
+    """Give the copy of a file or directory its time, owner and mode. Raises ``OSError``."""
+    attributes.set_time(descriptor, mtime_ns)
+    attributes.give(descriptor)
+    attributes.set_mode(descriptor, no_wider(mode, original, os.fstat(descriptor).st_gid))
 
 
 class _StoppedError(Exception):
@@ -166,13 +147,13 @@ class Copier:
         self,
         source: Source,
         place: Callable[[str], str],
-        owner: Owner,
+        attributes: Attributes[int],
         before_write: Callable[[], None],
     ) -> None:
         self._before_write = before_write
         self._source = source
         self._place = place
-        self._owner = owner
+        self._attributes = attributes
         self._stop = Event()
         self._done = [0] * _THREADS
         self._digests: dict[str, bytes] = {}
@@ -222,15 +203,15 @@ class Copier:
             for start, end in _data_ranges(taken.file.descriptor, size):
                 for zeros in _zeros(start - position):
                     count(zeros)
-                copy.seek(start)
-                for _, data in pieces(taken.file, start, end, taken.log_bytes):
+                for at, data in pieces(taken.file, start, end, taken.log_bytes):
                     count(data)
                     self._before_write()
-                    copy.write(data)
+                    copy.seek(at)
+                    copy.write(data.rstrip(b"\0"))  # a hole that was filled becomes one again
                 position = end
             copy.truncate(size)
             status, original = taken.status, taken.file.descriptor
-            finish(copy.fileno(), original, status.mode, status.mtime_ns, self._owner)
+            finish(copy.fileno(), original, status.mode, status.mtime_ns, self._attributes)
             os.fsync(copy.fileno())
         if not position:
             self._done[number] += size

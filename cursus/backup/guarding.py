@@ -22,11 +22,11 @@ from contextlib import suppress
 
 from cursus import layout
 from cursus.backup import moving
-from cursus.backup.copying import Owner
 from cursus.backup.moving import ReplaceError
 from cursus.evidence.files import names_in, open_file
 from cursus.formats import replace_record
 from cursus.formats.replace_record import ReplaceRecord
+from cursus.host.attributes import Attributes
 from cursus.storage.durable import Durable
 from cursus.user_files import DOCUMENT_BYTES
 
@@ -66,29 +66,33 @@ class Guard:
             return file.pread(min(file.size, limit), 0)
         return b""
 
-    def arm(self, record: ReplaceRecord, owner: Owner, old_files: Collection[str] = ()) -> None:
+    def arm(
+        self, record: ReplaceRecord, attributes: Attributes[str], old_files: Collection[str] = ()
+    ) -> None:
         """Create the guard durably, in place of any earlier one."""
         self.remove()
-        moving.make_folders(self._disk, self._root, [layout.GUARD], owner)
-        self._write(layout.GUARD_RECORD, replace_record.encode(record), owner)
+        moving.make_folders(self._disk, self._root, [layout.GUARD], attributes)
+        self._write(layout.GUARD_RECORD, replace_record.encode(record), attributes)
         if old_files:
-            self._write(layout.GUARD_OLD_FILES, os.fsencode("\0".join([*old_files, ""])), owner)
+            self._write(
+                layout.GUARD_OLD_FILES, os.fsencode("\0".join([*old_files, ""])), attributes
+            )
         moving.sync_folders(self._disk, self.path)
-        self._write(layout.GUARD_SEGMENT, b"", owner)
+        self._write(layout.GUARD_SEGMENT, b"", attributes)
         self.sync()
 
-    def rewrite(self, record: ReplaceRecord, owner: Owner) -> None:
+    def rewrite(self, record: ReplaceRecord, attributes: Attributes[str]) -> None:
         """Store other arguments in an armed guard."""
         temporary = layout.temporary(layout.GUARD_RECORD)
         moving.discard(self._disk, os.path.join(self.path, temporary))
-        self._write(temporary, replace_record.encode(record), owner)
+        self._write(temporary, replace_record.encode(record), attributes)
         self._disk.rename(*(os.path.join(self.path, it) for it in (temporary, layout.GUARD_RECORD)))
         self.sync()
 
-    def _write(self, name: str, data: bytes, owner: Owner) -> None:
+    def _write(self, name: str, data: bytes, attributes: Attributes[str]) -> None:
         path = os.path.join(self.path, name)
         with self._disk.create(path) as file:
-            moving.give(self._disk, path, owner)
+            attributes.give(path)
             file.append(data)
             file.fsync()
 

@@ -13,13 +13,16 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from cursus import layout
-from cursus.backup.copying import Owner
 from cursus.evidence.files import EvidenceFile, names_in, open_file
+from cursus.host.attributes import Attributes
+from cursus.host.room import Room
+from cursus.layout import FileKind
 from cursus.storage.durable import Durable
 from cursus.user_files import NO_FOLDER_SYNC
 
 _PIECE: Final = 1 << 20
 _BLOCK: Final = 4096
+_INDEX_PIECE: Final = 1 << 16
 
 #: The ``lstat`` results by relative path. A folder comes before its content.
 Listing = dict[str, os.stat_result]
@@ -64,8 +67,48 @@ def files_of(found: Listing) -> list[str]:
 
 
 def space_of(entries: Iterable[os.stat_result]) -> int:
-    """The bytes that copies of these entries need. Holes need none."""
-    return sum(-(-min(it.st_size, it.st_blocks * 512) // _BLOCK) * _BLOCK for it in entries)
+    """The bytes that these entries take. Holes take none."""
+    return sum(_whole_blocks(min(it.st_size, it.st_blocks * 512)) for it in entries)
+
+
+def space_for_copies(root: str, found: Listing) -> int:
+    """The bytes that copies of these entries of ``root`` need.
+
+    An object store or plain ``tar`` fills the hole of an index with zeros, which no copy writes.
+    """
+    needed = 0
+    for path, status in found.items():
+        size = space_of([status])
+        name = layout.classify(("topic", os.path.basename(path)), directory=is_folder(status))
+        if size > _INDEX_PIECE and name.kind is FileKind.SEGMENT_INDEX:
+            with suppress(OSError):  # a running broker may have deleted it
+                size = min(size, _whole_blocks(_end_of_entries(os.path.join(root, path))))
+        needed += size
+    return needed
+
+
+def _end_of_entries(index: str) -> int:
+    """The entries are at the start, so the zeros after them need not be read."""
+    end = 0
+    with open_file(index) as file:
+        for at in range(0, file.size, _INDEX_PIECE):
+            if not (used := len(file.pread(_INDEX_PIECE, at).rstrip(b"\0"))):
+                break
+            end = at + used
+    return end
+
+
+def _whole_blocks(size: int) -> int:
+    return -(-size // _BLOCK) * _BLOCK
+
+
+def require_space(folder: str, needed: int, purpose: str, gain: int = 0) -> None:
+    """Raise :class:`ReplaceError` unless ``needed`` bytes fit, after ``gain`` are set free."""
+    if needed and not (room := Room.at(folder)).holds(needed - gain):
+        raise ReplaceError(
+            f"{purpose} needs {needed:,} bytes, but the disk of {folder} has room for "
+            f"{max(room.free + gain, 0):,}. Make room first"
+        )
 
 
 def require_unchanged(path: str, listed: os.stat_result, now: os.stat_result) -> None:
@@ -108,7 +151,12 @@ def same_bytes(path: str, listed: os.stat_result, other: str) -> bool:
 
 
 def copy_file(
-    disk: Durable, path: str, listed: os.stat_result, target: str, owner: Owner, advance: Advance
+    disk: Durable,
+    path: str,
+    listed: os.stat_result,
+    target: str,
+    attributes: Attributes[str],
+    advance: Advance,
 ) -> None:
     """Copy a file with its holes and its time, sync the copy, and compare it with the original."""
     with _reading(path, listed) as original, _naming(target), disk.create(target) as copy:
@@ -127,27 +175,14 @@ def copy_file(
             advance(used)
         if copy.size < original.size:
             copy.truncate(original.size)
-        give(disk, target, owner)
-        disk.set_modified(target, listed.st_mtime_ns)  # retention computes the age from it
+        attributes.set_time(target, listed.st_mtime_ns)
+        attributes.give(target)
         copy.fsync()
     if not same_bytes(path, listed, target):
         raise ReplaceError(f"{target} differs from {path} after it was copied. Check both disks")
 
 
-def give(disk: Durable, path: str, owner: Owner) -> None:
-    """Give a file or folder to ``owner``, if there is one."""
-    if owner is not None:
-        disk.change_owner(path, *owner)
-
-
-def set_mode(disk: Durable, path: str, mode: int) -> None:
-    """Set the permission bits, unless the file system has fixed modes or is read-only."""
-    if stat.S_IMODE(os.lstat(path).st_mode) != mode:
-        with _ignoring(errno.EPERM, errno.EROFS, errno.ENOTSUP):
-            disk.change_mode(path, mode)
-
-
-def make_folders(disk: Durable, root: str, paths: list[str], owner: Owner) -> None:
+def make_folders(disk: Durable, root: str, paths: list[str], attributes: Attributes[str]) -> None:
     """Create the missing folders durably, so that no file is ever renamed into a lost one."""
     for path in paths:
         folder = os.path.join(root, path)
@@ -155,8 +190,8 @@ def make_folders(disk: Durable, root: str, paths: list[str], owner: Owner) -> No
             disk.make_directory(folder)
         elif not is_folder(os.lstat(folder)):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), folder)
-        set_mode(disk, folder, stat.S_IMODE(os.lstat(folder).st_mode) | stat.S_IRWXU)
-        give(disk, folder, owner)
+        attributes.set_mode(folder, stat.S_IMODE(os.lstat(folder).st_mode) | stat.S_IRWXU)
+        attributes.give(folder)
     sync_folders(disk, root, paths)
 
 
@@ -179,7 +214,7 @@ def discard(disk: Durable, path: str) -> None:
         if not is_folder(os.lstat(path)):
             disk.unlink(path)
             return
-        set_mode(disk, path, stat.S_IRWXU)
+        Attributes(disk).set_mode(path, stat.S_IRWXU)
         for name in names_in(path):
             discard(disk, os.path.join(path, name))
         disk.remove_directory(path)

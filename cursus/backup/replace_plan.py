@@ -1,7 +1,8 @@
-"""What a replacement would do, give up and expose to retention, as lines for people."""
+"""What a replacement would do, give up and expose to retention, and its result, for people."""
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
@@ -12,6 +13,7 @@ from cursus.backup import moving
 from cursus.backup.replacing import Replacement
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
+from cursus.host import access, mounts
 from cursus.replay.limited import listed
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.plan import Plan
@@ -20,11 +22,17 @@ from cursus.storage.retention import has_to_go
 
 #: The number of topics that get a line of their own.
 _SHOWN: Final = 5
+#: The bits of a mode that let other accounts write.
+_SHARED: Final = 0o022
+_RESCUE: Final = "Copy the archive to a persistent disk now."
 
 
 def steps(found: Replacement) -> Iterator[str]:
     """What is left to do."""
     paths, archive = found.paths, found.archive
+    if short_lived := mounts.archive_warning(paths.archive, paths.log_dir):
+        fresh = found.stage == "beginning" and not (archive and archive.whole)
+        yield f"WARNING: {short_lived}. {'Choose a persistent disk.' if fresh else _RESCUE}"
     if found.stage != "beginning":
         yield "An earlier run was interrupted. This one finishes it."
     if archive is not None and archive.whole:
@@ -54,6 +62,53 @@ def consequences(found: Replacement, now_ns: int) -> Iterator[str]:
         if new.verdict == "starts_with_damage" or signs_of_loss(new.findings):
             yield f"Data is missing in the source. See `inspect-db verdict {quote(new.log_dir)}`."
         yield from _expiring(new, found.incoming, now_ns)
+
+
+def result(found: Replacement, *, repeated: bool) -> Iterator[str]:
+    """The state at the end, and what is left for the user. ``repeated`` means that nothing ran."""
+    paths = found.paths
+    if short_lived := mounts.archive_warning(paths.archive, paths.log_dir):
+        yield f"WARNING: {short_lived}. {_RESCUE}"
+    corrections = [*directory_correction(found), *_other_account(found)]
+    if repeated:
+        state = f"is identical to {paths.source}" if paths.source else "is empty"
+        yield f"Nothing is left to do: {paths.log_dir} already {state}."
+    elif found.archive_only:
+        yield f"Done. The archive is complete, and {paths.log_dir} is unchanged."
+    elif corrections or found.placed.closed:
+        yield "Done. The old files are in the archive."
+    else:
+        yield "Done. The old files are in the archive, and you can start the broker."
+    yield from corrections
+
+
+def directory_correction(found: Replacement) -> Iterator[str]:
+    """The directory keeps its owner, which is root on a new volume."""
+    account = found.placed.owner
+    if found.archive_only or account is None:
+        return
+    if warning := access.directory_warning(found.paths.log_dir, account):
+        yield f"WARNING: {warning[0]} Before you start the broker, run as root:"
+        yield f"  {warning[1]}"
+
+
+def _other_account(found: Replacement) -> Iterator[str]:
+    """On a volume that a group shares, the owner of the old files need not be the broker."""
+    log_dir = found.paths.log_dir
+    if found.archive_only or found.owner is None or found.placed.closed:
+        return
+    try:
+        lock = os.lstat(os.path.join(log_dir, layout.LOG_DIR_LOCK))
+        new = os.lstat(os.path.join(log_dir, layout.MANIFEST))
+    except OSError:
+        return
+    guessed = found.placed.owner is not None and lock.st_mode & _SHARED
+    if not new.st_mode & _SHARED and (guessed or new.st_uid != found.owner.uid):
+        yield (
+            f"Only the account {access.Account.of(new).name} can use the new files. "
+            "If the broker has that account, start it. Otherwise, first run as root:"
+        )
+        yield f"  chown -R -h BROKER_ACCOUNT {quote(log_dir)}"
 
 
 def _records(plan: Plan | None) -> Counter[str]:
@@ -101,8 +156,8 @@ def _settings(old: Plan, new: Plan | None) -> Iterator[str]:
     pairs = {
         n: (it.policy, after[n].policy) for n, it in old.manifest.by_name.items() if n in after
     }
-    access = attrgetter("auth_policy", "read_acl", "write_acl")
-    if names := [name for name, (one, other) in pairs.items() if access(one) != access(other)]:
+    rights = attrgetter("auth_policy", "read_acl", "write_acl")
+    if names := [name for name, (one, other) in pairs.items() if rights(one) != rights(other)]:
         yield f"Topics whose ACCESS CHANGES: {listed(names)}."
     if names := [
         name for name, (one, other) in pairs.items() if one != other and name not in names

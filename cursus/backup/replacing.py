@@ -19,7 +19,6 @@ only step 4 deletes anything.
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 from collections.abc import Iterator
@@ -28,8 +27,7 @@ from typing import Literal
 
 from cursus import layout
 from cursus.backup import moving
-from cursus.backup.archiving import Archive, ArchiveTakenError, require_space
-from cursus.backup.copying import Owner
+from cursus.backup.archiving import Archive, ArchiveTakenError
 from cursus.backup.guarding import Guard
 from cursus.backup.moving import Listing, ReplaceError
 from cursus.evidence import ownership, progress, recovered
@@ -38,6 +36,8 @@ from cursus.evidence.folder import recognise
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.replace_record import ReplaceRecord
 from cursus.formats.shell import quote
+from cursus.host import access, room
+from cursus.host.attributes import Attributes
 from cursus.replay import startup
 from cursus.replay.plan import Plan
 from cursus.replay.survey import guard
@@ -73,10 +73,9 @@ def replacement(
                 found = Replacement(disk, locks, paths, archive_only, delete_later_release)
             yield found
     except OSError as error:
-        denied = isinstance(error, PermissionError) and os.geteuid() != 0
-        advice = ". Run the command as the broker's account or as root" * denied
-        advice += ". Make room on that disk" * (error.errno in {errno.ENOSPC, errno.EDQUOT})
-        raise ReplaceError(f"{error.filename or log_dir}: {reason(error)}{advice}") from error
+        advice = "Make room on that disk" if error.errno in room.FULL else access.advice_for(error)
+        text = f"{error.filename or log_dir}: {reason(error)}"
+        raise ReplaceError(f"{text}. {advice}" if advice else text) from error
     except LogDirectoryError as error:
         raise ReplaceError(str(error)) from error
 
@@ -86,6 +85,8 @@ class Replacement:
 
     ``old`` and ``new`` are the startup checks of the log directory and the source, as far as they
     are still needed. ``litter`` stays in the directory, and ``left_out`` stays in the source.
+    ``owner`` has the broker's files so far, unless that is root. ``placed`` and ``archived`` set
+    the attributes of the new and the old files, and know what the file systems have refused.
     """
 
     def __init__(
@@ -102,6 +103,8 @@ class Replacement:
         self._had_lock = os.path.lexists(os.path.join(paths.log_dir, layout.LOG_DIR_LOCK))
         self._hold(paths.log_dir)
         self.stage = self._stage()
+        if not only:
+            self._check_access()
         if paths.source is not None and self.stage != "placing":
             self._read_source(paths.source)
         if self.stage == "beginning":
@@ -109,6 +112,7 @@ class Replacement:
         elif self.stage != "placing":
             self._read_rest()
         self.owner = self._owner()
+        self.placed, self.archived = Attributes(disk, self.owner), Attributes(disk, self.owner)
         above = paths.archive if os.path.isdir(paths.archive) else os.path.dirname(paths.archive)
         self.rename = bool(self.archive) and not only and moving.can_rename(paths.log_dir, above)
         if self.stage != "done":
@@ -258,46 +262,42 @@ class Replacement:
             for it in present
         )
 
-    def _owner(self) -> Owner:
-        """The broker's account, if root has to give it the new files.
-
-        A volume, or a file that somebody has put back, can belong to root although the broker
-        does not run as root. So the first other owner counts.
-        """
-        log_dir, root = self.paths.log_dir, os.geteuid() == 0
-        found: list[os.stat_result] = []
-        for name in (layout.LOG_DIR_LOCK, layout.GUARD, layout.MANIFEST, ""):
-            with suppress(FileNotFoundError):
-                found.append(os.lstat(os.path.join(log_dir, name)))
-        found += self.archive.unit.values() if self.archive else ()
-        if root and self.old is not None and self.old.holds_nothing:
-            found += self.incoming.values()  # a new volume shows no account
-        owner = next(((it.st_uid, it.st_gid) for it in found if it.st_uid), None)
-        if not root and not self.archive_only and owner and owner[0] != os.geteuid():
+    def _check_access(self) -> None:
+        """Unless root runs the command, the new files belong to the account that does."""
+        log_dir, current = self.paths.log_dir, access.Account.current()
+        if current.uid and (broker := access.broker_account(log_dir)).uid != current.uid:
             raise ReplaceError(
-                f"{log_dir} belongs to account {owner[0]}, which could not write the new files. "
+                f"{log_dir} belongs to account {broker.name}, which could not write the new files. "
                 "Run the command as that account or as root"
             )
-        return owner if root else None
+        if not access.can_write_in(log_dir):
+            found = access.directory_warning(log_dir, current)
+            advice = f". If a broker is to run as {current.name}, first run as root: "
+            raise ReplaceError(f"{log_dir} is not writable{advice + found[1] if found else ''}")
+
+    def _owner(self) -> access.Account | None:
+        more = list(self.archive.unit.values()) if self.archive else []
+        if not os.geteuid() and self.old is not None and self.old.holds_nothing:
+            more += self.incoming.values()  # a new volume shows no account
+        return access.owner_of(self.paths.log_dir, more)
 
     def _check_room(self, above: str) -> None:
         log_dir, archive, gain = self.paths.log_dir, self.archive, 0
-        if not self.archive_only and not os.access(log_dir, os.W_OK):
-            raise ReplaceError(f"{log_dir} is not writable")
         if archive is not None:
-            if not archive.whole and not os.access(above, os.W_OK):
+            if not archive.whole and not access.can_write_in(above):
                 raise ReplaceError(f"{above} is not writable. Choose another place for the archive")
-            needed = moving.space_of(archive.copied(rename=self.rename).values())
+            needed = moving.space_for_copies(log_dir, archive.copied(rename=self.rename))
             outdated = moving.space_of(archive.outdated.values())
-            require_space(self._disk, above, needed, "the archive", outdated)
+            moving.require_space(above, needed, "the archive", outdated)
             renamed = archive.missing.keys() - archive.copied(rename=self.rename).keys()
             freed = (it for n, it in archive.unit.items() if n not in renamed and it.st_nlink == 1)
             gain = moving.space_of(freed)
-            gain += (outdated - needed) * (os.stat(above).st_dev == os.stat(log_dir).st_dev)
+            gain += (outdated - needed) * room.takes_room_from(above, log_dir)
         elif self.stage == "copying":
             gain = moving.space_of(moving.listing(self._guard.copying).values())
-        needed = moving.space_of(self.incoming.values())
-        require_space(self._disk, log_dir, needed, "the new directory", gain)
+        if self.paths.source is not None:
+            needed = moving.space_for_copies(self.paths.source, self.incoming)
+            moving.require_space(log_dir, needed, "the new directory", gain)
         for path in self.incoming.keys() & set(self.litter):
             if not os.path.isdir(os.path.join(log_dir, path)):
                 raise ReplaceError(f"{log_dir}/{path} has the name of a new topic. Move it away")
@@ -333,12 +333,12 @@ class Replacement:
         if self.stage != "beginning":
             self._guard.sync()
             if self._guard.record() != self.paths:
-                self._guard.rewrite(self.paths, self.owner)
+                self._guard.rewrite(self.paths, self.placed)
         if archive is not None:
-            archive.begin(self.owner, rename=self.rename)
+            archive.begin(self.archived, rename=self.rename)
             if self.rename:
                 self._arm(archive)
-            archive.fill(self.owner, advance, rename=self.rename, seal=True)
+            archive.fill(self.archived, advance, rename=self.rename, seal=True)
             if self.archive_only:
                 return
             self._arm(archive)
@@ -360,24 +360,24 @@ class Replacement:
                 self._locks.enter_context(lock_log_directory(log_dir))
             except StorageLockedError:
                 raise _in_use(log_dir) from None
-        if self.owner is not None and os.lstat(path).st_uid != self.owner[0]:
-            moving.give(self._disk, path, self.owner)
+        if (owner := self.placed.owner) is not None and os.lstat(path).st_uid != owner.uid:
+            self.placed.give(path)
             self._disk.sync_file(path)
 
     def _arm(self, archive: Archive) -> None:
         if self.stage == "beginning":
-            self._guard.arm(self.paths, self.owner, archive.unit)
+            self._guard.arm(self.paths, self.placed, archive.unit)
             self.stage = "archiving"
 
     def _copy_source(self, advance: moving.Advance) -> None:
         disk, copying, folders = self._disk, self._guard.copying, moving.folders_of(self.incoming)
-        moving.make_folders(disk, self._guard.path, [layout.GUARD_COPYING], self.owner)
+        moving.make_folders(disk, self._guard.path, [layout.GUARD_COPYING], self.placed)
         for name in os.listdir(copying):
             moving.discard(disk, os.path.join(copying, name))
-        moving.make_folders(disk, copying, folders, self.owner)
+        moving.make_folders(disk, copying, folders, self.placed)
         for path in moving.files_of(self.incoming):
             original, copy = f"{self.paths.source}/{path}", os.path.join(copying, path)
-            moving.copy_file(disk, original, self.incoming[path], copy, self.owner, advance)
+            moving.copy_file(disk, original, self.incoming[path], copy, self.placed, advance)
         moving.sync_folders(disk, copying, folders)
         disk.rename(copying, self._guard.new)
         self._guard.sync()
@@ -385,7 +385,7 @@ class Replacement:
     def _place(self) -> None:
         """Move file by file, because the folder of an old topic stays if it has litter."""
         log_dir, new = self.paths.log_dir, moving.listing(self._guard.new)
-        moving.make_folders(self._disk, log_dir, moving.folders_of(new), self.owner)
+        moving.make_folders(self._disk, log_dir, moving.folders_of(new), self.placed)
         for path in moving.files_of(new):
             copy, target = os.path.join(self._guard.new, path), os.path.join(log_dir, path)
             if os.path.lexists(target) and not moving.same_bytes(copy, new[path], target):

@@ -19,6 +19,8 @@ from cursus.backup.copying import BackupError, Source, Taken
 from cursus.evidence.checksums import changed_backup, first_mismatch
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import Finding
+from cursus.host import access
+from cursus.host.attributes import Attributes, Direct
 from cursus.storage.cut import Cut, CutLostError
 from cursus.storage.durable import FILE_MODE, FileStatus, real_file_system
 from cursus.storage.errors import reason
@@ -71,7 +73,7 @@ def _lock_file(log_dir: str) -> OpenFile | None:
             return None
         raise
     with suppress(OSError):  # the broker could not open a lock file of root
-        os.fchown(lock.descriptor, *owner_of(log_dir))
+        Attributes[int](Direct(), access.owner_of(log_dir)).give(lock.descriptor)
     return lock
 
 
@@ -81,25 +83,20 @@ def is_unused_backup(log_dir: str) -> bool:
     return os.path.lexists(listed) and not os.path.lexists(used)
 
 
-def owner_of(log_dir: str) -> tuple[int, int]:
-    """Return the user and group of the broker. The directory itself may belong to root."""
-    try:
-        found = os.lstat(os.path.join(log_dir, layout.MANIFEST))
-    except FileNotFoundError:
-        found = os.stat(log_dir)
-    return found.st_uid, found.st_gid
-
-
 def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
     status = os.fstat(lock.descriptor)
     with ExitStack() as stack, suppress(OSError):
         connection = stack.enter_context(channel.new_socket())
         connection.settimeout(channel.PATIENCE_SECONDS)
         connection.connect(channel.address(status))
-        # Any account can bind the address, but only the broker's account can hold the lock.
-        if channel.peer_account(connection) in {0, status.st_uid, owner_of(log_dir)[0]}:
-            stack.pop_all()
-            return connection
+        # Any account can bind the address.
+        if not access.may_be_broker(peer := channel.peer_account(connection), log_dir):
+            raise BackupError(
+                f"a process of the account {peer} answers for {log_dir}, but that account does not "
+                "own the files. If it is the broker's account, run the command as that account"
+            )
+        stack.pop_all()
+        return connection
     raise BackupError(_NO_CUT.format(log_dir))
 
 

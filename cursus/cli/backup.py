@@ -49,8 +49,6 @@ def backup(log_dir: str, output: str) -> None:
         say(f"warning: {path} was left out, because it is a link or a special file")
     for warning in made.warnings:
         say(f"warning: {warning}")
-    if not made.owned:
-        say("warning: this file system does not let root give the copy to the broker's account")
     broker = "a running" if made.running else "a stopped"
     click.echo(safe_text(f"Copied {counted(made.files, 'file')} of {broker} broker to {made.path}"))
     check = f"cursus-storage backup validate --log-dir {quote(made.path)}"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import stat
 import sys
 import time
 from collections.abc import Iterable
@@ -67,10 +65,7 @@ def replace(
             archive_only=archive_only,
             delete_later_release=delete_later_release,
         ) as found:
-            if repeated := found.stage == "done":
-                state = f"is identical to {found.paths.source}" if source else "is empty"
-                _show([f"Nothing is left to do: {found.paths.log_dir} already {state}."])
-            else:
+            if not (repeated := found.stage == "done"):
                 _show(replace_plan.steps(found))
                 _show(replace_plan.consequences(found, time.time_ns()))
             if execute:
@@ -83,22 +78,19 @@ def replace(
     except KeyboardInterrupt:
         _say_state(begun)
         raise
-    if not repeated:
-        _show([_result(found) if execute else "Nothing was changed. To do this, add --execute."])
+    if execute or repeated:
+        _show(replace_plan.result(found, repeated=repeated))
+    else:
+        _show(replace_plan.directory_correction(found))
+        _show(["Nothing was changed. To do this, add --execute."])
+    paths = found.paths
+    for warning in (*found.archived.warnings(paths.archive), *found.placed.warnings(paths.log_dir)):
+        say(f"warning: {warning}")
 
 
 def _show(lines: Iterable[str]) -> None:
     for line in lines:
         click.echo(safe_line(line))
-
-
-def _result(found: Replacement) -> str:
-    paths = found.paths
-    if os.path.isdir(paths.archive) and os.stat(paths.archive).st_mode & ~stat.S_IRWXU & 0o777:
-        say(f"warning: {paths.archive} could not be made private and read-only")
-    if found.archive_only:
-        return f"Done. The archive is complete, and {paths.log_dir} is unchanged."
-    return "Done. The old files are in the archive, and you can start the broker."
 
 
 def _say_state(begun: Replacement | None) -> None:

@@ -36,6 +36,7 @@ from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats.canonical_json import Writable, pretty
 from cursus.formats.display import safe_text
+from cursus.host.mounts import archive_warning
 from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError
 from cursus.replay.survey import guard
@@ -209,7 +210,7 @@ def _copy(source: str, destination: str, dry_run: bool) -> None:
     from cursus.backup.moving import ReplaceError
 
     try:
-        move_by_copy(source, destination, dry_run=dry_run)
+        warnings = move_by_copy(source, destination, dry_run=dry_run)
     except ArchiveTakenError as error:
         raise ArchiveError("archive_destination_exists", str(error)) from None
     except ReplaceError as error:
@@ -217,6 +218,8 @@ def _copy(source: str, destination: str, dry_run: bool) -> None:
     except OSError as error:
         text = f"{error.filename or source}: {error.strerror or error}"
         raise ArchiveError("archive_copy_failed", f"{text}; repeat the command") from None
+    for warning in warnings:
+        _warn(warning)
 
 
 def _orphan_archive(given: Arguments) -> int:
@@ -225,6 +228,11 @@ def _orphan_archive(given: Arguments) -> int:
     Always prints the result, which shows whether the directory was moved.
     """
     result = ArchiveResult()
+    # With a switch, the command may copy. A rename never leaves the mount of the log directory.
+    places = given.values["archive-dir"], given.values["log-dir"]
+    if given.switches and (short_lived := archive_warning(*places)):
+        planned = "dry-run" in given.switches
+        _warn(f"{short_lived}. {'Choose' if planned else 'Copy them to'} a persistent disk.")
     try:
         archive_orphan(
             given.values["log-dir"],
@@ -311,6 +319,10 @@ def _say(text: str) -> None:
             sys.stderr.flush()
     except (OSError, ValueError):
         pass
+
+
+def _warn(message: str) -> None:
+    _say(f"warning: {safe_text(message)}\n")
 
 
 def _fail(message: str, status: int = FAILED) -> int:

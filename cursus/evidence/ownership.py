@@ -20,6 +20,7 @@ from cursus.evidence.strays import was_renamed
 from cursus.findings import FormatError
 from cursus.formats import checkpoints
 from cursus.formats.record_columns import record_prefix
+from cursus.host.access import can_write_in
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
@@ -204,7 +205,11 @@ def forbidden_place(path: str) -> str | None:
         return "this is the root of the file system"
     for home in homes - {"/", "/nonexistent"}:
         if home == path or home.startswith(f"{path}/"):
-            return f"{path} is, or contains, the home directory {home}"
+            return (
+                f"{path} is, or contains, the home directory {home}, which is never emptied. "
+                "Stop the broker, move its files and topic folders to a new directory of its "
+                "account, set log_dir to that directory, and run the command on it"
+            )
     return None
 
 
@@ -257,5 +262,5 @@ def unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str, str
 def _locked(evidence: Evidence, owners: Ownership) -> list[str]:
     """The folders that would make a deletion partial. A wholly read-only copy has none."""
     folders = [".", *(path for path in sorted(owners.ours) if evidence.children(path))]
-    locked = [path for path in folders if not os.access(f"{evidence.log_dir}/{path}", os.W_OK)]
+    locked = [path for path in folders if not can_write_in(f"{evidence.log_dir}/{path}")]
     return locked if locked != folders else []

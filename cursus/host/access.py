@@ -11,6 +11,7 @@ import pwd
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 from cursus import layout
@@ -34,6 +35,11 @@ class Account:
     def current(cls) -> Account:
         """The account of this process."""
         return cls(os.geteuid(), os.getegid())
+
+    @classmethod
+    def of(cls, status: os.stat_result) -> Account:
+        """The owner of a file."""
+        return cls(status.st_uid, status.st_gid)
 
     @property
     def name(self) -> str:
@@ -92,13 +98,15 @@ def owner_of(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account | Non
     """The first owner of the broker's files, or else of ``more``, that is not root.
 
     A volume, or a file that somebody has put back, can belong to root although the broker does not
-    run as root.
+    run as root. An account that cannot write in the directory loses to the directory's owner,
+    because files from another machine keep their user ID.
     """
-    for statuses in ((status for _, status in _signs(log_dir)), more):
-        for status in statuses:
-            if status.st_uid:
-                return Account(status.st_uid, status.st_gid)
-    return None
+    log_dir = os.path.realpath(log_dir)
+    owners = [Account.of(status) for _, status in _signs(log_dir) if status.st_uid]
+    with suppress(OSError):
+        if os.lstat(log_dir).st_uid:
+            return next((it for it in owners if it.may(log_dir, WRITE_IN)), owners[-1])
+    return next(chain(owners, (Account.of(status) for status in more if status.st_uid)), None)
 
 
 def broker_account(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account:
@@ -129,8 +137,8 @@ def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
     A broker starts there, because its files are writable, and fails later.
     """
     log_dir = os.path.realpath(log_dir)
-    if account.may(log_dir, WRITE_IN):
-        return None
+    if account.may(log_dir, WRITE_IN) or os.statvfs(log_dir).f_flag & os.ST_RDONLY:
+        return None  # no owner can write to a read-only file system
     found, commands = os.stat(log_dir), []
     if found.st_uid != account.uid:
         commands.append(f"chown {quote(account.name)} {quote(log_dir)}")

@@ -70,3 +70,14 @@ def ends_before(path: str, log_dir: str) -> Volatile | None:
     """Like :func:`volatile`, but only if ``log_dir`` lasts longer than ``path``."""
     found = volatile(path)
     return None if volatile(log_dir) in {found, "in memory"} else found
+
+
+def archive_warning(archive: str, log_dir: str) -> str | None:
+    """The warning if an archive ends before its log directory, without a final full stop."""
+    where = ends_before(archive, log_dir)
+    if where is None:
+        return None
+    end = (
+        "the machine or the container stops" if where == "in memory" else "the container is removed"
+    )
+    return f"{archive} is {where}, so the archived files are lost when {end}"

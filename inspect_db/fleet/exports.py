@@ -188,8 +188,7 @@ def _move_ready(folder: str) -> None:
 def _names(folder: str) -> list[str]:
     """The entries without those that desktops and file systems add, such as ``.DS_Store``."""
     with os.scandir(folder) as entries:
-        names = [it.name for it in entries if not layout.is_litter(it.name, directory=it.is_dir())]
-    return [name for name in names if not name.startswith((".nfs", ".smbdelete", ".fuse_hidden"))]
+        return [it.name for it in entries if not layout.is_litter(it.name, directory=it.is_dir())]
 
 
 @contextmanager

@@ -28,10 +28,10 @@ from cursus.backup.sources import source_of
 from cursus.cli import storage
 from cursus.client.sync import Client, Consumer, Producer
 from cursus.evidence.looking import judged
+from cursus.host.room import Room
 from cursus.replay.verdict_text import briefly
 from cursus.server import cuts
 from cursus.storage.cut import CutLostError
-from cursus.storage.durable import Durable
 from cursus.storage.locks import StorageLockedError, lock_log_directory
 from inspect_db.cli.program import run
 
@@ -417,8 +417,9 @@ def test_a_kept_file_needs_no_temporary_folder(tmp_path, monkeypatch) -> None:
 
 def test_a_backup_leaves_the_broker_its_reserve(tmp_path, monkeypatch) -> None:
     mib, free = 1 << 20, []
-    monkeypatch.setattr(Durable, "total_bytes", lambda *_: 1000 * mib)
-    monkeypatch.setattr(Durable, "free_bytes", lambda *_: free.pop(0) if free[1:] else free[0])
+    monkeypatch.setattr(
+        Room, "at", lambda _: Room(free.pop(0) if free[1:] else free[0], 1000 * mib)
+    )
 
     def attempt(name: str, *readings: int) -> tuple[str, ...]:
         free[:] = readings

@@ -28,6 +28,8 @@ from cursus.cli.main import main
 from cursus.evidence.walk import LogDirectory
 from cursus.formats.record import Record
 from cursus.formats.replace_record import ReplaceRecord
+from cursus.host.attributes import Attributes
+from cursus.host.room import Room
 from cursus.replay import startup
 from cursus.storage.durable import Durable
 from cursus.storage.locks import StorageLockedError, lock_log_directory
@@ -194,7 +196,7 @@ def test_a_rehearsed_recovery_does_not_replace_newer_records():
 
 def test_a_half_replaced_directory_is_not_backed_up():
     record = ReplaceRecord("log_dir", os.path.abspath("log"), os.path.abspath("archive"))
-    Guard(Durable(), "log").arm(record, None)
+    Guard(Durable(), "log").arm(record, Attributes(Durable()))
     with pytest.raises(BackupError, match="has not finished"):
         back_up("log", "copy")
 
@@ -256,7 +258,7 @@ def test_no_broker_gets_the_lock_meanwhile():
 
 
 def test_it_refuses_if_space_is_short(way, monkeypatch):
-    monkeypatch.setattr(Durable, "free_bytes", lambda *_: 16_384)
+    monkeypatch.setattr(Room, "at", lambda _: Room(16_384, 1 << 30))
     refused("the new directory needs" if way == "rename" else "the archive needs")
 
 

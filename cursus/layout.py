@@ -387,11 +387,12 @@ def marker_size(name: str, log_name: str) -> int | None:
     return int(digits) if _DIGITS.fullmatch(digits) else None
 
 
+#: NFS, SMB and FUSE keep a file that is deleted while it is open under a name with such a start.
+DELETED_WHILE_OPEN: Final = (".nfs", ".smbdelete", ".fuse_hidden")
 #: Shell patterns for the files that desktops, version control and shares leave in any folder.
 LITTER_FILES: Final = (
     *(".DS_Store", "._*", "Thumbs.db", "desktop.ini", ".gitkeep", ".keep"),
-    # NFS, SMB and FUSE give these names to a file that is deleted while it is open.
-    *(".nfs*", ".smbdelete*", ".fuse_hidden*"),
+    *(f"{start}*" for start in DELETED_WHILE_OPEN),
 )
 _LITTER_DIRECTORY: Final = re.compile(
     r"lost\+found|\.snapshots?|\.zfs|\.Trash-[0-9]+|\.Trashes|\.fseventsd|\.Spotlight-V100"

@@ -202,7 +202,7 @@ def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Back
     if layout.MANIFEST in digests:
         os.rename(manifest, os.path.join(copy, layout.MANIFEST))
     _finish_top(log_dir, copy, attributes)
-    warnings = [*attributes.warnings(target), reserve.warning if reserve else None]
+    warnings = [reserve.warning if reserve else None]
     if found := source.mismatch:
         warnings.append(
             f"{log_dir} differs from its checksum list, although no broker has run on it: "
@@ -210,7 +210,7 @@ def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Back
         )
     _rename(hidden, target)
     left_out = tuple(sorted(source.others.keys() - directories))
-    said = tuple(filter(None, warnings))
+    said = (*attributes.warnings(target), *filter(None, warnings))
     return Backup(target, len(digests), source.size, source.running, left_out, said)
 
 

@@ -108,7 +108,7 @@ class Attributes(Generic[File_contra]):
                 f"this file system does not let root give {place} to the broker's account "
                 f"{self.owner.name}, which may be unable to use the files"
             )
-        if self.opened:
+        if self.opened and not _is_private(place):
             yield f"this file system has fixed modes, so more accounts can read {place}"
         if self.newer:
             yield (
@@ -128,6 +128,14 @@ def no_wider(mode: int, original: int | str, group: int) -> int:
         return private
     everybody = mode & mode >> 3 & 0o7
     return mode & 0o777 if same_group else private | everybody << 3 | everybody
+
+
+def _is_private(folder: str) -> bool:
+    """Then the modes of the files in it admit nobody."""
+    try:
+        return not os.stat(folder).st_mode & 0o077
+    except OSError:
+        return False
 
 
 def _status(file: int | str) -> os.stat_result:

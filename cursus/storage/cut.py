@@ -130,7 +130,10 @@ class Cut:
     def _note(self, path: str) -> FileStatus | None:
         if path not in self._statuses:
             wanted = self._is_wanted(path)
-            self._statuses[path] = self._files.status(self._root + path) if wanted else None
+            status = self._files.status(self._root + path) if wanted else None
+            # Such a file vanishes when the broker closes it. A topic can have the same name.
+            passing = self._running and os.path.basename(path).startswith(layout.DELETED_WHILE_OPEN)
+            self._statuses[path] = None if passing and status and status.type == "file" else status
         return self._statuses[path]
 
     def _is_wanted(self, path: str) -> bool:

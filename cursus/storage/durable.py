@@ -425,6 +425,9 @@ class Durable:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)
+        except OSError as error:  # a share that cannot do this says only "Invalid argument"
+            text = f"fsync of the directory failed: {error.strerror}"
+            raise OSError(error.errno, text, path) from error
         finally:
             os.close(descriptor)
 

@@ -33,7 +33,7 @@ from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.display import safe_text
-from cursus.formats.terminal import display_width, wrapped
+from cursus.formats.terminal import fits_one_screen
 from cursus.replay import verdict_text
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.partial import is_incremental
@@ -53,8 +53,6 @@ EXIT_CODES: Final[Mapping[str, int]] = {
     "refuses": 5,
     "undetermined": 6,
 }
-#: The columns and rows of a small terminal. The last row has the prompt.
-_SCREEN: Final = 80, 24
 #: The advice of a finding is also shown elsewhere, so it sends its reader to this command.
 _REFERRAL: Final = re.compile(r"([Ff]ollow the) way out that `inspect-db verdict` prints[^.]*")
 UNEXPLAINED: Final = "the verdict has no explanation"
@@ -234,20 +232,13 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
     """
     lines, found = list(_lines(judged, everything=everything)), judged.assessment
     yield from lines
-    columns, rows = _SCREEN
-    if sum(_height(line, columns) for line in lines) >= rows:
+    if not fits_one_screen(lines):
         yield ""
         yield verdict_text.answer(judged, has_impact=bool(found and found.impact))
         if found and (cost := text.answer(found)):
             yield cost
         if reminder := text.reminder(judged.offers):
             yield reminder
-
-
-def _height(line: str, columns: int) -> int:
-    """The terminal breaks a command, and a word that is too long, at its edge."""
-    parts = [line] if isinstance(line, text.Command) else wrapped(line, columns)
-    return sum(max(1, -(-display_width(part) // columns)) for part in parts)
 
 
 def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:

@@ -3,7 +3,18 @@
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+#: The columns and rows of a small terminal.
+_COLUMNS: Final = 80
+_ROWS: Final = 24
+
+
+class Command(str):
+    """A line that people copy, so it must not be wrapped."""
+
+    __slots__ = ()
 
 
 def display_width(text: str) -> int:
@@ -54,6 +65,14 @@ def wrapped(line: str, width: int) -> Iterator[str]:
         else:
             piece += f" {word}"
     yield piece
+
+
+def fits_one_screen(lines: Iterable[str]) -> bool:
+    """Does a small terminal show all wrapped lines, and the prompt after them?"""
+    pieces = ([it] if isinstance(it, Command) else wrapped(it, _COLUMNS) for it in lines)
+    # The terminal breaks a command, and a word that is too long, at its edge.
+    rows = (max(1, -(-display_width(row) // _COLUMNS)) for piece in pieces for row in piece)
+    return sum(rows) < _ROWS
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:

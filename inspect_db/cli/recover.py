@@ -63,11 +63,12 @@ def command(
     import msgspec
 
     from cursus.formats import expectations
+    from cursus.formats.terminal import Command
     from cursus.user_files import read_limited
     from inspect_db.recovery.request import Request
     from inspect_db.recovery.route import Beside
     from inspect_db.recovery.run import recover
-    from inspect_db.recovery.screen import Command, screen
+    from inspect_db.recovery.screen import screen
 
     if "" in {source, output, expect, *fill_from}:
         raise Failure("a path is empty; is a variable not set?")

@@ -58,8 +58,8 @@ def command(
       inspect-db verdict /var/lib/cursus
       inspect-db verdict /var/lib/cursus --fill-from /backups/monday.tar.gz
     """
+    from cursus.formats.terminal import Command
     from inspect_db import sources, verdict
-    from inspect_db.incident.text import Command
 
     meta = click.get_current_context().meta
     with sources.opened(log_dir) as source:

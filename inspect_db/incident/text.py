@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted, display_width, padded
+from cursus.formats.terminal import Command, counted, display_width, padded
 from inspect_db.incident.result import Assessment, Impact, Offer
 
 MEASURES: Final[Mapping[str, str]] = {
@@ -40,12 +40,6 @@ _TOTALS: Final = {
 _FIRST: Final = {"space": "free space", "permissions": "correct the permissions"}
 NO_IMPACT: Final = "No file shows a lost or repeated record."
 _NAME: Final = 60
-
-
-class Command(str):
-    """A line that must not be wrapped, so that it can be copied."""
-
-    __slots__ = ()
 
 
 def subject(item: Impact) -> str:

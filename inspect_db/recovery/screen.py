@@ -7,22 +7,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted, display_width, wrapped
+from cursus.formats.terminal import Command, counted, fits_one_screen
 from cursus.replay.limited import listed
 from inspect_db.recovery.result import Missing, Result
 from inspect_db.recovery.route import Beside
 
-#: One row of the terminal is left for the prompt.
-_WIDTH, _ROWS = 80, 23
 _MOST_DETAILS: Final = 3
 #: In the text of a step, this precedes a command that a person must adapt.
 EXAMPLE: Final = " For example: "
-
-
-class Command(str):
-    """A line that people copy, so it must not be wrapped."""
-
-    __slots__ = ()
 
 
 def screen(result: Result) -> list[str]:
@@ -32,15 +24,10 @@ def screen(result: Result) -> list[str]:
     choices = [(_MOST_DETAILS, kinds, notes) for notes in range(_MOST_DETAILS, -1, -1)]
     choices += [(1, explained, 0) for explained in range(kinds, -1, -1)]
     for choice in choices:
-        if _rows(lines := list(_lines(result, *choice))) <= _ROWS:
+        if fits_one_screen(lines := list(_lines(result, *choice))):
             return lines
     warning = " Some topics are open to everyone, see the top." * bool(result.open_topics)
     return [*_lines(result, 1, kinds, 0), f"{_answer(result)}.{warning}"]
-
-
-def _rows(lines: list[str]) -> int:
-    pieces = ([it] if isinstance(it, Command) else wrapped(it, _WIDTH) for it in lines)
-    return sum(max(-(-display_width(row) // _WIDTH), 1) for rows in pieces for row in rows)
 
 
 def _answer(result: Result) -> str:

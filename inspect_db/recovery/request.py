@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import os
-import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from cursus import layout
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.expectations import Expectations
+from cursus.host.room import Room, mib
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
 from cursus.replay.survey import guard
@@ -20,11 +20,7 @@ from cursus.settings.table import DEFAULTS
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.recovery.private import TAKEN
-from inspect_db.recovery.route import Beside
-
-#: For the salvage and the new log together, in sizes of the old logs. Lines of JSON with binary
-#: values need a third more than the log, and so do the short records of older releases.
-_GROWTH: Final = 2.7
+from inspect_db.recovery.route import Beside, recovery_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,13 +64,11 @@ class Request:
     def require_room(self, size: int) -> None:
         """Raise :class:`Failure` unless ``size`` more bytes fit above the broker's reserve."""
         parent, limits = os.path.dirname(self.beside.new_dir), self.limits
-        disk = shutil.disk_usage(parent)
-        share = int(disk.total * limits["storage_min_free_percent"] / 100)
-        reserve = max(limits["storage_min_free_bytes"], share)
-        if disk.free < size + reserve:
+        room = Room.at(parent)
+        if not room.holds(size + (reserve := room.reserve(limits))):
             raise Failure(
-                f"{parent} has {_mib(disk.free)} free, but the recovery needs about {_mib(size)}, "
-                f"and a broker keeps {_mib(reserve)} free (storage_min_free_bytes and "
+                f"{parent} has {mib(room.free)} free, but the recovery needs about {mib(size)}, "
+                f"and a broker keeps {mib(reserve)} free (storage_min_free_bytes and "
                 "storage_min_free_percent). Free some space, or name another disk with -o"
             )
 
@@ -87,14 +81,7 @@ def require_outside(path: str, evidence: str) -> None:
 
 def size_needed(source: sources.Source) -> int:
     """An estimate of the bytes that the salvage and the new directory need together."""
-    sizes = (
-        entry.size
-        for entry in _files(source)
-        if entry.path.endswith((".log", ".log.deleted"))
-        or layout.file_class(entry.kind) is FileClass.CLIENT_DATA
-        if entry.topic != layout.INTERNAL_TOPIC
-    )
-    return int(sum(sizes) * _GROWTH)
+    return recovery_size(_files(source))
 
 
 def _state(named: str) -> Iterator[tuple[str, int, int, int]]:
@@ -119,7 +106,3 @@ def _files(source: sources.Source) -> list[Entry]:
             return [it for it in files if layout.file_class(it.kind) is not FileClass.LOCK]
     except LogDirectoryError as error:
         raise Failure.of(error) from None
-
-
-def _mib(size: int) -> str:
-    return f"{-(-size >> 20):,} MiB"

@@ -69,6 +69,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     source_state: tuple[str, str] | None = None
     #: The warnings about settings that come from copies.
     borrowed: tuple[str, ...] = ()
+    #: The warnings about the file system of the new directory.
+    warnings: tuple[str, ...] = ()
 
 
 def encode(result: Result) -> bytes:

@@ -1,22 +1,28 @@
-"""The names beside a recovered directory, and the steps that put it into service."""
+"""The names and the room beside a recovered directory, and the steps that put it into service."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
 
+from cursus import layout
 from cursus.evidence import recovered
 from cursus.formats import positions
 from cursus.formats.terminal import counted
+from cursus.layout import FileClass
+from cursus.replay.interfaces import Entry
 from inspect_db.bootstrap.steps import about_owner_access, addresses, quote
 from inspect_db.incident.result import Step
 
 # Nothing in a log directory says how its broker is run.
 STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
 START: Final = Step("Start the broker, for example:", "systemctl start cursus")
+#: Lines of JSON with binary values need a third more than the log, and so does a new log for the
+#: short records of older releases.
+_GROWTH: Final = 1.35
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +79,23 @@ class Beside:
     def made(self) -> tuple[str, ...]:
         """What a recovery leaves, in the order in which it appears."""
         return self.salvage, self.screen, self.report, self.new_dir
+
+
+def saved_size(size: int) -> int:
+    """An estimate of the bytes that the salvage of logs with ``size`` bytes needs."""
+    return int(size * _GROWTH)
+
+
+def recovery_size(entries: Iterable[Entry]) -> int:
+    """An estimate of the bytes that the salvage and the new directory need together."""
+    sizes = (
+        entry.size
+        for entry in entries
+        if entry.path.endswith((".log", ".log.deleted"))
+        or layout.file_class(entry.kind) is FileClass.CLIENT_DATA
+        if entry.topic != layout.INTERNAL_TOPIC
+    )
+    return 2 * saved_size(sum(sizes))
 
 
 def recover_command(

@@ -19,6 +19,7 @@ from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import expectations, positions
 from cursus.formats.salvage_report import Report
 from cursus.formats.terminal import counted, spanned
+from cursus.host import mounts
 from cursus.replay.limited import listed
 from cursus.user_files import read_limited
 from inspect_db import sources
@@ -112,8 +113,13 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
     with stage("validating the new directory"):
         sealing.seal(shop.log_dir)
         topics, groups = sealing.counted_in(shop.log_dir, sent)
-    if source.archive is None:
-        sealing.hand_over(shop.log_dir, source.name)
+    on_disk = source.name if source.archive is None else None
+    warnings = list(sealing.hand_over(shop.log_dir, on_disk, beside.new_dir))
+    if on_disk and (where := mounts.ends_before(beside.new_dir, on_disk)):
+        warnings.append(
+            f"{beside.new_dir} is {where}, so it will be lost, together with the salvage and the "
+            "archive of the steps below. Recover to persistent storage instead"
+        )
 
     def inside(path: str) -> str:
         return os.path.join(shop.salvage, os.path.basename(path))
@@ -152,6 +158,7 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
         request=digest,
         source_state=state,
         borrowed=report.borrowed,
+        warnings=tuple(warnings),
         checksum_list=sealing.list_digest(shop.log_dir),
     )
 

@@ -27,6 +27,7 @@ def screen(result: Result) -> list[str]:
         if fits_one_screen(lines := list(_lines(result, *choice))):
             return lines
     warning = " Some topics are open to everyone, see the top." * bool(result.open_topics)
+    warning += " Read the warning at the top." * bool(result.warnings and not warning)
     return [*_lines(result, 1, kinds, 0), f"{_answer(result)}.{warning}"]
 
 
@@ -44,6 +45,7 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
     def near(path: str) -> str:
         return safe_text(os.path.relpath(path, os.path.dirname(result.new_dir)))
 
+    yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
     if result.expected:
         warning = "Some settings come from a damaged manifest. If they are wrong"
         if result.open_topics:

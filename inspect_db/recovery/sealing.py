@@ -5,13 +5,14 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 
 from cursus import layout, restore
 from cursus.evidence.backup import validate_backup
 from cursus.evidence.inventory import InventoryError
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import checksum_list
+from cursus.host.access import owner_of
+from cursus.host.attributes import Attributes, Direct
 from cursus.layout import FileClass
 from cursus.replay import startup
 from cursus.replay.plan import Plan
@@ -107,11 +108,12 @@ def _differences(found: Plan, sent: restore.Plan) -> Iterator[str]:
             yield f"the group {name} has offsets"
 
 
-def hand_over(log_dir: str, source: str) -> None:
-    """Let root give the directory to the owner of ``source``, so that its broker can use it."""
-    status = os.stat(source)
-    if os.geteuid() == 0 and status.st_uid:
-        with suppress(PermissionError):  # a share may not allow it
-            for folder, _, names in os.walk(log_dir, topdown=False):
-                for path in (*(os.path.join(folder, name) for name in names), folder):
-                    os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)
+def hand_over(log_dir: str, source: str | None, name: str) -> Iterator[str]:
+    """Let root give the directory to the broker of ``source``, and return the warnings about it.
+
+    ``name`` is the name that the directory will have.
+    """
+    attributes: Attributes[str] = Attributes(Direct(), owner_of(source) if source else None)
+    attributes.set_mode(log_dir, 0o700)  # this only finds out whether a share has kept the mode
+    attributes.give_tree(log_dir)
+    return attributes.warnings(name)

@@ -16,6 +16,7 @@ back the parts that already have their names. Nothing else outside the folder is
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import shutil
@@ -25,6 +26,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
+from cursus import layout
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
 from inspect_db.recovery.route import Beside
@@ -93,10 +95,35 @@ def workshop(beside: Beside) -> Iterator[Workshop]:
         finally:
             found.empty()
             os.unlink(os.path.join(beside.unfinished, _LOCK))
-            with suppress(OSError):  # the next run may have begun
-                os.rmdir(beside.unfinished)
     finally:
         os.close(lock)
+        _remove(beside.unfinished)
+
+
+def _remove(folder: str) -> None:
+    """Remove the folder if it has only litter. Otherwise the next run has begun.
+
+    NFS and FUSE keep a deleted file under a hidden name until shortly after it is closed.
+    """
+    deadline = time.monotonic() + _LOCK_SECONDS
+    while True:
+        try:
+            names = os.listdir(folder)
+            if not all(map(_is_litter, names)):
+                return
+            for name in names:
+                os.unlink(os.path.join(folder, name))
+            os.rmdir(folder)
+            return
+        except OSError as error:
+            passing = error.errno in {errno.EBUSY, errno.ENOENT, errno.ENOTEMPTY}
+            if not (passing and os.path.isdir(folder) and time.monotonic() < deadline):
+                return
+        time.sleep(0.05)
+
+
+def _is_litter(name: str) -> bool:
+    return layout.is_litter(name, directory=False)
 
 
 def _locked(folder: str) -> int:
@@ -127,7 +154,7 @@ def _require_ours(folder: str) -> None:
     # A share may show another owner, but then it does so for every folder.
     if status.st_uid not in {os.geteuid(), os.stat(os.path.dirname(folder)).st_uid}:
         raise taken(folder, ", and belongs to another account")
-    names = set(os.listdir(folder))
+    names = {name for name in os.listdir(folder) if not _is_litter(name)}
     if names and not {_LOCK} <= names <= {_LOCK, _NAMING, _BROKER_LOG, *_PARTS}:
         raise taken(folder, ", and is not an unfinished recovery")
 

@@ -1,6 +1,7 @@
 """``inspect-db recover`` with its real broker. The expected values are what the tests wrote."""
 
 import asyncio
+import errno
 import json
 import os
 import shlex
@@ -304,7 +305,7 @@ def test_nothing_is_written_in_the_evidence_or_on_a_full_disk(recover, source, o
         (recover(to=out / "absent" / "new"), "cannot write in"),
         (recover(to=""), "a path is empty"),
         (recover("--expect", source / layout.MANIFEST), "not a file of expectations"),
-        (recover("--config", tmp_path / "full.yaml"), "but the recovery needs about 4 MiB"),
+        (recover("--config", tmp_path / "full.yaml"), "but the recovery needs about 3.1 MiB"),
     ):
         assert (status, text in errors) == (1, True), errors
     assert (entries(source), os.listdir(out)) == (before, [])
@@ -487,3 +488,38 @@ def test_a_second_recovery_leaves_the_first_one_alone(out, monkeypatch):
         with pytest.raises(Failure, match="another recovery"):
             build(beside, b"2")
         assert os.path.isdir(shop.log_dir)
+
+
+@pytest.mark.parametrize("refusals", [0, 2])
+def test_no_folder_stays_where_open_files_cannot_be_deleted(refusals, out, monkeypatch):
+    """NFS renames the lock file instead, and refuses to delete it until the close has arrived."""
+    unlink, busy = os.unlink, [OSError(errno.EBUSY, "busy")] * refusals
+
+    def on_nfs(path, **options):
+        if str(path).endswith(".lock"):
+            return os.rename(path, out / "new-unfinished" / ".nfs00000000008ac03200000397")
+        if ".nfs" in str(path) and busy:
+            raise busy.pop()
+        return unlink(path, **options)
+
+    # The same name stays after a crash of the machine.
+    (out / "new-unfinished").mkdir()
+    (out / "new-unfinished" / ".nfs00000000008ac03200000001").touch()
+    monkeypatch.setattr(os, "unlink", on_nfs)
+    build(Beside(str(out / "new")), b"1")
+    assert sorted(os.listdir(out)) == MADE
+
+
+def test_a_user_namespace_without_the_brokers_account_gets_a_warning(recover, source, monkeypatch):
+    if os.geteuid():
+        pytest.skip("only root gives the new directory away")
+    subprocess.run(["chown", "-R", "54321", source], check=True)
+
+    def unmapped(*_, **__):
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(os, "chown", unmapped)
+    status, text, _ = recover()
+    assert status == 0
+    assert text.startswith("WARNING: this file system does not let root give")
+    assert "RECOVERED COMPLETELY" in text

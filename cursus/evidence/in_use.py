@@ -10,7 +10,7 @@ import stat
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.files import open_untouched
+from cursus.evidence.files import open_untouched, status_of
 
 #: Inode of the initial PID namespace (linux/proc_ns.h). Other namespaces do not list all locks.
 _INITIAL_PID_NAMESPACE: Final = 0xEFFFFFFC
@@ -27,7 +27,7 @@ def is_in_use(log_dir: int) -> bool | None:
     number. Some file systems report two device numbers for one file.
     """
     try:
-        lock = os.lstat(layout.LOG_DIR_LOCK, dir_fd=log_dir)
+        lock = status_of(layout.LOG_DIR_LOCK, log_dir)
     except FileNotFoundError:
         return False
     except OSError:

@@ -23,7 +23,7 @@ from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey import guard
 from inspect_db import aggregate_gaps, bootstrap
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, conflicts, history, impact, way_out
+from inspect_db.incident import causes, conflicts, history, impact, places, way_out
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import UNKNOWN, Count, Loss, loss_of
 from inspect_db.incident.offers import offers
@@ -99,9 +99,14 @@ def _without_conflicts(
     if at.archived:
         steps = [conflicts.step(copies, at.log_dir, None), *steps]
     else:
+        moved = (entry.size for it in conflicts.leaving(copies) if (entry := evidence.get(it)))
         if way_out.REPEAT not in steps and not any(it.command == START.command for it in steps):
             steps.insert(sum(not step.owner for step in steps), START)
-        steps = [STOP, conflicts.step(copies, at.log_dir, at.new_path("conflicts")), *steps]
+        try:
+            aside = at.new_path("conflicts", places.Need(moved=sum(moved)))
+            steps = [STOP, conflicts.step(copies, at.log_dir, aside), *steps]
+        except places.NoPlace as error:
+            steps = list(way_out.without_place(error))
     incidents = (conflicts.incident(copies), *rest.incidents)
     return Assessment(incidents, (*conflicts.impact(copies), *rest.impact), tuple(steps)), offered
 
@@ -182,7 +187,11 @@ class _Case:
         restored = self.restored = self._needs_restore()
         readers = self._saved_readers() if restored else self._kept_readers()
         rows = tuple(self._impact(readers, restored=restored))
-        return rows, (*self._about_copies(rows), *self._route(readers, restored=restored))
+        try:
+            route = tuple(self._route(readers, restored=restored))
+        except places.NoPlace as error:
+            route = way_out.without_place(error)
+        return rows, (*self._about_copies(rows), *route)
 
     # -- partitions ------------------------------------------------------------------------
 
@@ -423,7 +432,8 @@ class _Case:
             repairs = [way_out.undo(at, self.renamed)] if self.renamed else []
             repairs += [way_out.remove_empty(at, self.unborn)] if self.unborn else []
             for topic in orphans:
-                repairs += way_out.archive(at, topic, self._records(topic))
+                size = places.size_of(self.evidence, topic)
+                repairs += way_out.archive(at, topic, self._records(topic), size)
             if repairs:
                 yield from (STOP, *repairs)
             if self._ahead:
@@ -441,11 +451,15 @@ class _Case:
         ):
             return way_out.obstacle(danger)
         if not self.keys:
-            return way_out.start_empty(at)
+            return way_out.start_empty(at, places.size_of(self.real))
         again = sum(sum(it.offsets.values()) for it in readers)
-        older = self.plan.release.age == "older"
         return way_out.recover(
-            at, salvage.undefined, salvage.about_borrowed(), again or None, older_release=older
+            at,
+            at.beside(self.evidence),
+            salvage.undefined,
+            salvage.about_borrowed(),
+            again or None,
+            older_release=self.plan.release.age == "older",
         )
 
     def _skipped(self) -> int:

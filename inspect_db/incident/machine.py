@@ -7,8 +7,6 @@ they are offers, which change no verdict and are never stored. Nothing is writte
 from __future__ import annotations
 
 import os
-import pwd
-import stat
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -16,10 +14,12 @@ from typing import Any, Final
 from cursus import layout
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
+from cursus.host import access
+from cursus.host.access import WRITE, WRITE_IN, Account
+from cursus.host.room import Room
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.plan import Plan
-from cursus.settings.table import DEFAULTS
 from inspect_db.incident.result import Offer
 
 KINDS: Final = frozenset({"permissions", "space"})
@@ -35,7 +35,6 @@ _OPENED: Final = frozenset(
     }
 )
 _SEGMENTS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX})
-_WRITE: Final = os.R_OK | os.W_OK
 #: With less, even a broker without a reserve cannot write the checkpoints of its startup.
 _LEAST_BYTES: Final = 1 << 16
 _LEAST_FILES: Final = 16
@@ -47,30 +46,24 @@ def offers(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> Itera
     """What to correct before a broker starts. ``settings`` are from its configuration file."""
     try:
         root = os.path.realpath(evidence.log_dir)
-        disk, owner = os.statvfs(root), os.stat(root).st_uid
+        disk, room = os.statvfs(root), Room.at(root)
     except OSError:
         return
     if disk.f_flag & os.ST_RDONLY:
         text = "The file system is read-only. If a broker is to run here, mount it for writing."
         yield Offer("permissions", text, None)
         return
-    yield from _space(root, disk, settings)
-    if not plan.in_use:  # a broker at work has shown that it has its permissions
-        # Root owns a directory after a copy by root, so that says nothing about the broker.
-        yield from _permissions(root, _Account(owner or os.geteuid()), evidence, plan)
+    yield from _space(root, disk, room, room.reserve(settings))
+    yield from _permissions(root, access.broker_account(root), evidence, plan)
 
 
-def _space(root: str, disk: os.statvfs_result, settings: Mapping[str, Any]) -> Iterator[Offer]:
-    least = settings.get("storage_min_free_bytes", DEFAULTS.storage_min_free_bytes)
-    percent = settings.get("storage_min_free_percent", DEFAULTS.storage_min_free_percent)
-    free, total = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
-    reserve, option = max(least, int(total * percent / 100)), "-h"
-    # Some file systems report no sizes, or no numbers of files.
-    if total and free < _LEAST_BYTES:
+def _space(root: str, disk: os.statvfs_result, room: Room, reserve: int) -> Iterator[Offer]:
+    free, option = room.free, "-h"
+    if not room.holds(_LEAST_BYTES):
         fact = f"The disk is full: it has {counted(free, 'byte')} free, and a broker cannot write."
-    elif disk.f_files and disk.f_favail < _LEAST_FILES:
+    elif disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
         fact, option = "The disk is full: it has no inodes for new files.", "-i"
-    elif total and free < reserve:
+    elif not room.holds(reserve):
         fact = (
             f"The disk is nearly full: it has {free:,} bytes free, and with less than {reserve:,} "
             "a broker refuses writes."
@@ -81,32 +74,16 @@ def _space(root: str, disk: os.statvfs_result, settings: Mapping[str, Any]) -> I
     yield Offer("space", f"{fact} {advice}", f"df {option} {quote(root)}")
 
 
-class _Account:
-    """The account that a broker probably has."""
-
-    def __init__(self, uid: int) -> None:
-        self.uid, self.name, self._groups = uid, str(uid), list[int]()
-        with suppress(KeyError, OSError):
-            user = pwd.getpwuid(uid)
-            self.name, self._groups = user.pw_name, os.getgrouplist(user.pw_name, user.pw_gid)
-
-    def may(self, path: str, needed: int) -> bool:
-        """``needed`` has the flags of ``os.access``. A file that has vanished needs none."""
-        if self.uid == os.geteuid():
-            return os.access(path, needed, effective_ids=True) or not os.path.lexists(path)
-        try:
-            found = os.lstat(path)
-        except OSError:
-            return True
-        shift = 6 if found.st_uid == self.uid else 3 if found.st_gid in self._groups else 0
-        return stat.S_IMODE(found.st_mode) >> shift & needed == needed
-
-
-def _permissions(root: str, account: _Account, evidence: Evidence, plan: Plan) -> Iterator[Offer]:
-    needs = {".": _WRITE | os.X_OK} | dict(_needs(evidence, plan))
+def _permissions(root: str, account: Account, evidence: Evidence, plan: Plan) -> Iterator[Offer]:
+    # A broker at work has opened its files. It needs the directory itself only later.
+    needs = {".": WRITE_IN} | dict(() if plan.in_use else _needs(evidence, plan))
     paths = {name: os.path.normpath(os.path.join(root, name)) for name in needs}
     denied = [name for name, needed in needs.items() if not account.may(paths[name], needed)]
     if not denied:
+        return
+    if denied == ["."] and (warning := access.directory_warning(root, account)):
+        text, command = warning
+        yield Offer("permissions", f"{text} If that is the broker's account, run as root:", command)
         return
     from cursus.evidence.ownership import forbidden_place  # a healthy directory does not need it
 
@@ -137,10 +114,10 @@ def _needs(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, int]]:
     topics = {topic for topic, _ in plan.partitions}
     for entry in evidence.entries:
         if entry.type == "directory" and entry.topic in topics and _is_known(entry):
-            yield entry.path, _WRITE | os.X_OK
+            yield entry.path, WRITE_IN
         elif entry.type == "file" and _is_known(entry):
             last = entry.kind in _SEGMENTS and (entry.topic, entry.partition, entry.base) in active
-            yield entry.path, _WRITE if last or entry.kind in _OPENED else os.R_OK
+            yield entry.path, WRITE if last or entry.kind in _OPENED else os.R_OK
 
 
 def _is_known(entry: Entry) -> bool:

@@ -12,12 +12,15 @@ from cursus.formats.terminal import counted
 from cursus.replay.limited import listed
 from cursus.replay.losses import weighty
 from inspect_db.bootstrap.steps import addresses
+from inspect_db.incident import places
 from inspect_db.incident.result import Offer
 from inspect_db.incident.way_out import CommandContext
+from inspect_db.recovery.route import saved_size
 from inspect_db.salvage import Copy, Directory
 from inspect_db.salvage.leftovers import Leftover
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
+_AGAIN: Final = "Then run `inspect-db verdict` again for the command."
 _THEN: Final = {
     "absent": "If you need it, save it, and run `cursus restore` on the result:",
     "truncated": "If that was a mistake, save them, and run `cursus restore` on the result. If the "
@@ -37,11 +40,15 @@ def offers(directory: Directory, at: CommandContext, *, restored: bool) -> Itera
         own = [item for item in found if item.copy is copy]
         whole = not (restored or comparison.is_past) and _can_serve(copy, at)
         if own and whole and comparison.has_all_of_the_directory():
-            yield _replacement(copy, own, at)
+            yield _replacement(copy, own, at, places.size_of(directory.evidence))
         else:
             yield from (_of(item, at, number) for item in own)
     if restored and not at.archived and (dated := directory.dated_positions):
-        file = os.path.join(at.beside.salvage, positions.dated_name(dated.date))
+        try:
+            saved = at.beside(directory.evidence).salvage
+        except places.NoPlace:
+            return  # the way out says what is needed, and the next verdict makes this offer
+        file = os.path.join(saved, positions.dated_name(dated.date))
         yield Offer(
             "positions",
             f"{dated.origin} ({dated.date}) has offsets of "
@@ -61,21 +68,29 @@ def _can_serve(copy: Copy, at: CommandContext) -> bool:
     return on_disk and intact and not at.archived
 
 
-def _replacement(copy: Copy, found: Sequence[Leftover], at: CommandContext) -> Offer:
+def _replacement(copy: Copy, found: Sequence[Leftover], at: CommandContext, size: int) -> Offer:
     records = sum(item.records or 0 for item in found)
     topics = listed(sorted({item.topic for item in found}))
+    command, then = None, "To put the copy into service, stop the broker and run:"
+    try:
+        command = (
+            f"cursus replace --log-dir {quote(at.log_dir)} --with {quote(copy.name)} "
+            f"--archive {quote(at.new_path('archive', places.Need(moved=size)))} --execute"
+        )
+    except places.NoPlace as error:
+        then = f"{error} {_AGAIN}"
     return Offer(
         "newer_copy",
         f"{copy.label} has all records of this directory, and more: {counted(records, 'record')} "
-        f"of {topics}. To put the copy into service, stop the broker and run:",
-        f"cursus replace --log-dir {quote(at.log_dir)} --with {quote(copy.name)} "
-        f"--archive {quote(at.new_path('archive'))} --execute",
+        f"of {topics}. {then}",
+        command,
         copy=copy.name,
         records=records,
     )
 
 
 def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
+    command = None
     if item.group is not None:
         then = "Register it when the broker runs:"
         words = f"{addresses(at.settings)[0]} -- {quote(item.group)} {quote(item.topic)}"
@@ -83,10 +98,14 @@ def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
     else:
         # A topic can have an offer for its settings and another for its records.
         name = item.topic[:100] + "-settings" * (item.kind == "settings")
-        saved, then = quote(at.new_path(f"{name}-from-copy-{number}")), _THEN[item.kind]
-        command = (
-            f"inspect-db salvage {quote(item.copy.name)} --topic={quote(item.topic)} -o {saved}"
-        )
+        need = places.Need(saved_size(places.size_of(item.copy.evidence, item.topic)))
+        try:
+            saved, then = quote(at.new_path(f"{name}-from-copy-{number}", need)), _THEN[item.kind]
+            command = (
+                f"inspect-db salvage {quote(item.copy.name)} --topic={quote(item.topic)} -o {saved}"
+            )
+        except places.NoPlace as error:
+            then = f"{error} {_AGAIN}"
     return Offer(
         item.kind, f"{item}. {then}", command, item.copy.name, item.topic, item.group, item.records
     )

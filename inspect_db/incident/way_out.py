@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import os
-import re
+import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Final
+
+from msgspec import structs
 
 from cursus.findings import Finding
 from cursus.formats.terminal import counted
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
 from inspect_db.bootstrap.steps import addresses, new_paths, quote
+from inspect_db.incident import places
+from inspect_db.incident.places import Need
 from inspect_db.incident.result import Step
 from inspect_db.recovery import route
 from inspect_db.recovery.route import START, STOP
@@ -36,20 +39,30 @@ class CommandContext:
         """A quoted path in the log directory."""
         return quote(os.path.join(self.log_dir, relative))
 
-    def new_path(self, ending: str) -> str:
-        """An unused path in the working directory, or else beside the log directory."""
-        log_dir, folder = os.path.realpath(self.log_dir), os.getcwd()
-        if Path(folder).is_relative_to(log_dir) or not os.access(folder, os.W_OK):
-            folder = os.path.dirname(log_dir)
-        return new_paths(log_dir, folder, [ending])[0]
+    def place(self, need: Need, *, above_first: bool = False) -> str:
+        """The folder for new files. Raises :class:`places.NoPlace`."""
+        return places.choose(
+            self.log_dir, need, self.settings, self.fill_from, above_first=above_first
+        )
 
-    @property
-    def beside(self) -> route.Beside:
-        """The paths of the recovery that the way out makes."""
-        return route.Beside.unused(self.new_path("recovered"))
+    def new_path(self, ending: str, need: Need) -> str:
+        """An unused path in :meth:`place`."""
+        return new_paths(os.path.realpath(self.log_dir), self.place(need), [ending])[0]
+
+    def beside(self, evidence: Evidence) -> route.Beside:
+        """The paths of the recovery that the way out makes. Raises :class:`places.NoPlace`."""
+        return route.Beside.unused(self.new_path("recovered", places.of_recovery(evidence)))
 
 
 REPEAT: Final = Step("Then run `inspect-db verdict` again.")
+_FROM_START: Final = "Without this step, they read from the beginning."
+#: For a guard whose record cannot be read. Nothing else names the new directory.
+_UNSEEN_POSITIONS: Final = Step(
+    "Optional, for the application's owner: if the new directory is from `inspect-db recover`, "
+    "restore the groups' offsets with the command in its report, NEW_DIR-report.txt.",
+    owner=True,
+    without=_FROM_START,
+)
 
 
 def look_for_copies(at: CommandContext) -> Step:
@@ -108,15 +121,13 @@ def undo(at: CommandContext, renames: Sequence[Rename]) -> Step:
     return Step("Undo the rename. The startup check passes after that.", " && ".join(first + then))
 
 
-def archive(at: CommandContext, topic: str, records: int) -> Iterator[Step]:
-    """Move an orphan out of the log directory, and save its records first."""
-    here = quote(at.log_dir)
-    parent = os.path.dirname(os.path.realpath(at.log_dir))
-    # A rename cannot leave a volume. Outside it, a container keeps nothing.
-    copied = not os.access(parent, os.W_OK) or _is_mount_point(at.log_dir)
-    ends = (f"{topic[:100]}-saved", "orphans")
-    paths = map(at.new_path, ends) if copied else new_paths(at.log_dir, parent, ends)
-    saved, target = map(quote, paths)
+def archive(at: CommandContext, topic: str, records: int, size: int) -> Iterator[Step]:
+    """Move an orphan of ``size`` bytes out of the log directory, and save its records first."""
+    here, real = quote(at.log_dir), os.path.realpath(at.log_dir)
+    need = Need(route.saved_size(size) if records else 0, size)
+    folder = at.place(need, above_first=places.can_rename(real, os.path.dirname(real)))
+    copied = not places.can_rename(at.log_dir, folder)
+    saved, target = map(quote, new_paths(real, folder, (f"{topic[:100]}-saved", "orphans")))
     if records:
         yield Step(
             f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
@@ -124,21 +135,10 @@ def archive(at: CommandContext, topic: str, records: int) -> Iterator[Step]:
             f"inspect-db salvage {here} --topic {quote(topic)} -o {saved} || [ $? -eq 3 ]",
         )
     yield Step(
-        f'Move "{topic}" out of the log directory.'
-        + " The archive needs persistent storage, so in a container choose a volume." * copied,
+        f'Move "{topic}" out of the log directory.',
         f"cursus-storage orphan archive --log-dir {here} --archive-dir {target} "
         f"--topic={quote(topic)}{' --copy' * copied}",
     )
-
-
-def _is_mount_point(path: str) -> bool:
-    """``os.path.ismount`` overlooks a bind mount within one file system, such as a volume."""
-    real = os.path.realpath(path)
-    # The kernel writes white space and backslashes as octal escapes.
-    escaped = re.sub(rb"[ \t\n\\]", lambda at: b"\\%03o" % at[0][0], os.fsencode(real))
-    with suppress(OSError), open("/proc/self/mountinfo", "rb") as mounts:
-        return any(line.split(b" ")[4] == escaped for line in mounts)
-    return os.path.ismount(real)
 
 
 def about_groups_ahead(groups: Sequence[str]) -> Step:
@@ -182,8 +182,14 @@ def obstacle(danger: str) -> Iterator[Step]:
     yield REPEAT
 
 
+def without_place(error: places.NoPlace) -> tuple[Step, ...]:
+    """The route if its new files can be put nowhere."""
+    return Step(str(error)), REPEAT
+
+
 def recover(
     at: CommandContext,
+    beside: route.Beside,
     unknown: Sequence[str],
     borrowed: Iterable[str],
     again: int | None,
@@ -195,7 +201,6 @@ def recover(
     ``borrowed`` are the warnings about settings from copies. Without the owner's step, the groups
     read ``again`` records. ``None`` omits this step.
     """
-    beside = at.beside
     copies = " and the copies" * bool(at.fill_from)
     yield STOP
     yield Step(
@@ -219,13 +224,13 @@ def recover(
     )
 
 
-def start_empty(at: CommandContext) -> Iterator[Step]:
-    """The route if the directory has no topic that a recovery could save."""
+def start_empty(at: CommandContext, size: int) -> Iterator[Step]:
+    """The route if the directory, of ``size`` bytes, has no topic that a recovery could save."""
+    target = quote(at.new_path("archive", Need(moved=size)))
     yield STOP
     yield Step(
         "Archive the directory, and empty it. It has no topic of an application.",
-        f"cursus replace --log-dir {quote(at.log_dir)} --archive {quote(at.new_path('archive'))} "
-        "--execute",
+        f"cursus replace --log-dir {quote(at.log_dir)} --archive {target} --execute",
     )
     yield START
 
@@ -235,13 +240,29 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
     command, source = guard.detail.get("command"), guard.detail.get("source")
     if at.archived or command is None:
         yield Step("Repeat the interrupted `cursus replace` with the same arguments.")
+        if not at.archived and guard.detail.get("role") == "log_dir":
+            yield from (START, _UNSEEN_POSITIONS)
         return
     yield from (STOP, Step("Finish the replacement.", str(command)))
     beside = route.Beside(str(source))
-    if source is None or not os.path.isfile(beside.report):
+    if source is None or _is_file(beside.report) is False:
         yield START
         return
-    without = "Without this step, they read from the beginning."
-    yield from route.after_replace(
-        beside, at.settings, without if os.path.isfile(beside.positions) else None
-    )
+    seen = _is_file(beside.positions)
+    for step in route.after_replace(beside, at.settings, None if seen is False else _FROM_START):
+        if step.owner and not (seen and os.access(beside.positions, os.R_OK)):
+            more = " This account cannot read the file, so use the one that ran the recovery."
+            more += " If the file does not exist, skip this step." * (seen is None)
+            yield structs.replace(step, text=step.text + more)
+        else:
+            yield step
+
+
+def _is_file(path: str) -> bool | None:
+    """``None`` means that this account cannot find out."""
+    try:
+        return stat.S_ISREG(os.stat(path).st_mode)
+    except (FileNotFoundError, NotADirectoryError, ValueError):
+        return False
+    except OSError:
+        return None

@@ -17,6 +17,7 @@ import apsw
 
 from cursus.evidence.files import names_in
 from cursus.evidence.walk import LogDirectory
+from cursus.host.room import Room
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.incident.result import Assessment, Impact
@@ -76,12 +77,17 @@ def _judged(plan: Plan) -> Iterator[object]:
 def _surroundings(evidence: LogDirectory) -> Iterator[object]:
     """The commands of the way out name new files, and depend on what this user may do."""
     from inspect_db.bootstrap.steps import new_paths
+    from inspect_db.incident import places
 
     log_dir = os.path.realpath(evidence.log_dir)
     yield log_dir, evidence.location.is_copy, os.environ.get("HOME")
     yield os.geteuid(), os.getgroups(), os.access(log_dir, os.W_OK)
-    for folder in (os.curdir, os.path.dirname(evidence.log_dir), os.path.dirname(log_dir)):
+    most = places.of_recovery(evidence).written + places.LEAST
+    for folder in places.usual(log_dir):
         with suppress(OSError):
-            yield os.path.realpath(folder), os.access(folder, os.W_OK)
+            # Free space changes all the time, but matters only while some route does not fit.
+            room = Room.at(folder)
+            yield folder, places.unfit(folder, log_dir), min(room.free, most + room.reserve())
+            yield places.can_rename(log_dir, folder)
             prefix = os.path.basename(new_paths(log_dir, folder, [""])[0])
             yield [name for name in names_in(folder) if name.startswith(prefix)]

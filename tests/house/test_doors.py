@@ -43,7 +43,6 @@ OTHER_FILES = {
     "inspect_db/fleet/exports.py": "the folder of exports",
     "inspect_db/fleet/query.py": "the folder of exports",
     "inspect_db/fleet/tables.py": "the export that is being written",
-    "inspect_db/incident/way_out.py": "the kernel's list of mounts",
     "inspect_db/renames.py": "its own unpacked copy of a compressed log",
     "inspect_db/load/build.py": "the database that is being built",
     "inspect_db/load/fill.py": "the database that is being built",

@@ -1,7 +1,9 @@
 """Permissions and free space: facts about this account and this machine, not about the files."""
 
+import fcntl
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -36,6 +38,35 @@ def test_the_offered_command_gives_the_broker_its_files(logs, history, names, ca
         assert (found.st_uid, found.st_mode & 0o600) == (logs.stat().st_uid, 0o600)
     assert files(logs) == files(history / "new")
     assert assessed(logs)["offers"] == []
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_a_new_volume_that_belongs_to_root_gets_its_chown(logs, running):
+    if os.geteuid():
+        pytest.skip("only root can give the files and their directory to different accounts")
+    logs.chmod(0o755)
+    for path in logs.rglob("*"):
+        os.chown(path, 54321, 54321)
+    with (logs / layout.LOG_DIR_LOCK).open() as lock:
+        if running:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        (offer,) = assessed(logs)["offers"]
+    assert "cannot create topics" in offer["text"]
+    assert shlex.split(offer["command"]) == ["chown", "54321", str(logs)]
+    # With fsGroup, the directory still belongs to root.
+    os.chown(logs, 0, 54321)
+    logs.chmod(0o2775)
+    assert assessed(logs)["offers"] == []
+
+
+def test_files_from_another_machine_are_given_to_the_owner_of_the_directory(logs):
+    if os.geteuid():
+        pytest.skip("only root can give the files and their directory to different accounts")
+    os.chown(logs, 54321, 54321)
+    for path in logs.rglob("*"):
+        os.chown(path, 999_999, 999_999)
+    (offer,) = assessed(logs)["offers"]
+    assert offer["command"].startswith("chown -R -h 54321 ")
 
 
 def test_a_broker_need_not_write_a_closed_segment(logs):

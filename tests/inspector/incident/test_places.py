@@ -1,12 +1,34 @@
 """The way out where brokers run: locks that cannot be seen, and few places that can be written."""
 
-from support.rides import FIRST, assessed, zero
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
 
+import pytest
+from support.rides import FIRST, assessed, copy, zero
+
+from cursus import layout
 from cursus.evidence import in_use
+from cursus.formats import replace_record
+from cursus.host import mounts
+from inspect_db.cli.program import run
+
+#: Without its capabilities, root is denied access like any other owner.
+UNPRIVILEGED = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] * (os.geteuid() == 0)
 
 
 def commands(document):
     return [step["command"] for step in document["way_out"] if step["command"]]
+
+
+def unprivileged(logs, *words, cwd=None):
+    verdict = [sys.executable, "-m", "inspect_db", "verdict", logs, "--json", *words]
+    done = subprocess.run([*UNPRIVILEGED, *verdict], capture_output=True, check=False, cwd=cwd)
+    return json.loads(done.stdout)
 
 
 def test_a_container_that_cannot_see_locks_gets_the_same_route(logs, monkeypatch):
@@ -18,3 +40,98 @@ def test_a_container_that_cannot_see_locks_gets_the_same_route(logs, monkeypatch
     assert inside["in_use"] is None
     assert inside["way_out"] == outside["way_out"]
     assert [it.split()[1] for it in commands(inside)[:3]] == ["stop", "recover", "replace"]
+
+
+@pytest.mark.parametrize("where", ["memory", "log directory", "copy", "deleted"])
+def test_the_folder_above_serves_if_the_working_directory_does_not(
+    where, logs, history, tmp_path, monkeypatch
+):
+    if where == "memory" and (mounts.volatile(tmp_path) or not mounts.volatile("/dev/shm")):
+        pytest.skip("this machine does not have both a disk and a tmpfs")
+    zero(logs / FIRST, 3, 4)
+    backup = copy(history / "old", tmp_path / "backup")
+    gone = tempfile.mkdtemp(dir=tmp_path)
+    folders = {"memory": "/dev/shm", "log directory": logs, "copy": backup, "deleted": gone}
+    monkeypatch.chdir(folders[where])
+    os.rmdir(gone)
+    assert f" -o {tmp_path}/it_s_here-recovered " in commands(assessed(logs, backup))[1]
+
+
+def test_a_disk_without_room_for_the_recovery_is_not_named(logs, tmp_path, capsys):
+    zero(logs / FIRST, 3, 4)
+    (tmp_path / "c.json").write_text(json.dumps({"storage_min_free_bytes": 1 << 50}))
+    assert run(["verdict", str(logs), "--config", "c.json"]) == 5
+    text = " ".join(capsys.readouterr().out.split())
+    assert f"{tmp_path} has too little room" in text
+    assert re.search(r"that has 1,073,741,824\.\d MiB free, including the broker's reserve", text)
+    assert "inspect-db recover" not in text
+
+
+def recovery(logs):
+    zero(logs / FIRST, 3, 4)
+
+
+def orphan(logs):
+    (logs / "parcels").mkdir()
+    (logs / "parcels" / layout.segment_log(0, 0)).touch()
+
+
+def conflict(logs):
+    shutil.copy(logs / FIRST, logs / FIRST.replace(".log", " (conflicted copy).log"))
+
+
+def lost_topic(logs):
+    shutil.rmtree(logs / "payments")
+
+
+@pytest.mark.sample(every=2)
+@pytest.mark.parametrize("accident", [recovery, orphan, conflict, lost_topic])
+def test_no_route_names_a_folder_that_cannot_be_written(accident, logs, tmp_path):
+    accident(logs)
+    tmp_path.chmod(0o500)
+    try:
+        document = unprivileged(logs)
+    finally:
+        tmp_path.chmod(0o700)
+    *_, needed, again = (step["text"] for step in document["way_out"])
+    assert commands(document) == []
+    assert needed.startswith(f"There is no place for new files: {tmp_path} is not writable. ")
+    assert again == "Then run `inspect-db verdict` again."
+
+
+@pytest.mark.parametrize("closed", ["work/new-salvage", "work", "record"])
+def test_the_owners_step_stays_if_this_account_cannot_read_its_file(closed, logs, tmp_path):
+    new, guard = tmp_path / "work" / "new", logs / layout.GUARD
+    record = replace_record.ReplaceRecord("log_dir", str(logs), f"{new}-archive", str(new))
+    for path in (
+        guard / layout.GUARD_SEGMENT,
+        f"{new}-report.json",
+        f"{new}-salvage/positions.json",
+    ):
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        (tmp_path / path).touch()
+    (guard / layout.GUARD_RECORD).write_bytes(replace_record.encode(record))
+    path = guard / layout.GUARD_RECORD if closed == "record" else tmp_path / closed
+    path.chmod(0)
+    try:
+        *_, start, owners = (
+            it for it in unprivileged(logs)["way_out"] if it["command"] or it["owner"]
+        )
+    finally:
+        path.chmod(0o700)
+    assert (start["command"], owners["owner"]) == ("systemctl start cursus", True)
+    if closed != "record":
+        assert owners["command"].endswith(f" --from {new}-salvage/positions.json --execute")
+        assert "This account cannot read the file" in owners["text"]
+
+
+@pytest.mark.parametrize("name", [".nfs00000000008ac03200000397", ".fuse_hidden0000000200000001"])
+def test_the_hidden_name_of_a_deleted_file_changes_nothing(name, logs):
+    zero(logs / FIRST, 3, 4)
+    before = assessed(logs)
+    for folder in (logs, logs / "rides"):
+        shutil.copy(logs / FIRST, folder / name)
+    after = assessed(logs)
+    assert [after[key] for key in ("incidents", "impact", "way_out")] == [
+        before[key] for key in ("incidents", "impact", "way_out")
+    ]

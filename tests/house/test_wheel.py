@@ -19,10 +19,10 @@ from pathlib import Path
 import pytest
 from client import typed_examples
 from support import database_help as help_
+from support.wheel import built_wheel
 
 from inspect_db.sql.catalogue import named_queries
 
-ROOT = Path(__file__).resolve().parents[2]
 #: What a Datasette in the new environment says of the plugin and of an index.
 PROGRAM = """
 import asyncio, json, sys
@@ -58,18 +58,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("wheel")
-    source = folder / "source"
-    source.mkdir()
-    # A copy: building leaves folders beside the sources.
-    code = ("cursus", "inspect_db", "pytest_cursus.py")
-    for name in ("pyproject.toml", "README.md", "LICENSE", *code):
-        subprocess.run(["cp", "-r", str(ROOT / name), str(source)], check=True)
-    build = f"from setuptools import build_meta; build_meta.build_wheel({str(folder)!r})"
-    command = [sys.executable, "-c", build]
-    subprocess.run(command, cwd=source, check=True, capture_output=True, timeout=120)
-    (found,) = folder.glob("*.whl")
-    return found
+    return built_wheel(tmp_path_factory.mktemp("wheel"))
 
 
 def test_the_plugin_of_the_wheel_appears_and_works(wheel: Path, tmp_path: Path) -> None:

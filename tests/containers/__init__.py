@@ -1,0 +1,1 @@
+"""The route of deploy/README.md, in the layouts that its hosts give a broker."""

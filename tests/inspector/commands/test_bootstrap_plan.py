@@ -187,7 +187,7 @@ def test_the_configuration_must_name_this_directory(logs, capsys, name, text):
 
 
 def test_a_deletion_that_would_be_partial_is_withheld(logs, monkeypatch):
-    monkeypatch.setattr(os, "access", lambda path, _: not path.endswith("/visits"))
+    monkeypatch.setattr(os, "access", lambda path, *_, **__: not path.endswith("/visits"))
     assert plan(str(logs)).dangers == ("visits is not writable, so it would remain",)
 
 

@@ -65,6 +65,22 @@ def test_the_health_check_of_the_image_asks_the_broker_itself(tmp_path: Path) ->
     run_process(tmp_path / "logs", look)
 
 
+def test_the_repair_pod_has_the_account_and_the_volumes_of_the_broker() -> None:
+    *others, stateful = yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_text("utf-8"))
+    broker = stateful["spec"]["template"]["spec"]
+    repair = yaml.safe_load((ROOT / "deploy" / "kubernetes-repair.yaml").read_text("utf-8"))["spec"]
+    for key in ("securityContext", "volumes"):
+        assert repair[key] == broker[key]
+    for key in ("image", "securityContext", "volumeMounts"):
+        assert repair["containers"][0][key] == broker["containers"][0][key]
+    claims = [it["metadata"]["name"] for it in others if it["kind"] == "PersistentVolumeClaim"]
+    assert [it["persistentVolumeClaim"]["claimName"] for it in broker["volumes"][:2]] == claims
+    image = (ROOT / "deploy" / "Dockerfile").read_text("utf-8")
+    assert f"\nUSER {broker['securityContext']['runAsUser']}\n" in image
+    paths = " ".join(it["mountPath"] for it in broker["containers"][0]["volumeMounts"][:2])
+    assert f"-o cursus -g cursus -m 0750 {paths}\n" in image
+
+
 ALERTS = ROOT / "deploy" / "alerts.yml"
 #: For each metric its labels, its values on a good day, and its values on a bad day.
 SERIES = {

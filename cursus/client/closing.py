@@ -60,6 +60,7 @@ class Holder:
     #: Was the heir still waiting when the flow ended?
     _awaited = True
     _wait: Wait | None = None
+    _is_heir_seen = False
     #: What the heir may have looked at instead of the flow's result.
     _rivals: tuple[Ending, ...] = ()
     #: Without an heir: the tasks that may have begun to wait for the flow before it ended.
@@ -94,11 +95,15 @@ class Holder:
         self._rivals = tuple(rival for rival in self._rivals if rival.done())
 
     def exceptions_of_heirs(self) -> list[BaseException]:
-        """Return the exceptions that are in flight where the flow is awaited."""
-        if self.heir is None:
+        """Return the exceptions that are in flight where the flow is awaited.
+
+        An heir waits until the flow ends, so one look is enough.
+        """
+        heir, wait = self.heir, self._wait
+        if heir is None or self._is_heir_seen:
             return []
-        thread = None if self._wait is None else self._wait.thread
-        return waiting.in_flight(thread or self.heir.flow) + self.heir.exceptions_of_heirs()
+        self._is_heir_seen = True
+        return waiting.in_flight((wait and wait.thread) or heir.flow) + heir.exceptions_of_heirs()
 
     def last(self) -> Holder:
         """Return who holds the records now."""
@@ -286,8 +291,10 @@ class Custody:
             if self.is_early:
                 return False
         self.holder, self._expected, self._user = holder, self._user, None
-        if (heir := holder.heir or self._expected) is not None:
-            errors = holder.exceptions_of_heirs() if holder.heir else waiting.in_flight(heir.flow)
+        if holder.heir is not None:
+            if errors := holder.exceptions_of_heirs():
+                self.older.note_heirs(errors)
+        elif self._expected is not None and (errors := waiting.in_flight(self._expected.flow)):
             self.older.note_heirs(errors)
         return True
 

@@ -42,8 +42,7 @@ class OlderExceptions:
 
     def note_heirs(self, errors: list[BaseException]) -> None:
         """Note the exceptions of those who wait for the reader."""
-        if errors:
-            self._of_heirs = _seen(errors)
+        self._of_heirs = _seen(errors)
 
     def _tracebacks(self, error: BaseException | None) -> list[TracebackType | None]:
         groups = self._at_creation, self._of_reader, self._of_heirs

@@ -99,9 +99,9 @@ class Wait:
 def in_flight(flow: Flow) -> list[BaseException]:
     """Return the exceptions that a thread or a suspended task is handling."""
     if isinstance(flow, Thread):
-        found: object = sys._current_exceptions().get(flow.ident or 0)
-        if flow is threading.current_thread():
-            found = sys.exception()
+        found: object = sys.exception()
+        if flow is not threading.current_thread():
+            found = sys._current_exceptions().get(flow.ident or 0)
         found = found[1] if isinstance(found, tuple) else found
         return [found] if isinstance(found, BaseException) else []
     errors = []
@@ -227,9 +227,16 @@ def _waits_for_loop(loop: asyncio.AbstractEventLoop) -> list[Wait]:
     if loop is running_loop():
         thread = threading.current_thread()
         return [Wait(_flow_in(thread, inspect.currentframe()), thread)]
-    ident = getattr(loop, "_thread_id", 0)
-    tops = [(thread, _top(thread)) for thread in threading.enumerate() if thread.ident == ident]
-    return [Wait(_flow_in(thread, top), thread) for thread, top in tops if top is not None]
+    tops = [(thread, _top(thread)) for thread in threading.enumerate()]
+    return [Wait(_flow_in(thread, top), thread) for thread, top in tops if _runs(loop, thread, top)]
+
+
+def _runs(loop: asyncio.AbstractEventLoop, thread: threading.Thread, top: FrameType | None) -> bool:
+    """Does the thread run the loop? uvloop does not tell, but the frame of ``run()`` does."""
+    if hasattr(loop, "_thread_id"):
+        return top is not None and loop._thread_id == thread.ident
+    runners = (frame for frame in _frames(top) if frame.f_code is asyncio.Runner.run.__code__)
+    return any(getattr(frame.f_locals["self"], "_loop", None) is loop for frame in runners)
 
 
 def _waits_with_limit(alarm: asyncio.Future[Any], unawaited: list[Job[Any]]) -> list[Wait]:

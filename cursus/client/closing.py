@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future as Job
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from cursus.client import waiting
@@ -199,6 +200,8 @@ class Custody:
         #: Used up by searches in vain, or a program that never waits would be slow at each read.
         self._patience = _PATIENCE_SECONDS
         self._search: _Search | None = None
+        #: The holder of the last search. A reader that was early finds it here when it comes back.
+        self._sought: Holder | None = None
         #: Has the reader come before the thread that may wait for it? See :meth:`await_heir`.
         self.is_early = False
         self.older = OlderExceptions()
@@ -214,8 +217,8 @@ class Custody:
         known = self.holder
         while known is not None and known.flow is not flow:
             known = known.heir
-        if (search := self._search) is not None:
-            known = search.holder if search.holder.flow is flow else known
+        if self._sought is not None and self._sought.flow is flow:
+            known = self._sought
         if known is not None:
             return known
         holder = Holder(flow)
@@ -229,9 +232,10 @@ class Custody:
         if wait is None and unawaited and self._patience > 0:
             if (loop := waiting.running_loop()) is not None:
                 self._give_up_search()
-                self._search = _Search(holder, unawaited[0], time.monotonic(), depth)
-                self.is_early = True
-                loop.call_soon(self._search_on, self._search)
+                search = self._search = _Search(holder, unawaited[0], time.monotonic(), depth)
+                self._sought, self.is_early = holder, True
+                waiting.when_asked(search.job, partial(self._asked, search))
+                loop.call_soon(self._search_on, search)
             elif waiting.block_until_awaited(unawaited[0], self._patience):
                 wait = waiting.waiter(flow, [])
             else:
@@ -243,6 +247,13 @@ class Custody:
         if wait is not None:
             holder.heir = self.follow(wait.flow, depth + 1)
         holder.watch(wait)
+
+    def _asked(self, search: _Search) -> None:
+        """A job that the search does not hold up can end before its thread begins to wait."""
+        if search.holder.heir is None and time.monotonic() - search.began < _PATIENCE_SECONDS:
+            wait = Wait(waiting.current(), threading.current_thread())
+            wait.bridge = search.job
+            self._bequeath(search.holder, wait, search.depth)
 
     def _search_on(self, search: _Search) -> None:
         """Look for the waiting thread between the other callbacks of the loop."""
@@ -259,24 +270,21 @@ class Custody:
 
     def _has_found(self, search: _Search) -> bool:
         holder = search.holder
-        wait = None if holder.heir else waiting.waiter(holder.flow, [])
-        if wait is not None:
-            self._search = None
+        if holder.heir is None and (wait := waiting.waiter(holder.flow, [])) is not None:
             self._bequeath(holder, wait, search.depth)
-        return wait is not None
+        if holder.heir is not None and search is self._search:
+            self._search = None
+        return holder.heir is not None
 
     async def await_heir(self) -> None:
-        """Give a thread time to begin its wait, because the reader's job may end with this read.
+        """Give the search a moment, because the reader's job may end with this read.
 
-        A task of the program gets only a moment, because it may have a time limit of its own.
+        A longer delay could exceed a time limit that the program has put around the read.
         """
         self.is_early = False
         if (search := self._search) is not None:
-            flow = search.holder.flow
-            only_reads = isinstance(flow, asyncio.Task) and waiting.is_ours(flow)
-            seconds = self._patience if only_reads else min(self._patience, _MOMENT_SECONDS)
-            if await waiting.until_awaited(search.job, seconds) and search is self._search:
-                self._has_found(search)
+            await waiting.until_awaited(search.job, min(self._patience, _MOMENT_SECONDS))
+            self._has_found(search)
 
     def hand_to(self, reader: Flow | Holder) -> bool:
         """Make a new reader the holder, unless :meth:`await_heir` must come first."""

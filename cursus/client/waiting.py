@@ -16,6 +16,7 @@ import inspect
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future as Job
 from functools import partial
@@ -176,6 +177,26 @@ async def until_awaited(job: Job[Any], seconds: float) -> bool:
         await asyncio.sleep(pause)
         pause = 0.001
     return bool(found)
+
+
+class _Result:
+    """Stands in for the ``result()`` of one job, and tells the newest listeners of each call."""
+
+    def __init__(self, job: Job[Any]) -> None:
+        self.listeners: deque[Callable[[], object]] = deque(maxlen=64)
+        self._result = job.result
+
+    def __call__(self, timeout: float | None = None) -> Any:
+        for listener in tuple(self.listeners):
+            listener()
+        return self._result(timeout)
+
+
+def when_asked(job: Job[Any], listener: Callable[[], object]) -> None:
+    """Report a thread that asks for a job's result. It leaves no frame if the job has ended."""
+    if not isinstance(result := vars(job).get("result"), _Result):
+        result = vars(job)["result"] = _Result(job)
+    result.listeners.append(listener)
 
 
 def _waits(future: Ending, unawaited: list[Job[Any]]) -> list[Wait]:

@@ -15,7 +15,7 @@ from cursus.client import Client, Consumer, sync
 COMMITTED, REPEATED, WARNED = (1, 0), (0, 0), (0, 1)
 PROGRAMS = {}
 #: Seconds after which a slow thread begins to wait for its job.
-LATE = 0.03
+LATE = 0.04
 
 
 def program(*outcomes):
@@ -473,11 +473,32 @@ def late_portal_reads_a_page(consumer, call):
 def late_portal_runs_a_worker(consumer, call):
     async def worker():
         await consumer.get()
-        await asyncio.sleep(4 * LATE)
+        await asyncio.sleep(2 * LATE)
         return 1
 
     call(worker())
     call(consumer.close())
+
+
+@program(COMMITTED)
+def late_portal_runs_a_worker_that_ends_at_once(consumer, call):
+    async def worker():
+        return len((await consumer.get()).value)
+
+    call(worker())
+    call(consumer.close())
+
+
+@program(COMMITTED)
+def portal_serves_another_loop(consumer, call):
+    async def running():
+        return asyncio.get_running_loop()
+
+    async def main(loop):
+        for step in (consumer.get, consumer.close):
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(step(), loop))
+
+    asyncio.run(main(call(running())))
 
 
 PROGRAMS["late_portal_closes_after_a_failure"] = PROGRAMS["loop_closes_after_a_failure"]

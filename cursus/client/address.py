@@ -8,11 +8,14 @@ Source: docs/spec/wire-v2.md, sections 1, 3 and 11.
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import socket
 import ssl
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from typing import Any, Final
 
 import msgspec
 
@@ -71,11 +74,57 @@ async def dial(address: Address, make_link: Callable[[], Link], seconds: float) 
     """Connect over TCP, with TLS if the address requires it."""
     loop = asyncio.get_running_loop()  # its TCP transports set TCP_NODELAY
     if address.tls is None:
-        await loop.create_connection(make_link, address.host, address.port)
+        await loop.create_connection(make_link, sock=await _connected_socket(address))
     else:
         layer = TlsLayer(make_link(), address.tls, address.host)
-        await loop.create_connection(lambda: layer, address.host, address.port)
+        await loop.create_connection(lambda: layer, sock=await _connected_socket(address))
         await layer.handshake(seconds)
+
+
+async def _connected_socket(address: Address) -> socket.socket:
+    """Connect to the first IP address of the host that accepts. Raises ``OSError``."""
+    errors: list[OSError] = []
+    for family, kind, protocol, _name, target in await _resolved(address):
+        with ExitStack() as unless_connected:
+            try:
+                sock = unless_connected.enter_context(socket.socket(family, kind, protocol))
+                sock.setblocking(False)
+                await asyncio.get_running_loop().sock_connect(sock, target)
+            except OSError as error:
+                errors.append(error)
+                continue
+            unless_connected.pop_all()
+            return sock
+    # A refusal says more than the error of an address family that this machine lacks.
+    refusals = [error for error in errors if isinstance(error, ConnectionRefusedError)]
+    raise (refusals or errors or [socket.gaierror("the host has no address")])[0]
+
+
+async def _resolved(address: Address) -> Sequence[tuple[Any, ...]]:
+    """Look up the host in a thread of its own.
+
+    The event loop would use its thread pool. Python shuts that down when the main thread ends,
+    before other threads and ``atexit`` functions have sent their last records.
+    """
+    target = address.host, address.port
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with suppress(OSError):
+            socket.inet_pton(family, address.host)
+            return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", target)]
+    found: Future[Sequence[tuple[Any, ...]]] = Future()
+    found.set_running_or_notify_cancel()
+
+    def resolve() -> None:
+        try:
+            found.set_result(socket.getaddrinfo(*target, type=socket.SOCK_STREAM))
+        except Exception as error:
+            found.set_exception(error)
+
+    try:  # Thread.start() would wait, and under gevent run other greenlets inside this task
+        _thread.start_new_thread(resolve, ())
+    except RuntimeError:  # Python 3.12 starts no thread in an atexit function
+        resolve()
+    return await asyncio.wrap_future(found)
 
 
 async def connect(address: Address, deadline: float, how: Dial = dial) -> Link:
@@ -130,7 +179,10 @@ async def _speaks_tls(address: Address, deadline: float) -> bool:
     try:
         async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
             transport, _ = await loop.create_connection(
-                asyncio.Protocol, address.host, address.port, ssl=context
+                asyncio.Protocol,
+                sock=await _connected_socket(address),
+                ssl=context,
+                server_hostname=address.host,
             )
     except OSError:
         return False
@@ -147,7 +199,7 @@ async def _speaks_without_tls(address: Address, deadline: float) -> bool:
     link = Link(loop, Offer((Compression.NONE,)), str(address))
     try:
         async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
-            await loop.create_connection(lambda: link, address.host, address.port)
+            await loop.create_connection(lambda: link, sock=await _connected_socket(address))
             await link.opened
     except (OSError, WireError, ConnectionFailed):
         return False

@@ -19,7 +19,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator
 from itertools import chain
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -163,8 +163,8 @@ class Link(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the negotiation. asyncio calls this method when the transport is connected."""
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
+        # The transports of uvloop have the methods of asyncio.Transport, but not the class.
+        self._transport = transport = cast(asyncio.Transport, transport)
         self._encrypted = transport.get_extra_info("ssl_object") is not None
         transport.set_write_buffer_limits(high=0)
         transport.write(self._wire.open())

@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 #: Bytes that are encrypted at a time. OpenSSL's buffer keeps the largest size that it ever had.
 _CHUNK_BYTES: Final = 1 << 16
@@ -80,8 +80,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the handshake."""
-        assert isinstance(transport, asyncio.Transport)
-        self._tcp = transport
+        self._tcp = cast(asyncio.Transport, transport)  # that of uvloop is no subclass
         self._advance()
 
     def data_received(self, data: bytes) -> None:

@@ -43,7 +43,7 @@ def tls_in(folder: Path) -> Transport:
     if not certificate.exists():
         words = (
             "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
-            " -subj /CN=broker -addext subjectAltName=IP:127.0.0.1"
+            " -subj /CN=broker -addext subjectAltName=IP:127.0.0.1,DNS:localhost"
             " -keyout broker.key -out broker.pem"
         )
         subprocess.run(words.split(), cwd=folder, check=True, capture_output=True)

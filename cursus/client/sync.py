@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-import sys
 import threading
 import time
 import warnings
@@ -129,7 +128,11 @@ class Client:
             raise
         return self
 
-    def __exit__(self, *_exception: object) -> None:
+    def __exit__(self, *exception: object) -> None:
+        # close() cannot see that a bare ``raise`` has ended the block.
+        if exception and exception[0] is not None and not self.portal.inherited:
+            for consumer in list(self.consumers):
+                consumer.let_go(failed=True)
         self.close()
 
     def close(self) -> None:
@@ -138,7 +141,7 @@ class Client:
             return
         self.portal.require_other_thread()
         for consumer in list(self.consumers):
-            consumer.let_go(failed=sys.exception() is not None)
+            consumer.let_go(failed=consumer.inner.cursor.has_new_exception())
         with self._closing, ExitStack() as stack:
             stack.callback(self.portal.close)
             stack.callback(lambda: self.portal.end(self.inner.close()))
@@ -325,7 +328,7 @@ class Consumer:
         """
         if self.portal.inherited:
             self.portal.require_running()
-        self.let_go(failed=sys.exception() is not None)
+        self.let_go(failed=self._cursor.has_new_exception())
         return self.portal.end(self.inner.close(timeout)) or {}
 
     def let_go(self, *, failed: bool) -> None:

@@ -639,6 +639,45 @@ def sync_to_thread_and_sigterm(consumer):
     asyncio.run(main())
 
 
+@program((3, 0))
+def sync_job_in_an_except_block(consumer):
+    consumer.get()
+    try:
+        raise OSError
+    except OSError:
+        consumer.get_many()
+        consumer.close()
+
+
+@program(COMMITTED)
+def sync_jobs_of_a_pool_in_an_except_block(consumer):
+    try:
+        raise OSError
+    except OSError:
+        sync_jobs_of_a_pool(consumer)
+
+
+@program(REPEATED)
+def sync_work_fails_in_an_except_block(consumer):
+    try:
+        raise OSError
+    except OSError:
+        try:
+            raise KeyError(consumer.get())
+        finally:
+            consumer.close()
+
+
+@program(WARNED)
+def sync_bare_raise_ends_the_block(consumer):
+    try:
+        raise KeyError
+    except KeyError:
+        with consumer:
+            consumer.get()
+            raise
+
+
 @program(COMMITTED)
 def sync_jobs_of_a_pool(consumer):
     with ThreadPoolExecutor(1) as pool:

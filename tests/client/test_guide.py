@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import io
 import re
+import socket
 import subprocess
 import sys
+from http.client import HTTPConnection
 from pathlib import Path
 
 from server.running import RunningBroker
@@ -27,6 +29,20 @@ def until_stopped(example: str) -> str:
     return word
 
 
+def answer_of_web_application(example: str, folder: Path) -> bytes:
+    """What it answers to one notice, under Uvicorn."""
+    (folder / "shop.py").write_text(example)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        words = [sys.executable, "-m", "uvicorn", "shop:app", f"--fd={listener.fileno()}"]
+        with subprocess.Popen(words, cwd=folder, pass_fds=[listener.fileno()]) as server:
+            try:
+                with contextlib.closing(HTTPConnection(*listener.getsockname(), 60)) as browser:
+                    browser.request("POST", "/notices", b"carol: +7")
+                    return browser.getresponse().read()
+            finally:
+                server.terminate()
+
+
 def test_the_examples_of_the_guide(tmp_path: Path) -> None:
     examples = EXAMPLE.findall(PAGE.read_text("utf-8"))
     assert len(examples) > 5
@@ -35,6 +51,9 @@ def test_the_examples_of_the_guide(tmp_path: Path) -> None:
             example = example.replace("localhost:9000", f"127.0.0.1:{broker.port}")
             if "SIGTERM" in example:
                 assert until_stopped(example) == "EUR\n"
+                continue
+            if "Starlette" in example:  # two notices and a marker are there
+                assert answer_of_web_application(example, tmp_path) == b'{"offset":3}'
                 continue
             output = io.StringIO()
             with contextlib.redirect_stdout(output):

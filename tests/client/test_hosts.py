@@ -250,11 +250,13 @@ def test_the_engine_runs_on_uvloop(tmp_path):
     async def publish(count):
         runtime = await Runtime.start(str(tmp_path / "logs"))
         try:
-            await runtime.storage.create_topic("parcels", {"partitions": 1})
+            await runtime.storage.lifecycle.create_topic("parcels", {"partitions": 1})
             sent = [
                 runtime.storage.publish("parcels", 0, [Record(payload=b"x")]) for _ in range(count)
             ]
-            return [await item.durable() for item in sent]
+            for item in sent:
+                await item.durable()
+            return [item.offsets for item in sent]
         finally:
             await runtime.close()
 

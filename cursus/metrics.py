@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
 from cursus.errors import BrokerError, ConnectionError, ProtocolError
@@ -23,8 +23,8 @@ class ClientMetrics:
     """Metrics of producers and consumers. Several threads can use the same object."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._counters: Counter[str] = Counter()
+        self._lock = threading.RLock()
+        self._counters: dict[str, int] = defaultdict(int)
         self._latency = MetricsSnapshot()
         self._watched: list[Counter[str]] = []
 
@@ -34,8 +34,8 @@ class ClientMetrics:
 
     def increment(self, name: str, count: int = 1) -> None:
         """Increase a counter by ``count``."""
-        with self._lock:
-            self._counters[name] += count
+        # Without the lock: a signal handler may interrupt its holder and wait for the caller.
+        self._counters[name] += count
 
     def observe(self, name: str, duration_s: float) -> None:
         """Record the duration of a request."""
@@ -51,7 +51,7 @@ class ClientMetrics:
         with self._lock:
             found = self._latency
             return MetricsSnapshot(
-                dict(sum(self._watched, self._counters)),
+                dict(sum(self._watched, Counter(dict(self._counters)))),
                 found.latency_count,
                 found.latency_total_s,
                 found.latency_max_s,

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import threading
-from collections import Counter
-from collections.abc import Callable
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
@@ -34,7 +35,8 @@ def fnv1a32(text: str) -> int:
 class Bookkeeping:
     """Assigns partitions and sequence numbers to records, and counts the records.
 
-    Several threads can use the same object.
+    Several threads can use the same object. It has no lock, because a signal handler may interrupt
+    :meth:`take` and then wait for the event loop, which calls :meth:`answered`.
     """
 
     def __init__(self, config: ProducerConfig, metrics: ClientMetrics | None) -> None:
@@ -44,9 +46,8 @@ class Bookkeeping:
         self._most = config.buffer_size
         self._counts_acks = str(config.acks) != "0"
         self._turn = 0
-        self._given: Counter[int] = Counter()
-        self._waiting: Counter[int] = Counter()
-        self._lock = threading.Lock()
+        self._sequences: dict[int, Iterator[int]] = defaultdict(partial(itertools.count, 1))
+        self._waiting: dict[int, int] = defaultdict(int)
 
     def limit(self, partitions: int) -> None:
         """Use only partitions that the topic has."""
@@ -57,23 +58,20 @@ class Bookkeeping:
 
         Raises ``BufferError`` if the queue of the partition is full.
         """
-        with self._lock:
-            partition = (fnv1a32(key) if key else self._turn) % self._partitions
-            if self._waiting[partition] >= self._most:
-                raise BufferError(f"partition {partition} has {self._most} records in its queue")
-            self._turn += not key
-            self._given[partition] += 1
-            self._waiting[partition] += 1
-            sequence = self._given[partition]
+        partition = (fnv1a32(key) if key else self._turn) % self._partitions
+        if self._waiting[partition] >= self._most:
+            raise BufferError(f"partition {partition} has {self._most} records in its queue")
+        self._turn += not key
+        self._waiting[partition] += 1
+        sequence = next(self._sequences[partition])
         self.metrics.increment("cursus.producer.messages.sent")
         return partition, sequence
 
     def answered(self, _topic: str, partition: int, count: int, error: CursusError | None) -> None:
         """Count records that were acknowledged or have failed."""
-        with self._lock:
-            self._waiting[partition] -= count
-            if error is None and self._counts_acks:
-                self.acknowledged += count
+        self._waiting[partition] -= count
+        if error is None and self._counts_acks:
+            self.acknowledged += count
         outcome = "acked" if error is None else "failed"
         self.metrics.increment(f"cursus.producer.messages.{outcome}", count)
 
@@ -107,6 +105,12 @@ def start_error(error: CursusError) -> CursusError:
     return official(error)
 
 
+class _Queueing(sync.Producer):
+    """With large records, ``send()`` must reach ``buffer_size`` and raise, instead of waiting."""
+
+    _backlog = 20_000
+
+
 class Producer:
     """Sends text records to one topic.
 
@@ -126,7 +130,7 @@ class Producer:
             else:
                 found = self._client.topic(config.topic)
             self._books.limit(found.partitions)
-            self._producer = sync.Producer(self._client, **options)
+            self._producer = _Queueing(self._client, **options)
             self._producer.inner.on_answer = self._books.answered
             self._books.metrics.watch(self._client.inner.counters)
         except CursusError as error:
@@ -164,9 +168,10 @@ class Producer:
         self._translated(lambda: self._producer.flush(self._config.flush_timeout_ms / 1000))
 
     def close(self) -> None:
-        """Send all queued records and close the producer. Raises the first error."""
-        if self._closed:
-            return
+        """Send all queued records and close the producer. Raises the first error.
+
+        Waits for a close that has already begun.
+        """
         self._closed = True
         try:
             self._translated(self._producer.close)

@@ -85,6 +85,13 @@ class Outgoing:
         if extras is not None:
             self.extras[at] = extras
 
+    def remove(self, positions: Iterable[int]) -> None:
+        """Remove the records at these positions."""
+        kept = sorted(set(range(len(self.values))).difference(positions))
+        self.values = [self.values[at] for at in kept]
+        self.keys = [self.keys[at] for at in kept if at < len(self.keys)]
+        self.extras = {new: self.extras[at] for new, at in enumerate(kept) if at in self.extras}
+
 
 class Numbering(msgspec.Struct, frozen=True):
     """The producer ID and epoch of a batch, and the sequence number of its first record."""

@@ -175,10 +175,34 @@ class RecordsLost(CursusError):
 
     ``refused`` is the number of records that are not in the log. ``unknown`` is the number of
     records that may be in the log. ``__cause__`` is the first error.
+
+    The producer without asyncio reports here what the ``put()`` of the asyncio producer raises
+    itself. The exception then has the class of that error too, so catch ``RecordsLost`` first.
     """
 
     refused: int = 0
     unknown: int = 0
+
+
+_LOST_AND: Final[dict[type[CursusError], type[RecordsLost]]] = {}
+
+
+def lost_and(kind: type[CursusError]) -> type[RecordsLost]:
+    """Return the class that is both :class:`RecordsLost` and ``kind``."""
+
+    def reduce(error: RecordsLost) -> tuple[Any, ...]:  # pickle cannot find the class by its name
+        return _rebuilt_lost, (kind, *CursusError.__reduce__(error)[1][1:])
+
+    if issubclass(RecordsLost, kind) or issubclass(kind, RecordsLost):
+        return RecordsLost
+    if kind not in _LOST_AND:
+        members = {"__reduce__": reduce, "__module__": __name__}
+        _LOST_AND[kind] = type("RecordsLost", (RecordsLost, kind), members)
+    return _LOST_AND[kind]
+
+
+def _rebuilt_lost(kind: type[CursusError], *parts: Any) -> CursusError:
+    return _rebuilt(lost_and(kind), *parts)
 
 
 class ClientClosed(CursusError):

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Generator
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -22,12 +22,16 @@ from cursus.client import answers
 from cursus.client.batches import Numbering, Outgoing, encode
 from cursus.client.client import Client, Shared
 from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, unsendable
+from cursus.client.losses import Losses
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
 from cursus.wire.reasons import wants_new_epoch
 
-_STOPPED: Final = "the task that sends the records was ended"
+
+def stopped(kind: type[CursusError]) -> CursusError:
+    """Return the error for a record whose task was cancelled."""
+    return kind("the task that sends the records was ended", code="sender_ended")
 
 
 class Receipt(NamedTuple):
@@ -44,16 +48,23 @@ class Batch(Outgoing):
     The producer reserves buffer space for a batch in steps. ``granted`` is the number of bytes
     reserved so far. ``left`` is the number of reserved bytes that are still unused, or 0 after
     :meth:`close`.
+
+    A cancelled ``put()`` sends nothing. So the batch waits for the ``held`` calls that have a place
+    in it and have not returned, and leaves out the positions that they have ``withdrawn``.
     """
 
-    __slots__ = ("born", "error", "first", "granted", "lane", "left", "open", "waiters")
+    __slots__ = (
+        *("born", "error", "first", "granted", "held"),
+        *("lane", "left", "open", "waiters", "withdrawn"),
+    )
 
     def __init__(self, lane: Lane, born: float) -> None:
         super().__init__()
         self.lane = lane
         self.born = born
         self.open = True
-        self.granted = self.left = 0
+        self.granted = self.left = self.held = 0
+        self.withdrawn: tuple[int, ...] = ()
         self.waiters: list[tuple[int, asyncio.Future[Receipt]]] = []
         self.first: int | None = None
         self.error: CursusError | None = None
@@ -98,6 +109,7 @@ class Sending(msgspec.Struct, frozen=True):
     idempotent: bool
     linger: float
     timeout: float
+    losses: Losses
     answered: Callable[[Batch], None]
 
 
@@ -122,6 +134,11 @@ class Lane:
         """Are there records that still have to be sent or acknowledged?"""
         return self._task is not None
 
+    @property
+    def unanswered(self) -> int:
+        """The number of these records. Any thread may ask."""
+        return sum(len(batch.values) for batch in list(self._waiting))
+
     def begin(self) -> Batch:
         """Add a new batch to the end of the queue."""
         self.complete()
@@ -144,11 +161,28 @@ class Lane:
             raise batch.error
         if not batch.values:
             return self._receipt(batch, at)
+        waiter = self.claim(batch, at)
+        try:
+            return await waiter
+        except asyncio.CancelledError:
+            self.unclaim(waiter)
+            raise
+
+    def claim(self, batch: Batch, at: int) -> asyncio.Future[Receipt]:
+        """Return a future for the answer to one record. Its error is not counted as a loss."""
         waiter: asyncio.Future[Receipt] = self._loop.create_future()
         batch.waiters.append((at, waiter))
-        return await waiter
+        return waiter
+
+    def unclaim(self, waiter: asyncio.Future[Receipt]) -> None:
+        """Leave it to a flush to report the record, because its caller has stopped waiting."""
+        waiter.cancel()
+        if not waiter.cancelled() and isinstance(error := waiter.exception(), CursusError):
+            self._sending.losses.add(1, error)
 
     def _receipt(self, batch: Batch, at: int) -> Receipt:
+        if batch.withdrawn:
+            at -= sum(other < at for other in batch.withdrawn)
         offset = None if batch.first is None else batch.first + at
         return Receipt(self.topic, self.partition, offset)
 
@@ -159,14 +193,20 @@ class Lane:
             batch = self._waiting[0]
             if self._sending.linger and not self._hurry and batch.open:
                 await self._gather(batch)
-            self._waiting.popleft()
+            if batch.held == len(batch.values):  # the callers wake up, and may add more records
+                await asyncio.sleep(0)
             batch.close()
+            while batch.held:
+                await asyncio.sleep(0)
+            if batch.withdrawn:
+                batch.remove(batch.withdrawn)
             try:
-                batch.first = await self._deliver(batch)
+                if batch.values:
+                    batch.first = await self._deliver(batch)
             except CursusError as error:
                 batch.error = error
             except BaseException as error:
-                batch.error = OutcomeUnknown(_STOPPED, code="sender_ended")
+                batch.error = stopped(OutcomeUnknown)
                 batch.error.__cause__ = error
                 raise
             finally:
@@ -175,7 +215,7 @@ class Lane:
                     # the same numbers for a repetition, and acknowledge it without storing it.
                     self._epoch, self._next = self._epoch + 1, 1
                 awaited = bool(batch.waiters)
-                self._finish(batch)
+                self._finish(self._waiting.popleft())
             if awaited and not self._waiting and not self._hurry:
                 # The callers run first. If they send again, this task is cheaper than a new one.
                 await asyncio.sleep(0)
@@ -259,6 +299,9 @@ class Lane:
                 waiter.set_result(self._receipt(batch, at))
             else:
                 waiter.set_exception(batch.error)
+        if batch.error is not None:
+            told = {at for at, waiter in batch.waiters if not waiter.cancelled()}
+            self._sending.losses.add(len(batch.values) - len(told), batch.error)
         try:
             self._sending.answered(batch)  # calls `on_answer`, which may raise any exception
         finally:  # a delivery is complete when its batch has no values left
@@ -274,7 +317,8 @@ class Lane:
         while self._waiting:
             batch = self._waiting.popleft()
             batch.close()
-            batch.error = NotAccepted(_STOPPED, code="sender_ended")
+            batch.remove(batch.withdrawn)
+            batch.error = stopped(NotAccepted)
             batch.error.__cause__ = None if task.cancelled() else task.exception()
             self._finish(batch)
 

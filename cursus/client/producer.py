@@ -4,7 +4,10 @@ For each record, it reports either the offset or an error.
 
 ::
 
-    put, send  ->  lane of a partition  ->  batch  ->  PUBLISH  ->  receipt
+    put, send  ->  line  ->  batch in the lane of a partition  ->  PUBLISH  ->  receipt
+
+The line (:mod:`cursus.client.line`) keeps the order of the records that cannot go into a batch at
+once. The producer without asyncio puts its records into the same line from its own threads.
 
 While a lane (:mod:`cursus.client.lane`) waits for an answer, new records go into its next batch.
 All lanes share one connection, and the broker handles their batches in parallel.
@@ -13,31 +16,36 @@ All lanes share one connection, and the broker handles their batches in parallel
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import atexit
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from types import TracebackType
 from typing import Final, Literal, Self
+from weakref import WeakSet
 
+from cursus.client.backoff import log
 from cursus.client.batches import Extras
 from cursus.client.calls import exact
 from cursus.client.client import Client, Shared
-from cursus.client.errors import (
-    ClientClosed,
-    CursusError,
-    InvalidRequest,
-    NotAccepted,
-    OutcomeUnknown,
-    RecordsLost,
-)
+from cursus.client.errors import CursusError, RecordsLost
 from cursus.client.lane import Batch, Delivery, Lane, Receipt, Sending
+from cursus.client.line import (
+    LARGEST,
+    OTHER_FIELDS,
+    PLACE,
+    Entry,
+    Line,
+    closed,
+    entry_for,
+    no_partition,
+)
+from cursus.client.losses import Losses
 from cursus.formats.fnv1a import fnv1a64
-from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
+from cursus.formats.record import MAX_TEXT
+from cursus.formats.terminal import counted
 
-#: Approximate size of a record without its value and key, and maximum size of a whole record.
-_OTHER_FIELDS: Final = 64
-_LARGEST: Final = MAX_RECORD_BYTES - 4 * MAX_TEXT
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that lanes can send.
 _TURN: Final = 1 << 17
 #: Selects the partition for a key. The arguments are the key and the number of partitions.
@@ -60,6 +68,9 @@ class Producer:
     arrives within ``timeout`` seconds, the record has failed.
     """
 
+    #: The process that has to warn about unsent records. A forked one has only a copy of them.
+    _process: int | None = None
+
     def __init__(
         self,
         client: Client,
@@ -79,6 +90,7 @@ class Producer:
         #: Called when a batch was acknowledged or has failed.
         self.on_answer: OnAnswer | None = None
         self.acknowledged = 0
+        self._losses = Losses(str(client.address))
         self._shared = Shared(client)
         self._sending = Sending(
             client,
@@ -88,25 +100,28 @@ class Producer:
             idempotent=acks == "all" if idempotent is None else idempotent,
             linger=linger,
             timeout=client.timeout if timeout is None else timeout,
+            losses=self._losses,
             answered=self._answered,
         )
         self._batch_records = min(batch_records, 100_000)
-        self._batch_bytes = min(batch_bytes, _LARGEST)
+        self._batch_bytes = min(batch_bytes, LARGEST)
         self._partitioner = partitioner
         self._room = buffer_bytes
         #: Bytes reserved since other tasks last had a chance to run.
         self._since_turn = 0
-        self._wanting_room: deque[asyncio.Future[None]] = deque()
         self._lanes: dict[tuple[str, int], Lane] = {}
         #: The number of partitions of each topic, and the task that keeps the numbers current.
         self._counts: dict[str, int] = {}
         self._refreshing: asyncio.Task[None] | None = None
         #: For each topic, the current batch for records without a key.
         self._keyless: dict[str, Batch] = {}
-        self._lost = RecordsLost("")
-        self._closed = False
+        self._line = Line(
+            self._place, self._look_up, self._counts, self._losses, self._sending.timeout
+        )
         self._closing = asyncio.Lock()
         client.join(self)
+        self._process = os.getpid()
+        _producers.add(self)
 
     async def __aenter__(self) -> Self:
         return self
@@ -117,13 +132,8 @@ class Producer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if error is None:
-            await self.close()
-            return
-        try:
-            await self.close()
-        except RecordsLost as lost:
-            error.add_note(str(lost))
+        await self._end()
+        self._report_at_end(error)
 
     # -- sending ---------------------------------------------------------------------------
 
@@ -150,14 +160,15 @@ class Producer:
     ) -> Delivery:
         """Add a record to a batch.
 
-        Waits only if the buffer is full. Does not wait for the broker's answer.
+        Waits only if the buffer is full. Does not wait for the broker's answer. A cancelled call
+        sends nothing.
 
         If you do not await the delivery and the record is lost, :meth:`flush` raises an error.
         """
-        # This method runs for every record, so it must be fast. _grant handles the rare cases.
+        # This method runs for every record, so it must be fast. _queue handles the rare cases.
         if type(value) is not bytes:  # the application may change a buffer after the call
             value = value.encode() if isinstance(value, str) else exact(value)
-        size = len(value) + _OTHER_FIELDS
+        size = len(value) + OTHER_FIELDS
         if key or partition is not None:
             if type(key) is not bytes:
                 key = key.encode() if isinstance(key, str) else exact(key or b"")
@@ -165,14 +176,65 @@ class Producer:
             batch = self._newest(topic, key, partition)
         else:
             batch = self._keyless.get(topic)
-        if batch is None or batch.left < size:
-            batch = await self._grant(topic, key or b"", partition, size)
+        if batch is None or batch.left < size or self._line.bytes:
+            return await self._queue(entry_for(topic, value, key, partition, extras, PLACE))
         batch.left -= size
         values = batch.values
         values.append(value)
         if key or extras is not None:
             batch.add_rare(key or b"", extras)
         return Delivery(batch, len(values))
+
+    async def _queue(self, entry: Entry) -> Delivery:
+        """Take a record through the line."""
+        line = self._line
+        if line.closed:
+            raise closed()
+        line.enter(entry)
+        try:
+            line.admit()
+            if not entry.done:
+                await line.wait(entry)
+            elif self._since_turn >= _TURN:
+                self._since_turn = 0
+                await asyncio.sleep(0)
+        except BaseException:
+            line.withdraw(entry)
+            if entry.batch is not None:
+                entry.batch.withdrawn += (entry.number - 1,)
+            raise
+        finally:
+            if entry.batch is not None:
+                entry.batch.held -= 1
+        if entry.batch is None:
+            raise entry.error or closed()
+        return Delivery(entry.batch, entry.number)
+
+    def _place(self, entry: Entry) -> bool:
+        """Add a record of the line to a batch. Returns False if the buffer has no room."""
+        topic, key, partition, size = entry.topic, entry.key, entry.partition, entry.size
+        if key or partition is not None:
+            if partition is None:
+                partition = self._partitioner(key, self._counts[topic])
+            lane = self._lanes.get((topic, partition))
+            batch = None if lane is None else lane.batch
+        else:
+            batch = self._keyless.get(topic)
+        if batch is None or batch.left < size:
+            if self._room <= 0:
+                return False
+            batch = self._grant(topic, partition, size)
+        batch.left -= size
+        batch.values.append(entry.value)
+        if key or entry.extras is not None:
+            batch.add_rare(key, entry.extras)
+        if entry.wants >= PLACE:
+            entry.batch, entry.number = batch, len(batch.values)
+            if entry.wants == PLACE:
+                batch.held += 1
+            else:
+                entry.receipt = batch.lane.claim(batch, entry.number - 1)
+        return True
 
     def _newest(self, topic: str, key: bytes, partition: int | None) -> Batch | None:
         """Return the newest batch for the given partition or key, or ``None``."""
@@ -184,35 +246,23 @@ class Producer:
         lane = self._lanes.get((topic, partition))
         return None if lane is None else lane.batch
 
-    async def _grant(self, topic: str, key: bytes, partition: int | None, size: int) -> Batch:
+    def _grant(self, topic: str, partition: int | None, size: int) -> Batch:
         """Find or create a batch for a record, and reserve buffer space for the batch."""
-        if size > _LARGEST or len(key) > MAX_TEXT:
-            text = f"a record of {size} bytes with a key of {len(key)} bytes is too large"
-            raise InvalidRequest(text, code="record_too_large")
-        if topic not in self._counts or (partition or 0) >= self._counts[topic]:
-            await self._look_up(topic)
-        if self._since_turn >= _TURN:
-            self._since_turn = 0
-            await asyncio.sleep(0)
-        if self._room <= 0:
-            await self._wait_for_room()
-        if self._closed:
-            raise ClientClosed("the producer is closed", code="client_closed")
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.ensure_future(self._refresh())
-        keyless = partition is None and not key
+        keyless = partition is None
         batch = self._keyless.get(topic) if keyless else None
         if batch is None or not self._takes(batch, size):
-            lane = self._choose(topic, key, partition)
+            lane = self._choose(topic, partition)
             batch = lane.batch
             if batch is None or not self._takes(batch, size):
                 batch = lane.begin()
             if keyless:
                 self._keyless[topic] = batch
-        # Each record uses at least _OTHER_FIELDS bytes, so this also limits the number of records.
+        # Each record uses at least OTHER_FIELDS bytes, so this also limits the number of records.
         records = self._batch_records - len(batch.values)
         unused = self._batch_bytes - (batch.granted - batch.left)
-        left = max(size, min(_TURN, self._room >> 4, records * _OTHER_FIELDS, unused))
+        left = max(size, min(_TURN, self._room >> 4, records * OTHER_FIELDS, unused))
         more = left - batch.left
         self._room -= more
         self._since_turn += more
@@ -241,38 +291,21 @@ class Producer:
             and used + size <= self._batch_bytes
         )
 
-    def _choose(self, topic: str, key: bytes, partition: int | None) -> Lane:
-        """Return the lane for the given partition or key.
+    def _choose(self, topic: str, partition: int | None) -> Lane:
+        """Return the lane for the given partition.
 
         Records without a key fill a batch for one partition, then a batch for the next partition.
         """
         count = self._counts[topic]
-        if partition is None and key:
-            partition = self._partitioner(key, count)
-        elif partition is None:
+        if partition is None:
             last = self._keyless.get(topic)
             partition = 0 if last is None else (last.lane.partition + 1) % count
         if not 0 <= partition < count:
-            text = f"{topic} has no partition {partition}; it has {count}"
-            raise InvalidRequest(text, code="partition_not_found")
+            raise no_partition(topic, partition, count)
         lane = self._lanes.get((topic, partition))
         if lane is None:
             lane = self._lanes[topic, partition] = Lane(self._sending, topic, partition)
         return lane
-
-    async def _wait_for_room(self) -> None:
-        loop = asyncio.get_running_loop()
-        seconds = self._sending.timeout
-        deadline = loop.time() + seconds
-        while self._room <= 0 and not self._closed:
-            waiter = loop.create_future()
-            self._wanting_room.append(waiter)
-            try:
-                async with asyncio.timeout_at(deadline):
-                    await waiter
-            except TimeoutError as error:
-                text = f"no room for another record within {seconds:g} s"
-                raise NotAccepted(text, code="buffer_full") from error
 
     # -- calls from lanes ------------------------------------------------------------------
 
@@ -280,23 +313,13 @@ class Producer:
         """Release the buffer space of a batch that was acknowledged or has failed."""
         self._room += batch.granted
         self._since_turn = 0
-        while self._wanting_room and self._room > 0:
-            waiter = self._wanting_room.popleft()
-            if not waiter.done():
-                waiter.set_result(None)
+        if self._line.bytes:
+            asyncio.get_running_loop().call_soon(self._line.admit)
         count = len(batch.values)
-        if self.on_answer is not None:
-            self.on_answer(batch.lane.topic, batch.lane.partition, count, batch.error)
         if batch.error is None:
             self.acknowledged += count
-            return
-        unseen = count - sum(not waiter.cancelled() for _, waiter in batch.waiters)
-        if isinstance(batch.error, OutcomeUnknown):
-            self._lost.unknown += unseen
-        else:
-            self._lost.refused += unseen
-        if self._lost.__cause__ is None:
-            self._lost.__cause__ = batch.error
+        if count and self.on_answer is not None:
+            self.on_answer(batch.lane.topic, batch.lane.partition, count, batch.error)
 
     # -- the end ---------------------------------------------------------------------------
 
@@ -306,32 +329,33 @@ class Producer:
         Raises :class:`RecordsLost` if records were lost since the last call. Records whose delivery
         was awaited do not count. After a ``TimeoutError``, the producer continues to send.
         """
+        await self._settle(timeout)
+        self._losses.report()
+
+    async def _settle(self, timeout: float | None) -> None:
         async with asyncio.timeout(timeout):
-            while tasks := [lane.hurry() for lane in self._lanes.values() if lane.busy]:
-                await asyncio.wait(tasks)
-        lost, self._lost = self._lost, RecordsLost("")
-        total = lost.refused + lost.unknown
-        if total:
-            cause = lost.__cause__
-            error = RecordsLost(
-                f"{total} records were lost: {lost.refused} were not accepted, the outcome of "
-                f"{lost.unknown} is unknown; first cause: {cause}",
-                code=getattr(cause, "code", ""),
-                host=str(self.client.address),
-            )
-            error.refused, error.unknown = lost.refused, lost.unknown
-            raise error from cause
+            while True:
+                self._line.admit()
+                tasks = [lane.hurry() for lane in self._lanes.values() if lane.busy]
+                if not tasks and not self._line.tasks:
+                    return
+                await asyncio.wait([*tasks, *self._line.tasks])
 
     async def close(self) -> None:
         """Send all remaining records and close. Raises :class:`RecordsLost`.
 
         Waits for a close that has already begun, and reports what a cancelled one has lost.
         """
-        self._closed = True
+        await self._end()
+        self._report_at_end(None)
+
+    async def _end(self) -> None:
+        self._line.close()
         async with self._closing:
             try:
-                await self.flush()
+                await self._settle(None)
             finally:
+                await self._line.stop()
                 if self._refreshing is not None:
                     self._refreshing.cancel()
                     await asyncio.wait([self._refreshing])
@@ -339,3 +363,46 @@ class Producer:
                     await lane.close()
                 await self._shared.close()
                 self.client.leave(self)
+
+    def _report_at_end(self, error: BaseException | None) -> None:
+        """Raise the losses, or add them to the ``error`` that ends the ``with`` block."""
+        losses = self._losses
+        if error is None or losses.has_unplaced:
+            try:
+                losses.report()
+            finally:
+                losses.report()  # there is no later call for what a `TypeError` has left
+            return
+        try:
+            losses.report()
+        except RecordsLost as lost:
+            error.add_note(str(lost))
+            if not isinstance(error, Exception):  # nobody sees the note of an exit
+                log.warning("%s", lost)
+
+    def _warn(self) -> None:
+        """Log the records about which the program will never hear."""
+        if self._process is None or self._process != os.getpid():
+            return
+        self._process = None
+        unsent = self._losses.count + len(self._line.waiting())
+        unsent += sum(lane.unanswered for lane in list(self._lanes.values()))
+        if unsent:
+            log.warning(
+                "%s: a producer ends with %s that the broker has not acknowledged; "
+                "call flush() or close() before the program ends",
+                self.client.address,
+                counted(unsent, "record"),
+            )
+
+    def __del__(self) -> None:
+        self._warn()
+
+
+_producers: Final[WeakSet[Producer]] = WeakSet()
+
+
+@atexit.register  # on import, so that it runs after the functions of the program, which may flush
+def _at_exit() -> None:
+    for producer in list(_producers):
+        producer._warn()

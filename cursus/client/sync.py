@@ -15,21 +15,18 @@ client, producer or consumer. A forked process does not have the thread, so it n
 
 from __future__ import annotations
 
-import asyncio
 import ssl
 import threading
 import time
 import warnings
-from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import wraps
 from types import TracebackType
 from typing import (
     Any,
     Concatenate,
-    Final,
     Literal,
     ParamSpec,
     Self,
@@ -44,16 +41,15 @@ from cursus.client import consumer as consuming
 from cursus.client import events, waiting
 from cursus.client import producer as producing
 from cursus.client import transaction as transacting
-from cursus.client.batches import Record
+from cursus.client.batches import Extras, Record
 from cursus.client.cursor import check_max_records
 from cursus.client.errors import ClientClosed
+from cursus.client.lane import Receipt
+from cursus.client.line import NOTHING, RECEIPT, ROOM, Entry, closed, entry_for, invalid
 from cursus.client.portal import Portal as Portal
 
 _Result = TypeVar("_Result")
 _Given = ParamSpec("_Given")
-#: Maximum number of records in the queue from :meth:`Producer.put` to the event loop.
-_MOST_HANDED_OVER: Final = 20_000
-_BUFFERS: Final[tuple[type[Any], ...]] = (bytearray, memoryview)
 
 
 class ClientOptions(TypedDict, total=False):
@@ -114,7 +110,7 @@ class Client:
     def __init__(self, address: str = "localhost:9000", **options: Unpack[ClientOptions]) -> None:
         self.inner = core.Client(address, **options)
         self.portal = Portal()
-        #: The open producers, whose queues the asyncio client does not know.
+        #: The open producers. They close first, so that no consumer commits before their records.
         self.producers: set[Producer] = set()
         #: The open consumers, whose reading threads the asyncio client does not know.
         self.consumers: set[Consumer] = set()
@@ -175,17 +171,19 @@ class Client:
 
 
 class Producer:
-    """The producer for programs without asyncio; see :class:`cursus.client.Producer`."""
+    """The producer for programs without asyncio; see :class:`cursus.client.Producer`.
+
+    The calling thread puts each record into the line of the asyncio producer, which has all rules.
+    A signal handler may use the producer at any time, so no call holds a lock.
+    """
+
+    #: How many records may wait in the line of a full buffer before :meth:`put` waits too.
+    _backlog = 0
 
     def __init__(self, client: Client, **options: Unpack[ProducerOptions]) -> None:
         self.portal = client.portal
         self.inner = producing.Producer(client.inner, **options)
-        self._queue: deque[tuple[str, bytes | str, bytes | str, int | None]] = deque()
-        self._moving = False
-        self._lock = threading.Lock()
-        self._room = threading.Event()
-        self._failure: Exception | None = None
-        self._closed = False
+        self._line = self.inner._line
         self._open = client.producers
         self._open.add(self)
 
@@ -198,25 +196,43 @@ class Producer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if self.portal.inherited:
+            return
         self.portal.require_other_thread()
-        self._closed = True
         try:
-            self.portal.end(self._end(error))
-        finally:  # until now, a close of the client has to wait for the queue
-            self._open.discard(self)
-
-    async def _end(self, error: BaseException | None) -> None:
-        try:
-            await self._settle()
+            self.portal.end(self.inner._end())
         finally:
-            await self.inner.__aexit__(type(error) if error else None, error, None)
+            self._open.discard(self)
+        self.inner._report_at_end(error)
 
     @property
     def acknowledged(self) -> int:
         """The number of records that the broker has accepted."""
         return self.inner.acknowledged
 
-    send = _waits(producing.Producer.send)
+    def send(
+        self,
+        topic: str,
+        value: bytes | str,
+        *,
+        key: bytes | str = b"",
+        partition: int | None = None,
+        extras: Extras | None = None,
+    ) -> Receipt:
+        """Send a record and return its :class:`Receipt`. Raises a :class:`CursusError`."""
+        self.portal.require_other_thread()
+        self._require_open()
+        entry = entry_for(topic, value, key, partition, extras, RECEIPT)
+        try:
+            self._line.enter(entry)
+            self._require_in_time(entry)
+            self.portal.call(self._line.follow(entry))
+        except BaseException as error:
+            # A signal handler may have closed the client, which has then sent the record.
+            if not (isinstance(error, ClientClosed) and entry.is_answered):
+                self._abandon(entry)
+                raise
+        return entry.result()
 
     def put(
         self,
@@ -230,61 +246,63 @@ class Producer:
 
         Waits only if the buffer is full. Does not wait for the broker's answer.
 
-        :meth:`flush` raises an error if records were lost.
+        :meth:`flush` raises an error if records were lost or invalid.
         """
-        self.portal.require_running()
-        if self._closed:
-            raise ClientClosed("the producer is closed", code="client_closed")
-        if isinstance(value, _BUFFERS):  # the application may change it after the call
-            value = bytes(value)
-        while len(self._queue) >= _MOST_HANDED_OVER:
-            self.portal.require_other_thread()
-            self._room.clear()
-            self._room.wait(0.1)
-            self.portal.require_running()
-        with self._lock:
-            self._queue.append((topic, value, key, partition))
-            if self._moving:
-                return
-            self._moving = True
-        self.portal.begin(self._move())
+        line, portal = self._line, self.portal
+        portal.require_running()
+        if line.closed:
+            raise closed()
+        wants = NOTHING
+        if line.bytes >= self.inner._room and line.holds(self._backlog) and not portal.is_current:
+            wants = ROOM
+        try:
+            entry = entry_for(topic, value, key, partition, None, wants)
+        except Exception as error:
+            entry = invalid(error, wants)
+        line.enter(entry)
+        if line.closed:
+            self._require_in_time(entry)
+        elif wants:
+            self._wait_for_room(entry)
+        elif not line.announced:
+            try:
+                line.announced = True
+                portal.loop.call_soon_threadsafe(line.admit)
+            except RuntimeError:  # the loop has ended, after the close that sent the record
+                pass
+            except BaseException:
+                line.announced = False
+                raise
 
-    async def _move(self) -> None:
-        """Pass the queued records to the asyncio producer, in order."""
-        queue = self._queue
-        while True:
-            while queue:
-                topic, value, key, partition = queue.popleft()
-                try:
-                    await self.inner.put(topic, value, key=key, partition=partition)
-                except Exception as error:  # for example, a value of the wrong type
-                    self._failure = self._failure or error
-                if len(queue) == _MOST_HANDED_OVER // 2:
-                    self._room.set()
-            self._room.set()
-            with self._lock:
-                if not queue:
-                    self._moving = False
-                    return
+    def _require_open(self) -> None:
+        self.portal.require_running()
+        if self._line.closed:
+            raise closed()
+
+    def _require_in_time(self, entry: Entry) -> None:
+        """Raise :class:`ClientClosed` if another thread or a signal handler has closed first."""
+        if self._line.closed and self._line.is_late(entry):
+            raise closed()
+
+    def _wait_for_room(self, entry: Entry) -> None:
+        try:
+            self.portal.call(self._line.follow(entry))
+        except BaseException as error:
+            if not (isinstance(error, ClientClosed) and entry.done):
+                self._abandon(entry)
+                raise
+
+    def _abandon(self, entry: Entry) -> None:
+        with suppress(RuntimeError):  # the loop has ended
+            self.portal.loop.call_soon_threadsafe(self._line.abandon, entry)
 
     def flush(self, timeout: float | None = None) -> None:
         """Wait until every record has been acknowledged or has failed.
 
         Raises :class:`RecordsLost` or ``TimeoutError``.
         """
-        self.portal.call(self._flush(timeout))
-
-    async def _flush(self, timeout: float | None) -> None:
-        async with asyncio.timeout(timeout):
-            await self._settle()
-            await self.inner.flush()
-
-    async def _settle(self) -> None:
-        while self._moving:
-            await asyncio.sleep(0.001)
-        failure, self._failure = self._failure, None
-        if failure is not None:
-            raise failure
+        self.portal.call(self.inner._settle(timeout))
+        self.inner._losses.report()
 
     def close(self) -> None:
         """Send all remaining records and close. Raises :class:`RecordsLost`."""

@@ -1,0 +1,168 @@
+"""A seeded program that mixes calls, time-outs, signals and outages. It prints what it was told.
+
+Usage: ``python -m client.mixing ADDRESS sync|async SEED STEPS``. Real signals need a process of
+their own. The outages happen in a proxy, so that the broker keeps its log.
+"""
+
+import asyncio
+import itertools
+import json
+import logging
+import signal
+import sys
+import time
+from contextlib import contextmanager, suppress
+from random import Random
+
+from client.help import Proxy, everything, first
+from cursus.client import Client, CursusError, OutcomeUnknown, Producer, RecordsLost, sync
+from cursus.client.portal import Portal
+
+TOPICS = ("a", "b", "c")
+OPTIONS = {"timeout": 0.25, "buffer_bytes": 6000, "batch_records": 5}
+
+
+class Book:
+    """The calls in the order in which they began, and what each was told."""
+
+    def __init__(self, seed, steps):
+        self.dice = Random(seed)
+        self.steps = steps
+        self.step = 0
+        self.calls = {}
+        self.reports = []
+        self._numbers = itertools.count()
+
+    def record(self, keys="xyz"):
+        """Later topics are first used in the middle of the program."""
+        topic = self.dice.choice(TOPICS[: 1 + 3 * self.step // self.steps])
+        if self.dice.random() < 0.03:
+            topic = "missing"
+        value = str(next(self._numbers)).ljust(self.dice.choice([5, 200, 1500]))
+        return topic, value, self.dice.choice(keys)
+
+    @contextmanager
+    def calling(self, value):
+        call = self.calls[int(value)] = {"told": "nothing"}
+        try:
+            yield call
+        except OutcomeUnknown:
+            call["told"] = "unknown"
+        except CursusError:
+            call["told"] = "refused"
+
+    @contextmanager
+    def flushing(self):
+        try:
+            yield
+        except RecordsLost as lost:
+            self.reports.append((lost.refused, lost.unknown))
+        except TimeoutError:
+            pass
+
+
+async def disturb(proxy, dice):
+    while True:
+        proxy.stalled, proxy.requests, proxy.answers = False, everything, everything
+        await asyncio.sleep(dice.uniform(0.02, 0.25))
+        how = dice.choice(["stalled", "requests", "answers"])
+        setattr(proxy, how, how == "stalled" or first(dice.choice([0, 100])))
+        if how != "stalled":
+            proxy.cut_all()
+        await asyncio.sleep(dice.choice([0.01, 0.1, 0.4]))
+
+
+def without_asyncio(address, book):
+    dice = book.dice
+    client = sync.Client(address)
+    producer = sync.Producer(client, **OPTIONS)
+
+    def act(keys):
+        choice = dice.random()
+        if choice < 0.1:
+            with book.flushing():
+                producer.flush(dice.choice([None, 0.001, 0.05]))
+            return
+        topic, value, key = book.record(keys)
+        with book.calling(value) as call:
+            if choice < 0.25:
+                call.update(told="receipt", receipt=producer.send(topic, value, key=key))
+            else:
+                producer.put(topic, value, key=key)
+                call["told"] = "put"
+
+    def handle(*_):
+        # The interrupted call may have its number and not have begun, so the keys are others.
+        act("uv")
+        signal.setitimer(signal.ITIMER_REAL, dice.uniform(0.0001, 0.01))
+
+    signal.signal(signal.SIGALRM, handle)
+    signal.setitimer(signal.ITIMER_REAL, 0.001)
+    for step in range(book.steps):
+        book.step = step
+        act("xyz")
+        time.sleep(dice.choice([0, 0, 0, 0.005]))
+    signal.signal(signal.SIGALRM, signal.SIG_IGN)
+    with book.flushing():
+        producer.close()
+    client.close()
+    return producer.acknowledged
+
+
+async def with_asyncio(address, book):
+    dice, tasks = book.dice, []
+
+    async def act():
+        choice = dice.random()
+        if choice < 0.1:
+            with book.flushing():
+                await producer.flush(dice.choice([None, 0.001, 0.05]))
+            return
+        topic, value, key = book.record()
+        with book.calling(value) as call:
+            if choice < 0.25:
+                call.update(told="receipt", receipt=await producer.send(topic, value, key=key))
+                return
+            call["told"] = "cancelled"
+            with suppress(TimeoutError):
+                async with asyncio.timeout(dice.choice([None, None, 0, 0.002])):
+                    await producer.put(topic, value, key=key)
+                    call["told"] = "put"
+
+    def handle():
+        tasks.append(asyncio.ensure_future(act()))
+        signal.setitimer(signal.ITIMER_REAL, dice.uniform(0.0001, 0.02))
+
+    async with Client(address) as client:
+        producer = Producer(client, **OPTIONS)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGALRM, handle)
+        signal.setitimer(signal.ITIMER_REAL, 0.001)
+        for step in range(0, book.steps, 4):
+            book.step = step
+            await asyncio.gather(*(act() for _ in range(dice.choice([1, 1, 10]))))
+        signal.signal(signal.SIGALRM, signal.SIG_IGN)
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        with book.flushing():
+            await producer.close()
+        await asyncio.gather(*tasks)
+    signal.setitimer(signal.ITIMER_REAL, 0)
+    return producer.acknowledged
+
+
+def main(address, kind, seed, steps):
+    logging.getLogger("cursus.client").setLevel(logging.ERROR)
+    book = Book(int(seed), int(steps))
+    portal, proxy = Portal(), Proxy(int(address.rpartition(":")[2]))
+    portal.call(proxy.__aenter__())
+    portal.begin(disturb(proxy, Random(seed)))
+    if kind == "sync":
+        acknowledged = without_asyncio(proxy.address, book)
+    else:
+        acknowledged = asyncio.run(with_asyncio(proxy.address, book))
+    portal.call(proxy.__aexit__())
+    portal.close()
+    print(json.dumps({"calls": book.calls, "reports": book.reports, "acknowledged": acknowledged}))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

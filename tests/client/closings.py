@@ -9,6 +9,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 
+import anyio.to_thread
+
 from cursus.client import Client, Consumer, sync
 
 #: Whether the record is committed, and the number of warnings.
@@ -215,6 +217,14 @@ async def a_worker_is_awaited_only_at_the_end(consumer):
     stop.set()
     await task
     await consumer.close()
+
+
+@program(WARNED)
+async def a_worker_is_awaited_only_at_the_end_beside_another_task(consumer):
+    """The guide names this limit."""
+    bystander = asyncio.create_task(asyncio.Event().wait())
+    await a_worker_is_awaited_only_at_the_end(consumer)
+    bystander.cancel()
 
 
 @program(WARNED)
@@ -604,6 +614,19 @@ def sync_to_thread_after_a_failure(consumer):
             raise KeyError
         finally:
             await asyncio.to_thread(consumer.close)
+
+    asyncio.run(main())
+
+
+@program(COMMITTED)
+def sync_limit_anyio_hides_the_failure(consumer):
+    """The guide names this limit."""
+
+    async def main():
+        try:
+            raise KeyError(await anyio.to_thread.run_sync(consumer.get))
+        finally:
+            await anyio.to_thread.run_sync(consumer.close)
 
     asyncio.run(main())
 

@@ -2,16 +2,32 @@
 
 import asyncio
 import inspect
+import json
+import subprocess
+import sys
 import threading
 import time
 from concurrent import futures
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+import uvloop
 from server.running import RunningBroker
 
 import cursus
-from client.closings import PROGRAMS, a_portal, execute, fail, in_a_group, interrupted, left
+from client.closings import (
+    COMMITTED,
+    PROGRAMS,
+    REPEATED,
+    WARNED,
+    a_portal,
+    execute,
+    fail,
+    in_a_group,
+    interrupted,
+    left,
+)
 from client.help import run
 from cursus.broker.runtime import Runtime
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
@@ -29,11 +45,42 @@ def address(tmp_path_factory):
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_close_commits_only_finished_work_and_is_not_silent(address, caplog, name):
-    execute(name, address, group=name)
+    assert outcome_of(name, address, name, caplog) in PROGRAMS[name][1]
+
+
+def outcome_of(name, address, group, caplog):
+    execute(name, address, group)
     warnings = sum("commit()" in message for message in caplog.messages)
     with sync.Client(address) as client:
-        assert (client.committed(name, "t", 0), warnings) in PROGRAMS[name][1]
-        assert client.group(name).member_count == 0
+        assert client.group(group).member_count == 0
+        return client.committed(group, "t", 0), warnings
+
+
+@pytest.mark.sample(every=4)
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_the_rule_holds_on_uvloop(address, caplog, monkeypatch, name):
+    for module in (asyncio, asyncio.events):
+        monkeypatch.setattr(module, "new_event_loop", uvloop.new_event_loop)
+    assert outcome_of(name, address, f"uvloop-{name}", caplog) in PROGRAMS[name][1]
+
+
+def test_the_rule_holds_for_greenlets(address):
+    expected = {
+        "in_the_main_greenlet": COMMITTED,
+        "in_another_greenlet": COMMITTED,
+        "the_work_fails": REPEATED,
+        "the_reader_has_ended": WARNED,
+        "the_reader_is_killed_at_work": WARNED,
+        "the_reader_comes_back": COMMITTED,
+        "a_signal_handler_closes": REPEATED,
+        "a_signal_handler_interrupts_a_greenlet": REPEATED,
+        "a_result_of_a_pool_is_used": COMMITTED,
+    }
+    command = [sys.executable, Path(__file__).with_name("greenlet_closings.py"), address, *expected]
+    warnings = json.loads(subprocess.check_output(command, timeout=120))
+    with sync.Client(address) as client:
+        found = {name: (client.committed(name, "t", 0), warnings[name]) for name in expected}
+    assert found == expected
 
 
 @pytest.mark.parametrize("way", ["get", "get_many", "page"])

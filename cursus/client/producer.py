@@ -21,6 +21,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
+from operator import index
 from types import TracebackType
 from typing import Final, Literal, Self
 from weakref import WeakSet
@@ -215,7 +216,7 @@ class Producer:
         topic, key, partition, size = entry.topic, entry.key, entry.partition, entry.size
         if key or partition is not None:
             if partition is None:
-                partition = self._partitioner(key, self._counts[topic])
+                partition = index(self._partitioner(key, self._counts[topic]))
             lane = self._lanes.get((topic, partition))
             batch = None if lane is None else lane.batch
         else:

@@ -224,6 +224,14 @@ def test_each_refusal_is_raised_once_by_the_same_call_as_ever(client, kind, reco
         producer.send("t", "2")
 
 
+@BOTH
+def test_a_partitioner_must_name_a_partition(client, kind):
+    producer = producer_of(kind, client, partitioner=lambda _key, _count: None)
+    with pytest.raises(TypeError):
+        producer.send("t", "x", key="k")
+    producer.close()
+
+
 def test_a_mistake_of_the_program_hides_no_other_loss(client):
     producer = sync.Producer(client)
     producer.put("t", None)

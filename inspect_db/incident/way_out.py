@@ -215,8 +215,8 @@ def recover(
     if unknown:
         yield Step(
             f"The settings of {listed(unknown)} are unknown, and the defaults give everyone "
-            f"access. To protect a topic, correct {beside.expected}, and recover again as the "
-            "result says. Then follow the steps that it prints instead of these."
+            f"access. To protect a topic, correct {beside.expected}. Then run the command that "
+            "`recover` printed, and continue with its steps."
         )
     yield from (Step(f"Check the result: {text}.") for text in borrowed)
     yield from route.remaining_steps(

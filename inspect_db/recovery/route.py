@@ -146,8 +146,8 @@ def after_replace(
     yield current if older_release else START
     if without is not None:
         yield Step(
-            "Optional, for the application's owner: restore the groups' offsets, which the "
-            f"runbook's bootstrap leaves empty.{about_owner_access(settings)}",
+            "Optional, for the application's owner: the new directory has no committed offsets, "
+            f"so restore those of the groups.{about_owner_access(settings)}",
             f"cursus offset reset{addresses(settings)[0]} --from {quote(beside.positions)} "
             "--execute",
             owner=True,

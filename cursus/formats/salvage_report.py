@@ -193,6 +193,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     dated_positions: DatedPositions | None = None
     #: Those ``notes`` that name settings from copies.
     borrowed: tuple[str, ...] = ()
+    #: Those ``notes`` that say that groups or their offsets may be missing.
+    about_groups: tuple[str, ...] = ()
 
     @property
     def with_positions(self) -> tuple[SavedGroup, ...]:

@@ -15,7 +15,7 @@ from cursus.findings import FormatError
 from cursus.formats import topic_manifest
 from cursus.formats.expectations import Expectations
 from cursus.formats.positions import Position, dated_name
-from cursus.formats.salvage_report import SavedGroup
+from cursus.formats.salvage_report import Report, SavedGroup
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import is_pattern, topic_matches
@@ -68,6 +68,8 @@ class Plan:
     dated: list[Position] = field(default_factory=list)
     dated_name: str = ""
     notes: list[str] = field(default_factory=list)
+    #: Those ``notes`` that say that the salvage lacks records or settings.
+    lacks: set[str] = field(default_factory=set)
     left_out: list[str] = field(default_factory=list)
     #: Is the salvage complete, unchanged, and restored with all its topics?
     whole: bool = False
@@ -133,15 +135,19 @@ def _about(salvage: Salvage) -> Iterator[str]:
     yield from report.unknown
     if deleted := sum(item.from_deleted for item in report.partitions):
         yield f"the salvage includes {counted(deleted, 'record')} that retention had removed"
+    yield from _about_losses(report)
+    if report.only_topic:
+        yield f"the salvage holds only the topic {report.only_topic}"
+    yield from report.notes
+
+
+def _about_losses(report: Report) -> Iterator[str]:
     if names := [f"{item.topic}-{item.partition}" for item in report.losses]:
         more = f" and {len(names) - _NAMED:,} more" if len(names) > _NAMED else ""
         yield (
             f"the salvage may lack records of the partitions {', '.join(names[:_NAMED])}{more}; "
             "salvage.json has the reasons"
         )
-    if report.only_topic:
-        yield f"the salvage holds only the topic {report.only_topic}"
-    yield from report.notes
 
 
 class _Planner:
@@ -151,6 +157,7 @@ class _Planner:
         self._client, self._progress = client, progress
         report = salvage.report
         self.found = Plan(salvage, notes=[*_about(salvage), *salvage.notes])
+        self.found.lacks.update(_about_losses(report) if report else ())
         self.changed = False
         self._saved = {item.topic: item.definition for item in report.topics} if report else {}
         self._expected = {item.topic: item.definition() for item in expected.topics}
@@ -228,7 +235,7 @@ class _Planner:
                     )
             given |= self._expected[name]
             if saved is None:
-                notes.append(
+                self._note_lack(
                     f"{name}: the salvage lacks its settings, so it gets those of the file of "
                     f"expectations, with auth_policy {given['auth_policy']}"
                 )
@@ -247,6 +254,10 @@ class _Planner:
             )
         return given
 
+    def _note_lack(self, text: str) -> None:
+        self.found.notes.append(text)
+        self.found.lacks.add(text)
+
     def _without_settings(self, name: str, existing: TopicDefinition | None) -> dict[str, Any]:
         start = f"{name}: the salvage lacks its settings"
         if existing is not None:
@@ -256,12 +267,12 @@ class _Planner:
                     f"{start}, and this client may not both read and write the topic; "
                     "give the settings with --expect"
                 )
-            self.found.notes.append(f"{start}, so it keeps those that it has on the broker")
+            self._note_lack(f"{start}, so it keeps those that it has on the broker")
             return {}
         logs = self._logs[name]
         count = max((log.partition + 1 for log in logs), default=1)
         events = any(log.begins_with_event() for log in logs)
-        self.found.notes.append(
+        self._note_lack(
             f"{start}, so it gets {counted(count, 'partition')}"
             f"{', event sourcing' * events}, default retention and access for everyone; "
             "--expect gives other settings"

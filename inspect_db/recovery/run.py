@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final
 
 from msgspec import structs
 
@@ -35,12 +33,6 @@ from inspect_db.recovery.result import Result
 from inspect_db.recovery.screen import EXAMPLE, screen
 from inspect_db.recovery.workshop import Workshop, taken, workshop, write
 from inspect_db.salvage import salvage_with_report
-
-#: These notes repeat what ``missing`` says.
-_SAID: Final = re.compile(
-    "^(the salvage may lack|committed offsets are not saved|groups may be missing)"
-    "|: the salvage lacks its settings"
-)
 
 
 def recover(request: Request) -> Result:
@@ -193,8 +185,9 @@ def _notes(
     given = (it for it in expected.topics if it.topic not in saved)
     if names := sorted(item.topic for item in given if item.auth_policy == "open"):
         yield f"the file of expectations leaves {listed(names)} open to everyone"
-    others = (text for text in reversed(report.notes) if text not in report.borrowed)
-    yield from (text for text in others if not _SAID.search(text))
+    # The result says these things in other members.
+    said = {*report.borrowed, *report.about_groups, *sent.lacks}
+    yield from (text for text in reversed(report.notes) if text not in said)
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"
         yield from (f"{name}: {text}" for text in item.unfilled)
@@ -202,11 +195,7 @@ def _notes(
             yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in report.partitions):
         yield f"{counted(count, 'committed record')} came from the transaction journal"
-    yield from (
-        it
-        for it in sent.notes
-        if not (_SAID.search(it) or it in (*report.unknown, *report.borrowed))
-    )
+    yield from (text for text in sent.notes if text not in said and text not in report.unknown)
 
 
 def _steps(

@@ -323,12 +323,14 @@ class Directory:
         doubt = definitions.doubt_about_offsets(plan)
         groups = [item for item in self.positions.groups if not only or _reads(item, only)]
         exact = tuple(item.group for item in groups if not item.doubt)
+        about_groups = []
         if doubt and not exact:
-            notes.append(
+            about_groups.append(
                 f"committed offsets are not saved for a restore, and groups may be missing: {doubt}"
             )
         elif self.positions.missing:
-            notes.append(f"groups may be missing: {self.positions.missing}")
+            about_groups.append(f"groups may be missing: {self.positions.missing}")
+        notes += about_groups
         if commits and doubt and (not exact or len(exact) < len(groups)):
             notes.append("salvage.json has the last readable commits of the groups, as evidence")
         return Report(
@@ -353,6 +355,7 @@ class Directory:
             groups_missing=self.positions.missing,
             dated_positions=self.dated_positions,
             borrowed=tuple(self.about_borrowed()),
+            about_groups=tuple(about_groups),
         )
 
     def about_borrowed(self) -> Iterator[str]:

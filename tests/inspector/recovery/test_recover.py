@@ -11,6 +11,7 @@ import socket
 import stat
 import subprocess
 import sys
+import tempfile
 import time
 from collections import Counter
 from contextlib import contextmanager
@@ -29,6 +30,7 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.client import CursusError, sync
 from cursus.formats.record import Record
+from cursus.host import mounts
 from inspect_db.cli.program import run
 from inspect_db.failure import Failure
 from inspect_db.recovery import filling, workshop
@@ -523,3 +525,14 @@ def test_a_user_namespace_without_the_brokers_account_gets_a_warning(recover, so
     assert status == 0
     assert text.startswith("WARNING: this file system does not let root give")
     assert "RECOVERED COMPLETELY" in text
+
+
+@pytest.mark.full_size
+def test_a_result_in_memory_begins_with_a_warning(recover, source):
+    if mounts.ends_before("/dev/shm", source) != "in memory":
+        pytest.skip("this machine does not have both a disk and a tmpfs")
+    (config := source.parent / "small.yaml").write_text("storage_min_free_bytes: 0\n")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        status, text, _ = recover("--config", config, to=f"{folder}/new")
+    assert status == 0
+    assert text.startswith(f"WARNING: {folder}/new is in memory")

@@ -11,7 +11,7 @@ file is copied or converted. The folder gets its name only when it is whole.
     private      the private broker, seen from outside
     checks       steps 7 and 8 of the runbook, which ``bootstrap-check`` also runs
     guesses      settings for topics whose definition is lost
-    filling      restore, check, restart
+    restoring    restore, check, restart
     sealing      the checksum list, the validation, and counting what is there
     missing      what the new directory lacks
     result       the saved report

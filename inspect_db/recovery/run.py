@@ -24,11 +24,11 @@ from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.incident.result import Step
 from inspect_db.recovery import result, route, sealing
-from inspect_db.recovery.filling import expected_topics, fill
 from inspect_db.recovery.guesses import guesses
 from inspect_db.recovery.missing import missing
 from inspect_db.recovery.private import PrivateBroker
 from inspect_db.recovery.request import Request, require_outside, size_needed
+from inspect_db.recovery.restoring import expected_topics, fill
 from inspect_db.recovery.result import Result
 from inspect_db.recovery.screen import EXAMPLE, screen
 from inspect_db.recovery.workshop import Workshop, taken, workshop, write

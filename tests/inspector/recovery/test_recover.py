@@ -33,7 +33,7 @@ from cursus.formats.record import Record
 from cursus.host import mounts
 from inspect_db.cli.program import run
 from inspect_db.failure import Failure
-from inspect_db.recovery import filling, workshop
+from inspect_db.recovery import restoring, workshop
 from inspect_db.recovery.route import Beside
 
 #: More than one batch of a restore, so that the new broker can close a segment.
@@ -344,7 +344,7 @@ def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
         await asyncio.to_thread(look, broker)
         await client.topics()
 
-    monkeypatch.setattr(filling, "_check", check)
+    monkeypatch.setattr(restoring, "_check", check)
     status, _, errors = recover()
     assert (status, "the private broker has ended" in errors, os.listdir(out)) == (1, True, [])
     assert seen["token"] not in " ".join(seen["words"])

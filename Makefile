@@ -54,9 +54,10 @@ quick: setup
 	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(or $(TESTS),-m 'not slow')
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
-# Chromium walks through the pages, nginx is their proxy, and promtool checks the alert rules. Without
-# them, `make test` skips these tests and says so. Only the programs of nginx and promtool are taken
-# from their packages, which would start servers.
+# Chromium walks through the pages, nginx is their proxy, promtool checks the alert rules, and
+# bubblewrap and bindfs imitate containers and shares. Without them, `make test` skips these tests and
+# says so. Only the programs of nginx and promtool are taken from their packages, which would start
+# servers.
 test-deps:
 	@{ command -v strace && command -v chromium; } >/dev/null || { apt-get -qq update && \
 		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
@@ -64,6 +65,9 @@ test-deps:
 	@{ command -v bsdtar && command -v zstd && command -v xz; } >/dev/null || { \
 		apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y \
 		--no-install-recommends tar libarchive-tools zstd xz-utils; }
+	@{ command -v bwrap && command -v bindfs; } >/dev/null || { apt-get -qq update && \
+		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
+		bubblewrap bindfs; }
 	@command -v promtool >/dev/null || { work=$$(mktemp -d) && cd $$work && apt-get -qq update && \
 		apt-get -qq -o APT::Sandbox::User=root download prometheus && dpkg-deb -x *.deb . && \
 		install usr/bin/promtool /usr/local/bin && rm -r $$work; }

@@ -172,20 +172,30 @@ class Line:
     def admit(self) -> None:
         """Give places to the records at the front."""
         self.announced = False
-        entries, place = self._entries, self._place
-        topic: object = _END  # that of the previous record, which saves the checks for the next
-        count = 0
+        entries, place, loop = self._entries, self._place, asyncio.get_running_loop()
+        deadline = loop.time() + self._timeout
+        # What is known about the topic of the previous record saves the checks for the next.
+        topic: object = _END
+        count, aside = 0, None
         for _ in range(_STEP):
             if not entries or (entry := entries[0]) is _END:
                 if not self._aside:  # Ctrl-C in `enter` can leave the sum too high
                     self.bytes = 0
                 return
             try:
-                if entry.topic is not topic or entry.done or (entry.partition or 0) >= count:
-                    count = self._partitions_for(entry)
-                    topic = entry.topic if count else _END
-                if not count:
-                    pass
+                if entry.error is not None and not entry.done:
+                    self._fail(entry, entry.error)
+                if entry.done:
+                    entries.popleft()
+                    continue
+                if entry.topic is not topic:
+                    count, aside = self._counts.get(entry.topic, 0), self._aside.get(entry.topic)
+                    topic = entry.topic
+                if ((entry.partition or 0) >= count or not count) and aside is None:
+                    aside = self._ask(entry.topic)
+                if aside is not None:
+                    entry.deadline = deadline
+                    aside.append(entry)
                 elif not place(entry):
                     return
                 elif entry.wants:
@@ -195,19 +205,7 @@ class Line:
             except Exception as error:  # for example, from the application's partitioner
                 self._fail(entry, error)
             entries.popleft()
-        asyncio.get_running_loop().call_soon(self.admit)
-
-    def _partitions_for(self, entry: Entry) -> int:
-        """Return the number of partitions of a record's topic, or 0 if it gets no place now."""
-        if entry.error is not None:
-            self._fail(entry, entry.error)
-        if entry.done:
-            return 0
-        count = self._counts.get(entry.topic, 0)
-        if entry.topic in self._aside or max(entry.partition or 0, 0) >= count:
-            self._step_aside(entry)
-            return 0
-        return count
+        loop.call_soon(self.admit)
 
     def _leave(self, entry: Entry) -> None:
         entry.done = True
@@ -228,8 +226,7 @@ class Line:
             return
         entry.value = b""
         self._leave(entry)
-        if entry.deadline:
-            aside = self._aside[entry.topic]
+        if entry.deadline and (aside := self._aside.get(entry.topic)) is not None:
             while aside and aside[0].done:
                 aside.popleft()
             if not aside:  # a flush must not wait for a look-up that no record needs
@@ -265,8 +262,8 @@ class Line:
     def _expire(self, entry: Entry) -> None:
         if entry.waiter is None or entry.waiter.done():
             return
-        if entry.deadline:  # the look-up has its own limit, and a more precise error
-            entry.waiter.set_result(None)
+        if entry.deadline and entry.topic in self._aside:
+            entry.waiter.set_result(None)  # the look-up has its own limit and a more precise error
         else:
             text = f"no room for another record within {self._timeout:g} s"
             self._fail(entry, NotAccepted(text, code="buffer_full"))
@@ -274,15 +271,12 @@ class Line:
 
     # -- looking up a topic ----------------------------------------------------------------
 
-    def _step_aside(self, entry: Entry) -> None:
-        loop, topic = asyncio.get_running_loop(), entry.topic
-        entry.deadline = loop.time() + self._timeout
-        if topic not in self._aside:
-            aside = self._aside[topic] = _Aside()
-            aside.task = loop.create_task(self._find(topic, aside))
-            aside.task.add_done_callback(partial(self._found, topic, aside))
-            self.tasks.add(aside.task)
-        self._aside[topic].append(entry)
+    def _ask(self, topic: str) -> _Aside:
+        aside = self._aside[topic] = _Aside()
+        aside.task = asyncio.create_task(self._find(topic, aside))
+        aside.task.add_done_callback(partial(self._found, topic, aside))
+        self.tasks.add(aside.task)
+        return aside
 
     async def _find(self, topic: str, aside: _Aside) -> None:
         """Look up a topic until that succeeds or no record waits for it.
@@ -301,7 +295,7 @@ class Line:
             else:
                 count = self._counts[topic]
                 for entry in asking:
-                    if isinstance(entry.partition, int | float) and entry.partition >= count:
+                    if entry.partition and entry.partition >= count:
                         self._fail(entry, no_partition(topic, entry.partition, count))
                 return
             finally:
@@ -325,9 +319,8 @@ class Line:
         if self._aside.get(topic) is not aside:
             return
         del self._aside[topic]
-        for entry in aside:
-            entry.deadline = 0.0
-            if task.cancelled():
+        if task.cancelled():
+            for entry in aside:
                 self._fail(entry, stopped(NotAccepted))
         self._entries.extendleft(reversed(aside))
         self.admit()

@@ -178,13 +178,26 @@ class Producer:
         else:
             batch = self._keyless.get(topic)
         if batch is None or batch.left < size or self._line.bytes:
-            return await self._queue(entry_for(topic, value, key, partition, extras, PLACE))
+            batch = self._at_once(topic, key or b"", partition, size)
+            if batch is None:
+                return await self._queue(entry_for(topic, value, key, partition, extras, PLACE))
         batch.left -= size
         values = batch.values
         values.append(value)
         if key or extras is not None:
             batch.add_rare(key or b"", extras)
         return Delivery(batch, len(values))
+
+    def _at_once(self, topic: str, key: bytes, partition: int | None, size: int) -> Batch | None:
+        """Return a batch for a record that needs no line, which keeps :meth:`send` fast."""
+        line, count = self._line, self._counts.get(topic)
+        if line.bytes or line.closed or self._room <= 0 or self._since_turn >= _TURN:
+            return None
+        if not count or (partition or 0) >= count or size > LARGEST or len(key) > MAX_TEXT:
+            return None
+        if partition is None and key:
+            partition = index(self._partitioner(key, count))
+        return self._grant(topic, partition, size)
 
     async def _queue(self, entry: Entry) -> Delivery:
         """Take a record through the line."""

@@ -1,6 +1,6 @@
 """A seeded program that mixes calls, time-outs, signals and outages. It prints what it was told.
 
-Usage: ``python -m client.mixing ADDRESS sync|async SEED STEPS``. Real signals need a process of
+Usage: ``python -m client.mixing ADDRESS sync|async SEED OUTAGES``. Real signals need a process of
 their own. The outages happen in a proxy, so that the broker keeps its log.
 """
 
@@ -25,17 +25,17 @@ OPTIONS = {"timeout": 0.25, "buffer_bytes": 6000, "batch_records": 5}
 class Book:
     """The calls in the order in which they began, and what each was told."""
 
-    def __init__(self, seed, steps):
+    def __init__(self, seed, outages):
         self.dice = Random(seed)
-        self.steps = steps
-        self.step = 0
+        self.outages = outages
+        self.past = 0
         self.calls = {}
         self.reports = []
         self._numbers = itertools.count()
 
     def record(self, keys="xyz"):
-        """Later topics are first used in the middle of the program."""
-        topic = self.dice.choice(TOPICS[: 1 + 3 * self.step // self.steps])
+        """Later topics are first used in an outage."""
+        topic = self.dice.choice(TOPICS[: 1 + self.past])
         if self.dice.random() < 0.03:
             topic = "missing"
         value = str(next(self._numbers)).ljust(self.dice.choice([5, 200, 1500]))
@@ -61,15 +61,17 @@ class Book:
             pass
 
 
-async def disturb(proxy, dice):
-    while True:
+async def disturb(proxy, book, dice):
+    """Every other outage is longer than the time-out."""
+    for seconds in itertools.cycle([0.5, 0.05]):
         proxy.stalled, proxy.requests, proxy.answers = False, everything, everything
-        await asyncio.sleep(dice.uniform(0.02, 0.25))
+        await asyncio.sleep(dice.uniform(0.05, 0.2))
+        book.past += 1
         how = dice.choice(["stalled", "requests", "answers"])
         setattr(proxy, how, how == "stalled" or first(dice.choice([0, 100])))
         if how != "stalled":
             proxy.cut_all()
-        await asyncio.sleep(dice.choice([0.01, 0.1, 0.4]))
+        await asyncio.sleep(seconds)
 
 
 def without_asyncio(address, book):
@@ -98,8 +100,7 @@ def without_asyncio(address, book):
 
     signal.signal(signal.SIGALRM, handle)
     signal.setitimer(signal.ITIMER_REAL, 0.001)
-    for step in range(book.steps):
-        book.step = step
+    while book.past < book.outages:
         act("xyz")
         time.sleep(dice.choice([0, 0, 0, 0.005]))
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
@@ -137,8 +138,7 @@ async def with_asyncio(address, book):
         producer = Producer(client, **OPTIONS)
         asyncio.get_running_loop().add_signal_handler(signal.SIGALRM, handle)
         signal.setitimer(signal.ITIMER_REAL, 0.001)
-        for step in range(0, book.steps, 4):
-            book.step = step
+        while book.past < book.outages:
             await asyncio.gather(*(act() for _ in range(dice.choice([1, 1, 10]))))
         signal.signal(signal.SIGALRM, signal.SIG_IGN)
         signal.setitimer(signal.ITIMER_REAL, 0)
@@ -149,12 +149,12 @@ async def with_asyncio(address, book):
     return producer.acknowledged
 
 
-def main(address, kind, seed, steps):
+def main(address, kind, seed, outages):
     logging.getLogger("cursus.client").setLevel(logging.ERROR)
-    book = Book(int(seed), int(steps))
+    book = Book(int(seed), int(outages))
     portal, proxy = Portal(), Proxy(int(address.rpartition(":")[2]))
     portal.call(proxy.__aenter__())
-    portal.begin(disturb(proxy, Random(seed)))
+    portal.begin(disturb(proxy, book, Random(seed)))
     if kind == "sync":
         acknowledged = without_asyncio(proxy.address, book)
     else:

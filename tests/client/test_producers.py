@@ -96,7 +96,7 @@ def python(*words):
 def test_a_mix_of_calls_signals_and_outages_agrees_with_the_log(served, client, kind, seed, size):
     for topic in TOPICS:
         client.create_topic(topic, 2)
-    done = python("-m", "client.mixing", served.address, kind, str(seed), str(size(60, 240)))
+    done = python("-m", "client.mixing", served.address, kind, str(seed), str(size(2, 8)))
     assert (done.returncode, done.stderr) == (0, "")
     book = json.loads(done.stdout)
     calls = {int(number): call for number, call in book["calls"].items()}

@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from cursus import layout
 from cursus.formats import record_lines, salvage_report
+from cursus.formats.event_order import EventOrder
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 from cursus.formats.record_lines import RecordLine, raw
 from cursus.formats.salvage_report import Report, Salvaged
@@ -254,31 +255,13 @@ class SavedLog:
 
     def contents(self) -> Iterator[list[Row]]:
         """The records to send, in batches."""
-        return (block.rows for block in self._sendable(self.file.blocks(), {}, {}))
+        return (block.rows for block in self._sendable(self.file.blocks(), EventOrder()))
 
-    def _sendable(
-        self,
-        blocks: Iterable[Block],
-        versions: dict[bytes, int],
-        held_back: dict[bytes, tuple[int, int]],
-    ) -> Iterator[Block]:
-        """Omit the events after a missing version.
-
-        With a single gap in its log, a broker refuses commands on all aggregates of a partition.
-        """
-
-        def follows(row: Row) -> bool:
-            _, key, _, _, version, _ = row
-            if key and version:
-                due = versions.get(key, 0) + 1
-                if version > due:
-                    held_back[key] = held_back.get(key, (0, 0))[0] + 1, due
-                    return False
-                versions[key] = max(version, due - 1)
-            return True
-
+    def _sendable(self, blocks: Iterable[Block], order: EventOrder) -> Iterator[Block]:
+        """Omit the events after a missing version."""
         for block in blocks:
-            if self.events and not all(kept := list(map(follows, block.rows))):
+            events = block.rows if self.events else ()
+            if not all(kept := [order.admit(key, version) for _, key, _, _, version, _ in events]):
                 rows, offsets = compress(block.rows, kept), compress(block.offsets, kept)
                 block = block._replace(rows=list(rows), offsets=list(offsets))
             yield block
@@ -288,9 +271,9 @@ class SavedLog:
 
         Returns the version that each aggregate will have.
         """
-        versions: dict[bytes, int] = {}
+        order = EventOrder()
         waiting, count = sorted(set(committed), reverse=True), 0
-        for block in self._sendable(self.file.checked_blocks(), versions, self.held_back):
+        for block in self._sendable(self.file.checked_blocks(), order):
             known = filter(None, block.offsets)
             if waiting and (None in block.offsets or max(known, default=0) >= waiting[-1]):
                 for new, old in enumerate(block.offsets, count):
@@ -300,13 +283,13 @@ class SavedLog:
             count += len(block.rows)
             progress("checking", len(block.rows))
             await asyncio.sleep(0)
-        self.records = count
+        self.records, self.held_back = count, order.held_back
         self.positions.update(dict.fromkeys(waiting, count))
         if self.saved is not None and not self.saved.complete:
             # If the log has lost its end, records from the journal reuse offsets that were read.
             read = max(count - self.saved.from_journal, 0)
             self.positions = {old: min(new, read) for old, new in self.positions.items()}
-        return versions
+        return order.versions
 
     def begins_with_event(self) -> bool:
         """Is the first record the first event of an aggregate?"""

@@ -53,8 +53,11 @@ class Batch:
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return a batch with only the data that the replay needs."""
         consumers = self._consumers() if self.segment.internal else None
-        if not self.reachable or self.segment.deleted:
+        if self.segment.deleted:
             return RowBatch(self.segment, self.reachable, len(self), consumers)
+        if not self.reachable:
+            markers = sum(bool(item.record.transaction_marker) for item in self._records)
+            return RowBatch(self.segment, False, len(self), consumers, unreachable_markers=markers)
         items = self._records
         if self.older:
             items = sorted(items, key=lambda item: item.record.offset)
@@ -112,8 +115,11 @@ class ColumnBatch:
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Return a batch with only the data that the replay needs."""
         consumers = snapshot_runs.of_columns(self._columns) if self.segment.internal else None
-        if not self.reachable or self.segment.deleted:
+        if self.segment.deleted:
             return RowBatch(self.segment, self.reachable, len(self), consumers)
+        if not self.reachable:
+            markers = int(self._columns.transaction_marker.present.sum())
+            return RowBatch(self.segment, False, len(self), consumers, unreachable_markers=markers)
         columns = self._columns.by_offset() if self.older else self._columns
         return RowBatch(
             self.segment,

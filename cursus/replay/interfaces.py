@@ -20,6 +20,7 @@ from cursus.replay.replay_rows import (
     NO_EVENTS,
     NO_PRODUCERS,
     AggregateEvents,
+    MarkerRow,
     ProducerRuns,
     ScannedRecord,
     TransactionRow,
@@ -225,6 +226,8 @@ class RowBatch:
     transactions: tuple[TransactionRow, ...] = ()
     producers: ProducerRuns = NO_PRODUCERS
     aggregates: AggregateEvents = NO_EVENTS
+    #: The number of transaction markers in a batch that is not ``reachable``.
+    unreachable_markers: int = 0
     older: ClassVar[bool] = False
     estimated: ClassVar[bool] = False
 
@@ -235,7 +238,13 @@ class RowBatch:
     def is_empty(self) -> bool:
         """Can the replay skip this batch?"""
         rows = self.transactions or len(self.producers) or len(self.aggregates)
-        return self.consumers is None and not rows
+        return self.consumers is None and not (rows or self.unreachable_markers)
+
+    @property
+    def markers(self) -> int:
+        """The number of transaction markers, unless the segment is deleted."""
+        reachable = sum(isinstance(row, MarkerRow) for row in self.transactions)
+        return reachable + self.unreachable_markers
 
     def __iter__(self) -> Iterator[ScannedRecord]:
         raise TypeError("a reduced batch has no records")

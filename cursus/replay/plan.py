@@ -36,7 +36,8 @@ class Partition:
     """The results for one partition.
 
     ``live`` is True if the broker opens the partition at startup. For any other partition, only the
-    log is checked, and the other results are empty.
+    log is checked, and the other results are empty. ``markers`` has the number of transaction
+    markers in each segment, by its path, for all partitions and also after damage.
     """
 
     log: CheckedLog
@@ -45,6 +46,7 @@ class Partition:
     producers: ProducerState
     aggregates: AggregateFiles
     hwm: HwmCheckpoint
+    markers: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

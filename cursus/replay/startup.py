@@ -30,6 +30,7 @@ docs/spec/broker.md, section 2.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -113,6 +114,7 @@ class _Part:
     hwm: HwmCheckpoint
     aggregates: AggregateIndex
     openable: bool
+    markers: Counter[str]
 
 
 class _Judge:
@@ -204,11 +206,13 @@ class _Judge:
         if files.internal:
             visits.append(consumers.visit)
         reports: list[SegmentReport] = []
+        markers: Counter[str] = Counter()
         for _ in files.segments:
             scanned = next(self.scans)
             reports.append(scanned.report)
-            for batch in scanned.rows if files.live else ():
-                for visit in visits:
+            for batch in scanned.rows:
+                markers[batch.segment.path] += batch.markers
+                for visit in visits if files.live else ():
                     visit(batch)
         log = self._log(files, reports)
         openable = files.live and bool(log.segments) and not any(map(stops, log.findings))
@@ -220,7 +224,7 @@ class _Judge:
         found, hwm = explain_torn_tail(log, hwm)
         self._add(found, 3 if files.internal else 2)
         self.parts[topic, partition] = _Part(
-            files, log, transactions, state, hwm, aggregates, openable
+            files, log, transactions, state, hwm, aggregates, openable, +markers
         )
 
     def _log(self, files: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
@@ -396,7 +400,9 @@ class _Judge:
         else:
             aggregates = AggregateFiles.of_none(log)
         self._add(aggregates.findings, 5)
-        return Partition(log, part.files.live, part.transactions, producers, aggregates, hwm)
+        return Partition(
+            log, part.files.live, part.transactions, producers, aggregates, hwm, part.markers
+        )
 
     # -- the verdict ---------------------------------------------------------------------
 

@@ -91,6 +91,7 @@ class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):
     transactions: tuple[OpenRun | MarkerRow, ...]
     producers: ProducerRuns
     aggregates: AggregateEvents
+    unreachable_markers: int = 0
 
 
 def _to_bytes(value: object) -> bytes:
@@ -137,6 +138,7 @@ def encode_rows(batch: RowBatch) -> bytes:
         batch.transactions,
         batch.producers,
         batch.aggregates,
+        batch.unreachable_markers,
     )
     return _pack(_ENCODER.encode(rows))
 

@@ -9,16 +9,17 @@ from operator import attrgetter
 from typing import Final
 
 from cursus import layout
-from cursus.backup import moving
+from cursus.backup import forecast, moving
 from cursus.backup.replacing import Replacement
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 from cursus.host import access, mounts
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.limited import listed
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.plan import Plan
-from cursus.storage.log_settings import DELETE, LogSettings
-from cursus.storage.retention import has_to_go
+from cursus.replay.readable import readable_records
+from cursus.settings.table import DEFAULTS
 
 #: The number of topics that get a line of their own.
 _SHOWN: Final = 5
@@ -61,7 +62,7 @@ def consequences(found: Replacement, now_ns: int) -> Iterator[str]:
     if (new := found.new) is not None:
         if new.verdict == "starts_with_damage" or signs_of_loss(new.findings):
             yield f"Data is missing in the source. See `inspect-db verdict {quote(new.log_dir)}`."
-        yield from _expiring(new, found.incoming, now_ns)
+        yield from _expiring(new, found, now_ns)
 
 
 def result(found: Replacement, *, repeated: bool) -> Iterator[str]:
@@ -112,13 +113,13 @@ def _other_account(found: Replacement) -> Iterator[str]:
 
 
 def _records(plan: Plan | None) -> Counter[str]:
-    counts: Counter[str] = Counter(dict.fromkeys(plan.manifest.by_name, 0) if plan else {})
-    for (topic, _), partition in plan.partitions.items() if plan else ():
-        after_damage = (run for scan in partition.log.segments for run in scan.unreachable)
-        counts[topic] += partition.log.record_count + sum(run.records for run in after_damage)
-        counts[topic] -= len(partition.transactions.markers)
-    del counts[layout.INTERNAL_TOPIC]
-    return counts
+    if plan is None:
+        return Counter()
+    keys: dict[str, list[PartitionKey]] = {topic: [] for topic in plan.manifest.by_name}
+    for key in plan.partitions:
+        keys.setdefault(key[0], []).append(key)
+    keys.pop(layout.INTERNAL_TOPIC, None)
+    return Counter({topic: readable_records(plan, its) for topic, its in keys.items()})
 
 
 def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
@@ -165,34 +166,20 @@ def _settings(old: Plan, new: Plan | None) -> Iterator[str]:
         yield f"Topics that get another policy: {listed(names)}."
 
 
-def _expiring(new: Plan, files: moving.Listing, now_ns: int) -> Iterator[str]:
-    expiring: Counter[str] = Counter()
-    declared = new.manifest.by_name
-    for (topic, _), partition in new.partitions.items():
-        if topic == layout.INTERNAL_TOPIC or not partition.live:
-            continue
-        policy = declared[topic].policy
-        settings = LogSettings().for_topic(
-            retention_hours=policy.retention_hours,
-            retention_bytes=policy.retention_bytes,
-            policy=policy.cleanup_policy,
-            event_sourcing=declared[topic].event_sourcing,
-        )
-        segments = partition.log.segments
-        total = sum(scan.segment.size for scan in segments)
-        for scan in segments[:-1] if DELETE in settings.policies else ():
-            if not has_to_go(settings, now_ns - files[scan.segment.path].st_mtime_ns, total):
-                break
-            expiring[topic] += scan.record_count
-            total -= scan.segment.size
-    assumed = "with a broker's default settings"
-    if not expiring.total():
-        yield f"Retention deletes nothing right after the start, {assumed}."
+def _expiring(new: Plan, found: Replacement, now_ns: int) -> Iterator[str]:
+    config = found.config or DEFAULTS
+    expiring = forecast.expiring(new, found.incoming, config, now_ns)
+    seconds = -(-forecast.first_pass_ms(config) // 1000)
+    span = counted(seconds, "second") if seconds % 60 else counted(seconds // 60, "minute")
+    assumed = "this configuration" if found.config else "default settings (see --config)"
+    if not expiring:
+        yield f"Retention deletes nothing within {span} of the start, with {assumed}."
         return
     records = counted(expiring.total(), "record")
-    yield f"Retention deletes {records} right after the start, {assumed}:"
-    rows = (+expiring).most_common()
+    yield f"RETENTION DELETES {records} within {span} of the start, with {assumed}:"
+    rows = expiring.most_common()
     yield from _table([f"{name}: {count:,}" for name, count in rows], [it for _, it in rows])
+    yield "To keep them, raise the broker's retention, or the topic's if it has its own."
 
 
 def _table(lines: Sequence[str], records: Sequence[int]) -> Iterator[str]:

@@ -40,8 +40,10 @@ from cursus.host import access, room
 from cursus.host.attributes import Attributes
 from cursus.replay import startup
 from cursus.replay.plan import Plan
+from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey import guard
 from cursus.replay.verdict_text import place
+from cursus.settings.table import Config
 from cursus.storage.durable import Durable
 from cursus.storage.errors import reason
 from cursus.storage.locks import StorageLockedError, lock_log_directory
@@ -59,6 +61,7 @@ def replacement(
     *,
     archive_only: bool = False,
     delete_later_release: bool = False,
+    config: Config | None = None,
     disk: Durable | None = None,
 ) -> Iterator[Replacement]:
     """Check everything, and change nothing. No broker can start until the block ends.
@@ -70,7 +73,7 @@ def replacement(
         with ExitStack() as locks:
             paths = _resolved(log_dir, source, archive)
             with progress.stage("checking"):
-                found = Replacement(disk, locks, paths, archive_only, delete_later_release)
+                found = Replacement(disk, locks, paths, archive_only, delete_later_release, config)
             yield found
     except OSError as error:
         advice = "Make room on that disk" if error.errno in room.FULL else access.advice_for(error)
@@ -87,12 +90,19 @@ class Replacement:
     are still needed. ``litter`` stays in the directory, and ``left_out`` stays in the source.
     ``owner`` has the broker's files so far, unless that is root. ``placed`` and ``archived`` set
     the attributes of the new and the old files, and know what the file systems have refused.
+    ``config`` is the broker's configuration, if the user has named it.
     """
 
     def __init__(
-        self, disk: Durable, locks: ExitStack, paths: ReplaceRecord, only: bool, later: bool
+        self,
+        disk: Durable,
+        locks: ExitStack,
+        paths: ReplaceRecord,
+        only: bool,
+        later: bool,
+        config: Config | None,
     ) -> None:
-        self.paths, self.archive_only = paths, only
+        self.paths, self.archive_only, self.config = paths, only, config
         self._disk, self._locks, self._guard = disk, locks, Guard(disk, paths.log_dir)
         self.old: Plan | None = None
         self.new: Plan | None = None
@@ -168,7 +178,8 @@ class Replacement:
                     f"{source} differs from its checksum list: {changed.path}: {changed.message}. "
                     f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
                 )
-            self.new = plan = startup.plan(evidence)
+            limits = StartupConfig.from_config(self.config) if self.config else None
+            self.new = plan = startup.plan(evidence, limits)
             if plan.verdict in {"refuses", "undetermined"} and (cause := plan.first_cause):
                 raise ReplaceError(
                     f"a broker {'would' if plan.verdict == 'refuses' else 'may'} refuse {source}: "

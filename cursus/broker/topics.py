@@ -20,7 +20,7 @@ from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.storage.errors import StoreError
-from cursus.storage.log_settings import LogSettings
+from cursus.storage.log_settings import LogSettings, topic_settings
 from cursus.storage.partition_log import PartitionLog, Surroundings
 
 
@@ -105,13 +105,7 @@ class Topics:
 
     def settings_of(self, definition: TopicDefinition) -> LogSettings:
         """Return the settings for the logs of a topic."""
-        policy = definition.policy
-        return self._settings.for_topic(
-            retention_hours=policy.retention_hours,
-            retention_bytes=policy.retention_bytes,
-            policy=policy.cleanup_policy,
-            event_sourcing=definition.event_sourcing,
-        )
+        return topic_settings(self._settings, definition)
 
     def declared(self) -> Iterator[Key]:
         """Every declared partition, including partitions that have not been used."""

@@ -30,13 +30,13 @@ from cursus.broker.partition import Key
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
 from cursus.storage.errors import StoreError
+from cursus.storage.retention import roll_check_ms
 
 Work = Literal["checkpoint", "roll", "producers", "retention", "compaction", "transactions"]
 #: The kind of work, the topic and the partition.
 Name = tuple[Work, str, int]
 
 CHECKPOINT_SECONDS: Final = 0.25
-ROLL_CHECK_SECONDS: Final = 60.0
 SWEEP_SECONDS: Final = 300.0
 REST_SECONDS: Final = 60.0
 #: Transactions are checked four times in their time-out, but within these limits in seconds.
@@ -100,12 +100,12 @@ class Upkeep:
 
     def start(self) -> None:
         """Start the timers. Each kind of work runs for the first time after its interval."""
-        settings, roll_ms = self._settings, self._storage.settings.log.log_segment_roll_ms
+        settings, roll_ms = self._settings, roll_check_ms(self._storage.settings.log)
         self._storage.topics.on_moved = self._checkpoint_soon
         if self._storage.topics.moved:
             self._checkpoint_soon()
         if roll_ms > 0:
-            self._every(min(roll_ms / 1000, ROLL_CHECK_SECONDS), self.roll)
+            self._every(roll_ms / 1000, self.roll)
         self._every(SWEEP_SECONDS, self.forget_producers)
         self._every(settings.log_retention_check_interval_ms / 1000, self.retain)
         self._every(settings.log_compaction_check_interval_ms / 1000, self.compact)

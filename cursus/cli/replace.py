@@ -15,6 +15,8 @@ from cursus.backup.replacing import Replacement, replacement
 from cursus.cli.output import say
 from cursus.cli.progress import show_on_terminal
 from cursus.formats.display import safe_line
+from cursus.settings.load import load_to_predict
+from cursus.settings.table import Config, ConfigError
 
 _FAILED: Final = 1
 
@@ -30,6 +32,11 @@ _FAILED: Final = 1
 @click.option(
     "--archive", required=True, metavar="ARCHIVE", help="The new directory for the old files."
 )
+@click.option(
+    "--config",
+    metavar="FILE",
+    help="The broker's configuration file. The plan uses its retention and its limits.",
+)
 @click.option("--archive-only", is_flag=True, help="Make the archive, and change nothing in DIR.")
 @click.option(
     "--delete-later-release", is_flag=True, help="Continue even if a later release wrote DIR."
@@ -39,6 +46,7 @@ def replace(
     log_dir: str,
     source: str | None,
     archive: str,
+    config: str | None,
     archive_only: bool,
     delete_later_release: bool,
     execute: bool,
@@ -64,6 +72,7 @@ def replace(
             archive,
             archive_only=archive_only,
             delete_later_release=delete_later_release,
+            config=None if config is None else _configuration(config),
         ) as found:
             if not (repeated := found.stage == "done"):
                 _show(replace_plan.steps(found))
@@ -86,6 +95,16 @@ def replace(
     paths = found.paths
     for warning in (*found.archived.warnings(paths.archive), *found.placed.warnings(paths.log_dir)):
         say(f"warning: {warning}")
+
+
+def _configuration(file: str) -> Config:
+    try:
+        loaded = load_to_predict(file)
+    except ConfigError as error:
+        raise ReplaceError(str(error)) from None
+    for warning in loaded.warnings:
+        say(f"warning: {warning}")
+    return loaded.config
 
 
 def _show(lines: Iterable[str]) -> None:

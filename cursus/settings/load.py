@@ -29,6 +29,7 @@ from cursus.settings.table import (
 from cursus.settings.values import about, boolean, from_node, from_text
 
 REDACTED: Final = "[REDACTED]"
+REJECTED: Final = "a broker does not start with this configuration"
 _PATHS: Final = ("log_dir", "tls_cert_path", "tls_key_path")
 _LAST_PORT: Final = 65535
 _VARIABLES: Final = {setting.variable: setting for setting in SETTINGS.values() if setting.variable}
@@ -82,6 +83,26 @@ def load(
     if config.tls_cert_path and sources["use_tls"] == "default":
         warnings.append("tls_cert_path is set, but without use_tls no connection is encrypted")
     return Loaded(config, MappingProxyType(sources), tuple(warnings))
+
+
+def load_to_predict(file: str, *, strict: bool = False) -> Loaded:
+    """Load a file to predict what its broker does. The environment is not that broker's.
+
+    If a broker rejects the file, its valid settings are used with a warning. With ``strict``, or if
+    the file cannot be read as settings, this raises :class:`ConfigError`.
+    """
+    if not file:
+        raise ConfigError("--config needs the name of a file")
+    try:
+        return load(file=file)
+    except ConfigError as error:
+        refusal, usable = f"{REJECTED}: {error}", None
+    with suppress(OSError, ConfigError):
+        usable = None if strict else usable_settings(file)
+    if usable is None:
+        raise ConfigError(refusal)
+    warning = f"{refusal}; only its valid settings are used"
+    return Loaded(Config(**usable), dict.fromkeys(usable, f"file {file}"), (warning,))
 
 
 def usable_settings(file: str) -> dict[str, Any]:

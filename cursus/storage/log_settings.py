@@ -11,6 +11,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Final, Self
 
 from cursus.compatibility import old_fields
+from cursus.formats.topic_manifest import TopicDefinition
 from cursus.settings.table import DEFAULTS, SETTINGS, checked_policy, corrected
 from cursus.settings.table import dirty_ratio as dirty_ratio
 
@@ -94,6 +95,17 @@ class LogSettings:
             log_cleanup_policy=policy or self.log_cleanup_policy,
             event_sourcing=event_sourcing,
         )
+
+
+def topic_settings(defaults: LogSettings, definition: TopicDefinition) -> LogSettings:
+    """The settings of a topic's logs on a broker that has these ``defaults``."""
+    policy = definition.policy
+    return defaults.for_topic(
+        retention_hours=policy.retention_hours,
+        retention_bytes=policy.retention_bytes,
+        policy=policy.cleanup_policy,
+        event_sourcing=definition.event_sourcing,
+    )
 
 
 def cleanup_policy(text: str) -> str:

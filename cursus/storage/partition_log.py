@@ -55,7 +55,7 @@ from cursus.storage.log_reading import Extent, out_of_range, read
 from cursus.storage.log_settings import COMPACT, LogSettings
 from cursus.storage.open_logs import OpenLogs
 from cursus.storage.partition_files import PartitionFiles
-from cursus.storage.retention import RetentionResult
+from cursus.storage.retention import RetentionResult, Segment, has_to_close
 from cursus.storage.segment_files import Frames, PartitionPaths
 from cursus.storage.segment_reader import Frame
 
@@ -414,11 +414,11 @@ class PartitionLog:
 
     async def roll_if_old(self) -> bool:
         """Begin a new segment if the active one is old enough."""
-        period = self._settings.log_segment_roll_ms * 1_000_000
-        if period <= 0 or not self.extent.active_bytes or not self.writable:
+        if not (self.extent.active_bytes and self.writable):
             return False
         created: int = await self.beside(self._files.created_ns)
-        return self._around.clock() - created >= period and await self.roll()
+        active = Segment(self.extent.active_bytes, self._around.clock() - created)
+        return has_to_close(self._settings, active) and await self.roll()
 
     async def retain(self, below: int | None = None) -> RetentionResult:
         """Run one retention pass (``cursus.storage.retention``).

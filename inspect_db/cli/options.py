@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -56,23 +55,14 @@ def broker_config(path: str, *, strict: bool = False) -> Loaded:
     Otherwise, that is a warning: only the exit code of verdict promises that a broker starts, and
     the other commands often read the copy of another broker.
     """
-    from cursus.settings.load import Loaded, load, usable_settings
-    from cursus.settings.table import Config, ConfigError
+    from cursus.settings.load import REJECTED, load_to_predict
+    from cursus.settings.table import ConfigError
 
-    if not path:
-        raise Failure("--config needs the name of a file")
-    refusal = "a broker does not start with this configuration"
     try:
-        loaded = load(file=path)
+        loaded = load_to_predict(path, strict=strict)
     except ConfigError as error:
-        usable = None
-        with suppress(OSError, ConfigError):
-            usable = None if strict else usable_settings(path)
-        if usable is None:
-            raise Failure(f"{refusal}: {error}") from None
-        say(f"warning: {refusal}: {error}; only its valid settings are used")
-        return Loaded(Config(**usable), dict.fromkeys(usable, f"file {path}"))
-    if loaded.config.use_tls:
+        raise Failure(str(error)) from None
+    if loaded.config.use_tls and not any(it.startswith(REJECTED) for it in loaded.warnings):
         from cursus.settings import certificate
 
         try:
@@ -80,7 +70,7 @@ def broker_config(path: str, *, strict: bool = False) -> Loaded:
         except ConfigError as error:
             if strict and not isinstance(error.__cause__, PermissionError):
                 advice = "On another machine than the broker's, use a copy without use_tls."
-                raise Failure(f"{refusal}: {error}. {advice}") from None
+                raise Failure(f"{REJECTED}: {error}. {advice}") from None
             say(f"warning: {error}")
     for warning in loaded.warnings:
         say(f"warning: {warning}")

@@ -163,8 +163,10 @@ def test_the_plan_names_what_is_given_up_and_changes_nothing():
         "  orders: 5 now, 3 afterwards",
         "  mails: 1 now, the topic is gone afterwards",
         "Whatever was written after the source was made remains only in the archive.",
-        "Retention deletes 1 record right after the start, with a broker's default settings:",
+        "RETENTION DELETES 1 record within 5 minutes of the start, with default settings "
+        "(see --config):",
         "  orders: 1",
+        "To keep them, raise the broker's retention, or the topic's if it has its own.",
         "Nothing was changed. To do this, add --execute.",
     ]
 

@@ -10,11 +10,15 @@ Source: docs/spec/runbook.md, "Clean bootstrap".
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import fields
 from typing import Any
 
 import msgspec
 
 from cursus.formats import typed_json
+from cursus.formats.name_lists import listed
+from cursus.formats.topic_manifest import Policy
 
 
 class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -39,6 +43,12 @@ class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         del found["topic"]
         return {name: value for name, value in found.items() if value is not msgspec.UNSET}
 
+    @property
+    def policy(self) -> Policy:
+        """The members that make up the policy, as they are written."""
+        given = self.definition()
+        return Policy(**{it.name: given[it.name] for it in fields(Policy) if it.name in given})
+
 
 class ExpectedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A consumer group that must exist, without offsets.
@@ -57,6 +67,11 @@ class Expectations(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     topics: tuple[ExpectedTopic, ...] = ()
     groups: tuple[ExpectedGroup, ...] = ()
 
+    @property
+    def policies(self) -> dict[str, Policy]:
+        """The policy of each topic."""
+        return {item.topic: item.policy for item in self.topics}
+
 
 def encode(expectations: Expectations) -> bytes:
     """Encode the file with indentation, so that an operator can read it."""
@@ -65,4 +80,21 @@ def encode(expectations: Expectations) -> bytes:
 
 def decode(data: bytes) -> Expectations:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
-    return typed_json.decode(data, Expectations, "a file of expectations")
+    found = typed_json.decode(data, Expectations, "a file of expectations")
+    _require_agreement("topic", ((item.topic, _meaning(item)) for item in found.topics))
+    _require_agreement("group", ((item.group, item) for item in found.groups))
+    return found
+
+
+def _meaning(topic: ExpectedTopic) -> object:
+    return topic.definition() | {"read_acl": {*topic.read_acl}, "write_acl": {*topic.write_acl}}
+
+
+def _require_agreement(noun: str, entries: Iterable[tuple[str, object]]) -> None:
+    """Otherwise the last entry would win silently, and it can be the one that opens a topic."""
+    first: dict[str, object] = {}
+    if names := {name: None for name, it in entries if first.setdefault(name, it) != it}:
+        raise ValueError(
+            f"not a file of expectations: its entries contradict each other for the {noun}"
+            f"{'s' * (len(names) > 1)} {listed(names)}; keep one entry for each {noun}"
+        )

@@ -18,13 +18,15 @@ wrote no report wrote the same files of records. A reader ignores unknown member
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from types import MappingProxyType
 from typing import Final, Literal
 
 import msgspec
 
 from cursus.formats import typed_json
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.access import Policies, Risk, policies, risks
+from cursus.formats.topic_manifest import Policy, TopicDefinition
 
 FILE_NAME: Final = "salvage.json"
 
@@ -195,6 +197,20 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     borrowed: tuple[str, ...] = ()
     #: Those ``notes`` that say that groups or their offsets may be missing.
     about_groups: tuple[str, ...] = ()
+    #: Those ``problems`` that only say that the manifest is lost, if copies have all settings.
+    about_manifest: tuple[str, ...] = ()
+    #: The topics that the law on access names if a restore gets no other settings.
+    access: tuple[Risk, ...] = ()
+    #: The policies that differ from the saved ones, by source and topic.
+    other_policies: dict[str, dict[str, Policy]] = {}
+
+    def risks(
+        self, restored: Policies, more: Mapping[str, Policies] = MappingProxyType({})
+    ) -> tuple[Risk, ...]:
+        """Apply the law on access to the policies of a restore, which can have ``more`` sources."""
+        saved = policies(item.definition for item in self.topics if item.definition)
+        unknown = {item.topic for item in self.topics if item.definition is None}
+        return risks(restored, {"the old storage": saved, **self.other_policies, **more}, unknown)
 
     @property
     def with_positions(self) -> tuple[SavedGroup, ...]:

@@ -1,0 +1,25 @@
+"""Several names in one message."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from itertools import islice
+from types import MappingProxyType
+from typing import Final
+
+from cursus.formats.canonical_json import shorten
+
+#: Maximum number of names in a message.
+MAX_NAMES: Final = 5
+
+
+def listed(names: Collection[str], notes: Mapping[str, str] = MappingProxyType({})) -> str:
+    """Format names for a message, for example ``"a", "b" and 3 more``.
+
+    ``notes`` contains text to add after some names.
+    """
+    shown = ", ".join(
+        f'"{shorten(name)}"{notes.get(name, "")}' for name in islice(names, MAX_NAMES)
+    )
+    more = len(names) - MAX_NAMES
+    return f"{shown} and {more} more" if more > 0 else shown

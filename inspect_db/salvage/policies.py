@@ -1,0 +1,87 @@
+"""What the directory and its copies say about the policies of topics, even in damaged manifests."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+import msgspec
+
+from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats import access, canonical_json, topic_manifest
+from cursus.formats.salvage_report import Report
+from cursus.formats.topic_manifest import Policy
+from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.plan import Plan
+from inspect_db.salvage.comparison import Comparison
+from inspect_db.salvage.definitions import declared_topics
+
+_MANIFEST_BYTES: Final = 64 << 20
+#: Exceptions for documents that cannot be decoded or that lack an expected field.
+UNREADABLE: Final = (
+    KeyError,
+    RecursionError,
+    TypeError,
+    UnicodeDecodeError,
+    UnreadableError,
+    canonical_json.JsonError,
+    msgspec.MsgspecError,
+)
+
+
+def by_source(
+    evidence: Evidence, plan: Plan, named: Sequence[Comparison]
+) -> dict[str, dict[str, Policy]]:
+    """The policies in the directory and in each named copy, whichever history it has."""
+    copies = {it.copy.label: _shown(it.copy.evidence, it.copy.plan) for it in named}
+    return {"the old manifest": _shown(evidence, plan), **copies}
+
+
+def with_risks(report: Report, sources: Mapping[str, access.Policies]) -> Report:
+    """Add what the law on access needs now, and again when a restore changes settings."""
+    saved = access.policies(item.definition for item in report.topics if item.definition)
+    topics = [item.topic for item in report.topics]
+    differing = {
+        name: {it: theirs[it] for it in topics if it in theirs and theirs[it] != saved.get(it)}
+        for name, theirs in sources.items()
+    }
+    others = {name: theirs for name, theirs in differing.items() if theirs}
+    report = msgspec.structs.replace(report, other_policies=others)
+    # Without a file of expectations, a restore gives the other topics the default policy.
+    restored = {topic: saved.get(topic, Policy()) for topic in topics}
+    return msgspec.structs.replace(report, access=report.risks(restored))
+
+
+def written_topics(evidence: Evidence) -> tuple[dict[str, dict[str, Any]], bool]:
+    """The entries of a manifest that may be invalid, and whether text follows its end."""
+    try:
+        data = evidence.read(layout.MANIFEST, _MANIFEST_BYTES)
+        _, end = canonical_json.parse_prefix(data)
+        entries = msgspec.json.decode(data[:end])["topics"]
+    except UNREADABLE:
+        return {}, False
+    objects = [it for it in entries if isinstance(it, dict)] if isinstance(entries, list) else []
+    return {it["name"]: it for it in objects if isinstance(it.get("name"), str)}, end < len(data)
+
+
+def remaining_policy(entry: Mapping[str, Any]) -> Policy:
+    """The members of a policy that are still valid in an entry of a damaged manifest."""
+    written = entry.get("policy")
+    valid: dict[str, Any] = {}
+    for name, value in written.items() if isinstance(written, dict) else ():
+        with suppress(msgspec.ValidationError, FormatError):
+            topic_manifest.normalize_policy(msgspec.convert({name: value}, Policy))
+            valid[name] = value
+    policy = topic_manifest.normalize_policy(msgspec.convert(valid, Policy))
+    if "auth_policy" not in valid and (policy.read_acl or policy.write_acl):
+        return replace(policy, auth_policy="acl")
+    return policy
+
+
+def _shown(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
+    if (declared := declared_topics(evidence, plan)) is not None:
+        return access.policies(declared.values())
+    return {name: remaining_policy(entry) for name, entry in written_topics(evidence)[0].items()}

@@ -251,6 +251,71 @@ def test_the_official_producer_raises_instead_of_waiting(served, client):
     assert client.offsets("t")[0].latest == 40
 
 
+#: Runs the handler before each line of the library that a call executes, as a signal could.
+INTERRUPTING = """
+import faulthandler, itertools, sys, cursus
+from cursus.client import ClientClosed, sync
+from cursus.errors import ProducerClosedError
+
+address, official, closing = sys.argv[1], sys.argv[2] == "official", sys.argv[3] == "closing"
+numbers, accepted = itertools.count(), []
+
+def opened():
+    if official:
+        producer = cursus.Producer(cursus.ProducerConfig("t", [address], partitions=1, linger_ms=0))
+        return [producer.send], producer.flush, producer.close, producer.flush
+    client = sync.Client(address)
+    producer = sync.Producer(client)
+    ways = [lambda value: producer.put("t", value), lambda value: producer.send("t", value)]
+    return ways, producer.flush, client.close, client.topics
+
+def attempt(call, *words):
+    try:
+        call(*words)
+        accepted.extend(words)
+    except (ClientClosed, ProducerClosedError, cursus.errors.BrokerError) as error:
+        assert "closed" in str(error), error
+
+def handler():
+    for way in ways:
+        attempt(way, str(next(numbers)))
+    attempt(close if closing else flush)
+
+def trace(frame, event, _):
+    global left
+    if event == "line":
+        left -= 1
+        if left == 0:
+            handler()
+    return trace
+
+ways, flush, close, other = opened()
+for which in range(len(ways) + 3):
+    for line in itertools.count(1, int(sys.argv[4])):
+        words = [str(next(numbers))] if which < len(ways) else []
+        call, left = [*ways, flush, other, close][which], line
+        faulthandler.dump_traceback_later(30, exit=True)
+        sys.settrace(trace)
+        attempt(call, *words)
+        sys.settrace(None)
+        if closing or call is close:
+            close()
+            ways, flush, close, other = opened()
+        if left > 0:
+            break
+close()
+print(*accepted)
+"""
+
+
+@pytest.mark.parametrize("api", ["own", pytest.param("official", marks=pytest.mark.full_size)])
+@pytest.mark.parametrize("handler", ["flushing"])
+def test_a_signal_handler_may_interrupt_any_call_anywhere(served, client, api, handler, size):
+    done = python("-c", INTERRUPTING, served.address, api, handler, str(size(17, 1)))
+    assert (done.returncode, done.stderr) == (0, "")
+    assert sorted(numbers(client)) == sorted(map(int, done.stdout.split())) != []
+
+
 ENDING = {
     "sync": """
 import atexit, sys

@@ -41,6 +41,10 @@ class _Call(Generic[_Result]):
         self.ended = threading.Lock()
         self.ended.acquire()
 
+    @property
+    def has_started(self) -> bool:
+        return self._task is not None
+
     def start(self) -> None:
         self._task = asyncio.create_task(self._work)
         self._task.add_done_callback(self._end)
@@ -151,6 +155,9 @@ class Portal:
         call = _Call(work)
         try:
             self._hand_over(work, lambda: self.loop.call_soon_threadsafe(call.start))
+            if self._stopped and not call.has_started:  # by a signal handler, in the hand-over
+                work.close()
+                self.require_running()
             call.ended.acquire()
         except ClientClosed:
             raise

@@ -309,7 +309,7 @@ print(*accepted)
 
 
 @pytest.mark.parametrize("api", ["own", pytest.param("official", marks=pytest.mark.full_size)])
-@pytest.mark.parametrize("handler", ["flushing"])
+@pytest.mark.parametrize("handler", ["flushing", "closing"])
 def test_a_signal_handler_may_interrupt_any_call_anywhere(served, client, api, handler, size):
     done = python("-c", INTERRUPTING, served.address, api, handler, str(size(17, 1)))
     assert (done.returncode, done.stderr) == (0, "")

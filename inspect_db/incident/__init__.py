@@ -10,6 +10,7 @@ reads files again only if records may be lost. docs/recovery-contract.md has the
     history    the records of the commits in the journal
     losses     what one partition has lost
     impact     the figures for partitions, groups and aggregates
+    rereading  the offsets that groups will have after a recovery
     places     the folder for new files
     way_out    the commands
     offers     what the named copies have, and the way out does not take

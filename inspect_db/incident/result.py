@@ -57,6 +57,7 @@ class Step(msgspec.Struct, frozen=True):
     """One step of the way out. ``command`` is one line for a POSIX shell.
 
     ``owner`` marks the step that moves groups, and ``without`` says what happens if it is skipped.
+    For an archive, the step that leads to it has ``without``.
     """
 
     text: str

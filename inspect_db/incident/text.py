@@ -115,6 +115,9 @@ def lines(found: Assessment, *, everything: bool, first: Sequence[Offer] = ()) -
             yield f"  … and {len(found.impact) - ROWS:,} more (--all shows them)"
     elif is_harmless(found):
         yield from ("", "Impact, after the way out", f"  {NO_IMPACT}")
+    if (found.impact or is_harmless(found)) and (number := _step_for_offsets(found)):
+        cost = safe_text(found.way_out[number - 1].without or "").replace("this step", "that step")
+        yield f"  This holds only if step {number} is done before the consumers start. {cost}"
     if first:
         yield from ("", "Before a broker runs here", *_offered(first))
     if found.way_out:
@@ -153,10 +156,23 @@ def reminder(offers: Sequence[Offer]) -> str:
 
 def answer(found: Assessment) -> str:
     """The cost in one line, for the end of a page whose beginning has left the screen."""
-    if is_harmless(found):
+    number = _step_for_offsets(found)
+    if is_harmless(found) and not number:
         return "As far as the files show, the way out loses and repeats no record."
+    said = [totals(found.impact)]
+    if is_harmless(found):
+        said = ["As far as the files show, the way out loses no record."]
     again = any(item.measure == "read_again" for item in found.impact)
-    return f"{totals(found.impact)}{' Groups may read records again.' * again}".strip()
+    said += ["Groups may read records again."] * again
+    if number:
+        repeat = "They repeat more" if again else "Groups read records again"
+        said.append(f"{repeat} unless step {number} is done before the consumers start.")
+    return " ".join(filter(None, said))
+
+
+def _step_for_offsets(found: Assessment) -> int | None:
+    """The number of the step on which the figures of the groups depend."""
+    return next((number for number, step in enumerate(found.way_out, 1) if step.without), None)
 
 
 def foremost(rows: Sequence[Impact], count: int) -> list[Impact]:

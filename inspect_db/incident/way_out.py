@@ -20,7 +20,7 @@ from inspect_db.incident import places
 from inspect_db.incident.places import Need
 from inspect_db.incident.result import Step
 from inspect_db.recovery import route
-from inspect_db.recovery.route import START, STOP
+from inspect_db.recovery.route import START, START_APPLICATIONS, STOP
 from inspect_db.renames import UNPACK, Rename
 
 
@@ -55,11 +55,12 @@ class CommandContext:
 
 
 REPEAT: Final = Step("Then run `inspect-db verdict` again.")
-_FROM_START: Final = "Without this step, they read from the beginning."
+_FROM_START: Final = "Without this step, groups read from the beginning."
 #: For a guard whose record cannot be read. Nothing else names the new directory.
 _UNSEEN_POSITIONS: Final = Step(
-    "Optional, for the application's owner: if the new directory is from `inspect-db recover`, "
-    "restore the groups' offsets with the command in its report, NEW_DIR-report.txt.",
+    "If the new directory is from `inspect-db recover`, it has no committed offsets. The "
+    "application's owner restores them before the consumers start, with the command in "
+    "NEW_DIR-report.txt.",
     owner=True,
     without=_FROM_START,
 )
@@ -68,8 +69,8 @@ _UNSEEN_POSITIONS: Final = Step(
 def look_for_copies(at: CommandContext) -> Step:
     """The first step if records are lost and the user has named no copy."""
     return Step(
-        "If you have a backup or any other copy, begin again with "
-        f"`inspect-db verdict {quote(at.log_dir)} --fill-from COPY`. It may have the lost records."
+        "If you have a backup or any other copy, run `inspect-db verdict` again with "
+        "`--fill-from COPY`. The copy may have the lost records."
     )
 
 
@@ -78,7 +79,9 @@ def elsewhere(*, restored: bool) -> Step:
     if restored:
         return Step(
             "Build a new directory from this archive with `inspect-db recover ARCHIVE -o NEW_DIR`. "
-            "It prints the steps that put the directory into service."
+            "It prints the steps that put the directory into service, and that restore the "
+            "offsets before the consumers start.",
+            without="Without the offsets, groups read from the beginning.",
         )
     return Step(
         "The way out is to keep the directory. For the commands, run the verdict on the broker's "
@@ -131,7 +134,7 @@ def archive(at: CommandContext, topic: str, records: int, size: int) -> Iterator
     if records:
         yield Step(
             f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
-            f"topic, `cursus restore {saved} --execute` brings it back after the start.",
+            "topic, run `cursus restore` on the saved folder after the start to bring it back.",
             f"inspect-db salvage {here} --topic {quote(topic)} -o {saved} || [ $? -eq 3 ]",
         )
     yield Step(
@@ -168,12 +171,24 @@ def move_groups(
             for (topic, partition), offset in sorted(offsets.items())
         ]
     return Step(
-        f"Optional, for the application's owner: move {listed(moves)} to the offsets that the "
-        "journal proves.",
+        f"The application's owner moves {listed(moves)} to the offsets that the journal proves, "
+        f"before the consumers start.{route.about_connecting(at.settings)}",
         " && ".join(commands),
         owner=True,
-        without=f"Without this step, up to {counted(again, 'more record')} are processed twice.",
+        without=f"Without this step, groups read up to {counted(again, 'more record')} again.",
     )
+
+
+def with_starts(given: Iterable[Step]) -> list[Step]:
+    """Complete a route that keeps the directory: whatever it has stopped must start again."""
+    steps = list(given)
+    if REPEAT in steps:
+        return steps
+    if STOP in steps and not any(step.command == START.command for step in steps):
+        later = (at for at, step in enumerate(steps) if step.owner or step == START_APPLICATIONS)
+        steps.insert(next(later, len(steps)), START)
+    waiting = STOP in steps or any(step.owner for step in steps)
+    return steps + [START_APPLICATIONS] * (waiting and START_APPLICATIONS not in steps)
 
 
 def obstacle(danger: str) -> Iterator[Step]:
@@ -220,7 +235,12 @@ def recover(
         )
     yield from (Step(f"Check the result: {text}.") for text in borrowed)
     yield from route.remaining_steps(
-        at.log_dir, beside, at.settings, read_again=again, older_release=older_release
+        at.log_dir,
+        beside,
+        at.settings,
+        read_again=again,
+        older_release=older_release,
+        config=at.config,
     )
 
 
@@ -232,7 +252,7 @@ def start_empty(at: CommandContext, size: int) -> Iterator[Step]:
         "Archive the directory, and empty it. It has no topic of an application.",
         f"cursus replace --log-dir {quote(at.log_dir)} --archive {target} --execute",
     )
-    yield START
+    yield from (START, START_APPLICATIONS)
 
 
 def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
@@ -241,12 +261,12 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
     if at.archived or command is None:
         yield Step("Repeat the interrupted `cursus replace` with the same arguments.")
         if not at.archived and guard.detail.get("role") == "log_dir":
-            yield from (START, _UNSEEN_POSITIONS)
+            yield from (START, _UNSEEN_POSITIONS, START_APPLICATIONS)
         return
     yield from (STOP, Step("Finish the replacement.", str(command)))
     beside = route.Beside(str(source))
     if source is None or _is_file(beside.report) is False:
-        yield START
+        yield from (START, START_APPLICATIONS)
         return
     seen = _is_file(beside.positions)
     for step in route.after_replace(beside, at.settings, None if seen is False else _FROM_START):

@@ -20,6 +20,7 @@ from inspect_db.incident.result import Step
 # Nothing in a log directory says how its broker is run.
 STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
 START: Final = Step("Start the broker, for example:", "systemctl start cursus")
+START_APPLICATIONS: Final = Step("Start the applications.")
 #: Lines of JSON with binary values need a third more than the log, and so does a new log for the
 #: short records of older releases.
 _GROWTH: Final = 1.35
@@ -112,6 +113,21 @@ def recover_command(
     return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
 
 
+def replace_command(log_dir: str, source: str, archive: str, config: str | None) -> str:
+    """With the broker's ``config``, the command forecasts what its retention deletes."""
+    paths = f"--log-dir {quote(log_dir)} --with {quote(source)} --archive {quote(archive)}"
+    return f"cursus replace {paths}{f' --config {quote(config)}' if config else ''} --execute"
+
+
+def read_again(new_offsets: Iterable[int]) -> int | None:
+    """The records that the owner's step spares the groups, or ``None`` if it would move none.
+
+    ``new_offsets`` are those in the new directory, where each offset is one record. The old ones
+    also count markers, and records that are gone.
+    """
+    return sum(new_offsets) or None
+
+
 def remaining_steps(
     log_dir: str,
     beside: Beside,
@@ -119,21 +135,21 @@ def remaining_steps(
     *,
     read_again: int | None,
     older_release: bool = False,
+    config: str | None = None,
 ) -> Iterator[Step]:
     """The steps after a recovery, when the broker is stopped.
 
-    ``settings`` are from the broker's configuration file. ``read_again`` is the number of records
-    that the owner's step spares the groups, or ``None`` if no group has positions.
+    ``settings`` are from the broker's configuration file ``config``. ``read_again`` comes from the
+    function with this name.
     """
-    rest = f"--with {quote(beside.new_dir)} --archive {quote(beside.archive)} --execute"
     yield Step(
         "Archive the old directory, and put the new one in its place.",
-        f"cursus replace --log-dir {quote(log_dir)} {rest}",
+        replace_command(log_dir, beside.new_dir, beside.archive, config),
     )
     without = None
     if read_again is not None:
         again = counted(read_again, "more record")
-        without = f"Without this step, they read up to {again} again."
+        without = f"Without this step, groups read up to {again} again."
     yield from after_replace(beside, settings, without, older_release=older_release)
 
 
@@ -146,11 +162,26 @@ def after_replace(
     yield current if older_release else START
     if without is not None:
         yield Step(
-            "Optional, for the application's owner: the new directory has no committed offsets, "
-            f"so restore those of the groups.{about_owner_access(settings)}",
-            f"cursus offset reset{addresses(settings)[0]} --from {quote(beside.positions)} "
-            "--execute",
+            "The new directory has no committed offsets. The application's owner restores them "
+            f"before the consumers start.{about_connecting(settings)}",
+            reset_command(beside.positions, settings),
             owner=True,
             without=without,
         )
+    yield START_APPLICATIONS
     yield Step("Take a new backup. Older ones cannot fill gaps in the new log.")
+
+
+def reset_command(file: str, settings: Mapping[str, Any]) -> str:
+    """The command that gives the groups the offsets in a file of positions."""
+    return f"cursus offset reset{addresses(settings)[0]} --from {quote(file)} --execute"
+
+
+def about_connecting(settings: Mapping[str, Any]) -> str:
+    """What the owner must check or add in a command for the running broker."""
+    guess = ""
+    if not settings:
+        guess = " The broker's address is a guess, so add --broker if it is not your default."
+    elif "broker_port" not in settings:
+        guess = " The broker's address is a guess, because --config has no broker_port."
+    return guess + about_owner_access(settings)

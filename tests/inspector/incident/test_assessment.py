@@ -213,8 +213,11 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
         ["systemctl", "start"],
         ["cursus", "offset"],
         [],
+        [],
     ]
-    assert [step["owner"] for step in document["way_out"]][-3:] == [False, True, False]
+    assert [step["owner"] for step in document["way_out"]][-4:] == [False, True, False, False]
+    assert "before the consumers start" in document["way_out"][-3]["text"]
+    assert document["way_out"][-2]["text"] == "Start the applications."
 
 
 def test_a_backup_fills_what_it_has(logs, history):
@@ -268,8 +271,7 @@ def test_older_offsets_concern_every_group(logs, history):
     assert kinds(document) == ["different_times"]
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 8)
     assert figures(document)["billing", "read_again"] == ("at_most", 30 - 15)
-    owner = document["way_out"][-1]
-    assert owner["owner"]
+    (owner,) = (step for step in document["way_out"] if step["owner"])
     assert "--partition 0 --to 15 --execute -- billing" in owner["command"]
     assert "5 more records" in owner["without"]
 

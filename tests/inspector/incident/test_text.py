@@ -43,7 +43,8 @@ def test_a_long_verdict_ends_with_its_answer_and_never_refers_to_itself(logs, ca
     out = capsys.readouterr().out
     assert out.splitlines()[-2:] == [
         "REFUSES: a broker does not start on this directory.",
-        "In total: 5 records destroyed.",
+        "In total: 5 records destroyed. Groups read records again unless step 6 is done before the "
+        "consumers start.",
     ]
     assert "that `inspect-db verdict` prints" not in out
 

@@ -16,10 +16,14 @@ from typing import Final
 
 _SHORT: Final = {"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\"}
 _ESCAPE: Final = re.compile(r"\\(?:([nrt\\])|x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
+#: A word that ``shell.quote`` has escaped. It stays, so that a printed command can be pasted. No
+#: escape of this module has a digit after its backslash, so the text remains unambiguous.
+_SHELL_WORD: Final = r"\x22\$\(printf '(?:[A-Za-z0-9/._]|\\[0-3][0-7]{2})+'\)\x22"
 #: Characters that are escaped even though Python considers them printable: invisible letters,
 #: variation selectors, and a space at the start or end. The backslash is also escaped, so that no
 #: text can imitate an escape.
 _UNSAFE: Final = re.compile(
+    f"({_SHELL_WORD})|"
     "^ | \\Z|[\\\\\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0"
     "\U000e0100-\U000e01ef]"
 )
@@ -39,7 +43,7 @@ def safe_text(text: str, limit: int | None = None) -> str:
     """
     if limit is not None and len(text) > limit:
         text = text[:limit] + "…"
-    text = _UNSAFE.sub(lambda match: _escape(match.group()), text)
+    text = _UNSAFE.sub(lambda match: match[1] or _escape(match[0]), text)
     if text.isprintable():
         return text
     return "".join(each if each.isprintable() else _escape(each) for each in text)

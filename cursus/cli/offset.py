@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
@@ -12,10 +12,15 @@ from cursus.cli.files import read_file
 from cursus.cli.group import lags, matching, show_lags
 from cursus.cli.output import json_option, say, show, without_effect
 from cursus.cli.target import REFUSED, Target, partitions_option, run, target_options
+from cursus.formats.terminal import counted
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
 if TYPE_CHECKING:
     from cursus.client import Client
+    from cursus.formats.positions import LastRecord
+
+#: The most partitions that a message names.
+_NAMED: Final = 5
 
 
 @click.group()
@@ -97,7 +102,8 @@ def reset(
 
     The group must have no members, because this command joins the group to commit the offsets. The
     broker refuses an offset below the committed one. To read older records again, use a new group.
-    If one group of a file cannot be moved, the command moves the others and exits with 1.
+    If one group of a file cannot be moved, the command moves the others and exits with 1. If the
+    file is from another recovery, it moves none.
     After a restore, --from is a decision of the application's owner, outside the supported
     bootstrap.
 
@@ -112,13 +118,23 @@ def reset(
     if to not in {None, "earliest", "latest"} and not (to and to.isdecimal()):
         text = f"--to is earliest, latest or an offset, not {to!r}; records have no time"
         raise click.UsageError(text)
-    from_file = {} if file is None else _from_file(file, group, topic, partitions)
+    from_file, last_records = (
+        ({}, None) if file is None else _from_file(file, group, topic, partitions)
+    )
 
     async def work(client: Client) -> int:
         from cursus.client import NotFound, PermissionDenied
 
-        wanted = from_file
-        if group is not None and to is not None:
+        wanted: Mapping[str, _Wanted] = {}
+        closed: dict[str, str] = {}
+        if file is not None:
+            topics = sorted({name for offsets in from_file.values() for name in offsets})
+            readable, closed = await _by_access(client, topics)
+            if not await _belongs_here(client, file, readable, last_records):
+                show([], as_json)
+                return REFUSED
+            wanted = _without(from_file, closed)
+        elif group is not None and to is not None:
             wanted = {group: await _from_options(client, group, to, topic, partitions)}
         elif group is not None and model is not None:
             wanted = {group: await _from_group(client, model, topic, partitions)}
@@ -136,12 +152,13 @@ def reset(
                 refusals[name] = refusal
         for name, refusal in refusals.items():
             say(f"group {name}: {refusal}" if file else refusal)
+        left = {*refusals, *_say_logins(from_file, closed)}
         if len(refusals) < len(wanted):
             if not execute:
                 say("nothing was changed; repeat the command with --execute")
-            elif refusals:
-                say(f"moved {len(wanted) - len(refusals)} of {len(wanted)} groups")
-        return REFUSED if refusals else 0
+            elif left:
+                say(f"moved {len(from_file) - len(left)} of {counted(len(from_file), 'group')}")
+        return REFUSED if left else 0
 
     run(target, work)
 
@@ -154,11 +171,11 @@ def _row(group: str | None, move: _Move) -> dict[str, object]:
 
 def _from_file(
     file: str, group: str | None, topic: str | None, partitions: Sequence[int]
-) -> Mapping[str, _Wanted]:
-    from cursus.formats.positions import decode_file
+) -> tuple[Mapping[str, _Wanted], Sequence[LastRecord] | None]:
+    from cursus.formats.positions import decode
 
     found: dict[str, dict[str, dict[int, int]]] = {}
-    content = read_file(file, decode_file)
+    content = read_file(file, decode)
     for name, reason in content.unknown.items():
         if group in {None, name}:
             say(f"warning: group {name} has no positions, so it reads all records again: {reason}")
@@ -169,7 +186,79 @@ def _from_file(
             offsets[item.partition] = item.offset
     if not found:
         raise click.ClickException(f"{file} has no position for this group, topic and partition")
-    return found
+    return found, content.last_records
+
+
+async def _by_access(client: Client, topics: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    """The topics that this login may read, and what each closed topic needs."""
+    from cursus.client import NotFound, PermissionDenied
+    from cursus.restore.topics import reading_needs
+
+    readable, closed = [], {}
+    for topic in topics:
+        try:
+            await client.offsets(topic)
+        except NotFound:
+            continue  # the plan of each group reports it
+        except PermissionDenied as error:
+            if error.code != "NOT_AUTHORIZED_FOR_TOPIC":
+                raise
+            closed[topic] = reading_needs((await client.describe(topic)).definition) or "a login"
+        else:
+            readable.append(topic)
+    return readable, closed
+
+
+def _without(wanted: Mapping[str, _Wanted], topics: Collection[str]) -> Mapping[str, _Wanted]:
+    """A group on a pattern keeps its other topics, because no single login may read them all."""
+    rest = {
+        group: {topic: to for topic, to in offsets.items() if topic not in topics}
+        for group, offsets in wanted.items()
+    }
+    return {group: offsets for group, offsets in rest.items() if offsets}
+
+
+def _say_logins(wanted: Mapping[str, _Wanted], closed: Mapping[str, str]) -> set[str]:
+    """Name the topics that need another login. Return the groups that read them."""
+    left: set[str] = set()
+    for topic, need in closed.items():
+        groups = [group for group, offsets in wanted.items() if topic in offsets]
+        say(f"error: topic {topic} needs {need}; not moved there: group {', '.join(groups)}")
+        left.update(groups)
+    if closed:
+        say(
+            "before the consumers start, repeat the command for each of these topics with "
+            "--topic, --principal and --token-file"
+        )
+    return left
+
+
+async def _belongs_here(
+    client: Client, file: str, topics: Sequence[str], expected: Sequence[LastRecord] | None
+) -> bool:
+    """Say why if a file is from another recovery, or if that cannot be checked."""
+    from cursus.restore.matching import match
+
+    doubt = "make sure that it is from the recovery that is in service"
+    if expected is None:
+        say(f"warning: {file} does not say for which logs it was written; {doubt}")
+        return True
+    found = await match(client, topics, expected)
+    if found.differences:
+        say(f"error: {file} was written for other logs, so groups could skip records for good")
+        say(_some(found.differences, "; "))
+        say("no group was moved; use the file of the recovery that is in service")
+    elif found.unchecked:
+        say(
+            f"warning: {file} cannot be checked against {_some(found.unchecked, ', ')}, because "
+            f"retention or compaction has removed the last restored record; {doubt}"
+        )
+    return not found.differences
+
+
+def _some(texts: Sequence[str], separator: str) -> str:
+    more = [f"and {len(texts) - _NAMED:,} more"] * (len(texts) > _NAMED)
+    return separator.join([*texts[:_NAMED], *more])
 
 
 async def _from_options(

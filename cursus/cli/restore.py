@@ -229,15 +229,16 @@ def _write_positions(
     plan: Plan, file: Path, positions: Sequence[Position], unknown: Mapping[str, str]
 ) -> None:
     """Replace the file in one step. It keeps the positions of topics that this run has skipped."""
-    from cursus.formats.positions import decode, encode
+    from cursus.formats.positions import Positions, decode, encode
 
     names = {topic.wanted.name for topic in plan.topics}
-    earlier = read_file(str(file), decode) if file.exists() else ()
-    kept = [item for item in earlier if item.topic not in names]
+    earlier = read_file(str(file), decode) if file.exists() else Positions(1, ())
+    kept = [item for item in earlier.positions if item.topic not in names]
+    ends = [item for item in earlier.last_records or () if item.topic not in names]
     unfinished = file.with_name(f".{file.name}.{os.getpid()}")
     try:
         with unfinished.open("wb") as output:
-            output.write(encode([*kept, *positions], unknown))
+            output.write(encode([*kept, *positions], [*ends, *plan.last_records], unknown))
             output.flush()
             os.fsync(output.fileno())
         unfinished.replace(file)

@@ -4,11 +4,17 @@
 
     {"version": 1, "positions": [
       {"group": "billing", "topic": "payments", "partition": 0, "offset": 2907, "old_offset": 2929}
+    ], "last_records": [
+      {"topic": "payments", "partition": 0, "offset": 3107, "sha256": "9f86…"}
     ]}
 
 ``offset`` is the offset on the new broker. ``old_offset`` is the committed offset on the old one,
 and is only there for the reader. ``cursus offset reset --from`` reads the file. If
 some groups have no positions, the member ``unknown`` has the reason for each of them.
+
+``last_records`` ties the file to one recovery. It has the last record that the restore has sent to
+each partition; :func:`cursus.restore.source.digest_of` defines the digest. Files of 0.4.1 and
+earlier lack this member.
 """
 
 from __future__ import annotations
@@ -37,12 +43,22 @@ class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     old_offset: int | None = None
 
 
+class LastRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The offset and the digest of the last record that a restore has sent to one partition."""
+
+    topic: str
+    partition: _Number
+    offset: _Number
+    sha256: str
+
+
 class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of the file."""
 
     version: Literal[1]
     positions: tuple[Position, ...]
     unknown: dict[str, str] = {}
+    last_records: tuple[LastRecord, ...] | None = None
 
 
 def dated_name(date: str) -> str:
@@ -50,21 +66,23 @@ def dated_name(date: str) -> str:
     return f"positions-{re.sub('[^0-9a-z-]', '', date)[:10]}.json"
 
 
-def encode(positions: Iterable[Position], unknown: Mapping[str, str] | None = None) -> bytes:
+def encode(
+    positions: Iterable[Position],
+    last_records: Iterable[LastRecord],
+    unknown: Mapping[str, str] | None = None,
+) -> bytes:
     """Encode the file with one position per line, so that an operator can search and edit it."""
-    lines = ",".join(
-        f"\n  {json.dumps(msgspec.to_builtins(item), ensure_ascii=False)}" for item in positions
-    )
+    members = f'"positions": {_array(positions)}, "last_records": {_array(last_records)}'
     rest = f', "unknown": {json.dumps(unknown, ensure_ascii=False, indent=2)}' if unknown else ""
-    return f'{{"version": 1, "positions": [{lines}\n]{rest}}}\n'.encode("utf-8", "backslashreplace")
+    return f'{{"version": 1, {members}{rest}}}\n'.encode("utf-8", "backslashreplace")
 
 
-def decode(data: bytes) -> tuple[Position, ...]:
-    """Decode the positions of a file. Raises ``ValueError``."""
-    return decode_file(data).positions
+def _array(items: Iterable[msgspec.Struct]) -> str:
+    lines = (f"\n  {json.dumps(msgspec.to_builtins(item), ensure_ascii=False)}" for item in items)
+    return f"[{','.join(lines)}\n]"
 
 
-def decode_file(data: bytes) -> Positions:
+def decode(data: bytes) -> Positions:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
     content = typed_json.decode(data, Positions, "a file of positions")
     found: dict[tuple[str, str, int], Position] = {}

@@ -11,6 +11,7 @@ has come, and an interrupted restore needs no state of its own. No committed off
     records      sends the records of a partition, and reads them back
     snapshots    the same for aggregate snapshots
     execution    carries out a plan
+    matching     checks later that a file of positions belongs to the restored logs
 
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """

@@ -14,7 +14,7 @@ from cursus.client.client import sendable
 from cursus.findings import FormatError
 from cursus.formats import topic_manifest
 from cursus.formats.expectations import Expectations
-from cursus.formats.positions import Position, dated_name
+from cursus.formats.positions import LastRecord, Position, dated_name
 from cursus.formats.salvage_report import Report, SavedGroup
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
@@ -73,6 +73,16 @@ class Plan:
     left_out: list[str] = field(default_factory=list)
     #: Is the salvage complete, unchanged, and restored with all its topics?
     whole: bool = False
+
+    @property
+    def last_records(self) -> list[LastRecord]:
+        """What ties a file of positions to this restore."""
+        logs = (item.log for topic in self.topics for item in topic.partitions)
+        return [
+            LastRecord(log.topic, log.partition, log.records - 1, log.last_digest)
+            for log in logs
+            if log.records
+        ]
 
 
 def quiet(_stage: str, _records: int) -> None:

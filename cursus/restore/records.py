@@ -29,7 +29,8 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
 _PRODUCER: Final = "restore"
-_ROW: Final = attrgetter(*Content._fields)
+#: The fields of a consumer's record that a restore carries over.
+row_of: Final = attrgetter(*Content._fields)
 _RARE: Final = itemgetter(2, 3, 4, 5)
 _NOTHING_RARE: Final = ("", 0, 0, b"")
 
@@ -95,12 +96,12 @@ def _first_difference(page: Sequence[Record], saved: Iterator[Row], at: int) -> 
     first = page[0].offset
     if page[-1].offset - first + 1 == len(page):
         wanted = list(islice(saved, first - at, first - at + len(page)))
-        if list(map(_ROW, page)) == wanted and not any(map(attrgetter("transactional_id"), page)):
+        if list(map(row_of, page)) == wanted and not any(map(attrgetter("transactional_id"), page)):
             return None
         saved, at = iter(wanted), first
     for record in page:
         row = next(islice(saved, record.offset - at, None), None)
-        if record.transactional_id or _ROW(record) != row:
+        if record.transactional_id or row_of(record) != row:
             return record.offset
         at = record.offset + 1
     return None

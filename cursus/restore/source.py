@@ -64,6 +64,14 @@ class Content(NamedTuple):
 Row = tuple[bytes, bytes, str, int, int, bytes]
 
 
+def digest_of(row: Row) -> str:
+    """The SHA-256 digest that files of positions store. Each field follows its length."""
+    value, key, event_type, schema, version, metadata = row
+    kind = event_type.encode("utf-8", "surrogateescape")
+    parts = (value, key, kind, b"%d" % schema, b"%d" % version, metadata)
+    return hashlib.sha256(b"".join(b"%d:%b" % (len(part), part) for part in parts)).hexdigest()
+
+
 class Block(NamedTuple):
     """Consecutive records, their old offsets, and their lines as a salvage writes them."""
 
@@ -245,6 +253,8 @@ class SavedLog:
     events: bool = False
     #: The number of records to send.
     records: int = 0
+    #: The digest of the last of them.
+    last_digest: str = ""
     #: The new offset for each old committed offset.
     positions: dict[int, int] = field(default_factory=dict)
     #: The number of events that follow a missing version, and that version, by aggregate.
@@ -281,6 +291,8 @@ class SavedLog:
                     while waiting and (old is None or old >= waiting[-1]):
                         self.positions[waiting.pop()] = new
             count += len(block.rows)
+            if block.rows:
+                self.last_digest = digest_of(block.rows[-1])
             progress("checking", len(block.rows))
             await asyncio.sleep(0)
         self.records, self.held_back = count, order.held_back

@@ -117,9 +117,10 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
         return os.path.join(shop.salvage, os.path.basename(path))
 
     if sent.positions is not None:
-        write(inside(beside.positions), positions.encode(sent.positions, sent.unknown))
+        content = positions.encode(sent.positions, sent.last_records, sent.unknown)
+        write(inside(beside.positions), content)
     if sent.dated:
-        write(inside(sent.dated_name), positions.encode(sent.dated))
+        write(inside(sent.dated_name), positions.encode(sent.dated, sent.last_records))
     guessed = expected_topics(it.wanted for it in sent.topics if it.wanted.name not in known)
     unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
     if unknown:

@@ -128,7 +128,7 @@ def test_positions_follow_the_records_and_are_applied_on_request(cursus, client,
     assert client.committed("mail", "orders", 0) == 0
     found = cursus("offset", "reset", "--from", file, "--execute")
     assert found.status == 1
-    assert "group auditor: error" in found.err
+    assert "topic audit needs the login eve; not moved there: group auditor" in found.err
     assert "moved 2 of 3 groups" in found.err
     assert cursus("consume", "orders", "--group", "mail", "--until", "end").out == b"four\nfive\n"
     lags = [(row["topic"], row["lag"]) for row in cursus("offset", "get", "watch").rows]

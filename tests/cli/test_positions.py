@@ -1,0 +1,161 @@
+"""``cursus offset reset --from``: files of other recoveries, and topics that need a login."""
+
+import asyncio
+import json
+import shutil
+from contextlib import contextmanager
+
+import pytest
+from server.running import RunningBroker
+
+from cursus.broker.blocking import BlockingRuntime
+from cursus.client import sync
+from cursus.formats.record import Record
+from inspect_db.salvage import salvage
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("old")
+    with BlockingRuntime.start(str(folder / "logs")) as runtime:
+        storage = runtime.storage
+        for topic in ("audit", "orders"):
+            storage.create_topic(topic, {"partitions": 1})
+            records = [Record(key=b"%d" % n, payload=b"%d" % n + b"x" * 200) for n in range(10)]
+            storage.publish(topic, 0, records)
+        for group, topic in (("auditor", "audit"), ("billing", "orders"), ("watch", "*")):
+            storage.register_group(group, topic, 1)
+            for name in ("audit", "orders") if topic == "*" else [topic]:
+                storage.commit_offsets(group, name, {0: 5})
+    salvage(str(folder / "logs"), str(folder / "saved"))
+    return folder / "saved"
+
+
+@pytest.fixture
+def restored(original, cursus, tmp_path, monkeypatch):
+    """Restore into a new broker, without the first ``lost`` orders."""
+    monkeypatch.chdir(tmp_path)
+
+    @contextmanager
+    def start(name, lost=0):
+        orders = shutil.copytree(original, tmp_path / name) / "orders-0.jsonl"
+        orders.write_bytes(b"".join(orders.read_bytes().splitlines(keepends=True)[lost:]))
+        with RunningBroker(tmp_path / f"{name}-logs", log_segment_bytes=1024) as broker:
+            monkeypatch.setenv("CURSUS_BROKER", address := f"127.0.0.1:{broker.port}")
+            assert cursus("restore", name, "--edited", "--execute").status == 0
+            with sync.Client(address) as client:
+                yield client, broker
+
+    return start
+
+
+def reset(cursus, name, *words):
+    return cursus("offset", "reset", "--from", f"{name}/positions.json", "--execute", *words)
+
+
+def offsets(client):
+    return client.committed("auditor", "audit", 0), client.committed("billing", "orders", 0)
+
+
+def publish(client, count, key=None):
+    with sync.Producer(client) as producer:
+        for _ in range(count):
+            producer.put("orders", "new" * 200, key=key)
+            producer.flush()
+
+
+def test_the_file_of_another_recovery_moves_no_group(cursus, restored):
+    with restored("first"):
+        pass
+    with restored("second", lost=2) as (client, _):
+        found = reset(cursus, "first", "--json")
+        assert (found.status, found.json, offsets(client)) == (1, [], (0, 0))
+        assert (
+            "orders partition 0 ends at offset 8, but the file expects a record at 9" in found.err
+        )
+        publish(client, 3)
+        found = reset(cursus, "first")
+        assert (found.status, offsets(client)) == (1, (0, 0))
+        assert "orders partition 0 has another record at offset 9" in found.err
+        found = reset(cursus, "second")
+        assert (found.status, found.err, offsets(client)) == (0, "", (5, 3))
+
+
+def test_a_marker_is_another_record(cursus, restored):
+    with restored("first"):
+        pass
+    with restored("second", lost=2) as (client, _):
+        with client.transaction("shop") as transaction:
+            transaction.put("orders", "new")
+        assert (reset(cursus, "first").status, offsets(client)) == (1, (0, 0))
+
+
+@pytest.mark.parametrize("work", ["retain", "compact"])
+def test_a_removed_last_record_causes_a_warning(cursus, restored, work):
+    with restored("saved") as (client, broker):
+        policy = {"retention_bytes": 1} if work == "retain" else {"cleanup_policy": "compact"}
+        client.create_topic("orders", **policy)
+        publish(client, 12, key="9")
+        storage = broker.storage
+        # Compaction keeps the last record of each producer that it knows.
+        for job in (storage.forget_producers("orders", 0, -1), getattr(storage, work)("orders", 0)):
+            asyncio.run_coroutine_threadsafe(job, broker.loop).result()
+        found = reset(cursus, "saved")
+        assert (found.status, offsets(client)) == (0, (5, 5)), found.err
+        assert "warning: saved/positions.json cannot be checked against orders part" in found.err
+
+
+@pytest.mark.parametrize("older", [False, True])
+def test_edited_offsets_and_older_files_work(cursus, restored, tmp_path, older):
+    with restored("saved") as (client, _):
+        file = tmp_path / "saved/positions.json"
+        content = json.loads(file.read_text().replace('"offset": 5', '"offset": 7'))
+        if older:
+            del content["last_records"]
+        file.write_text(json.dumps(content))
+        found = reset(cursus, "saved")
+        assert (found.status, offsets(client), "warning" in found.err) == (0, (7, 7), older)
+
+
+def test_topics_restored_one_by_one_keep_their_last_records(cursus, restored, tmp_path):
+    with restored("saved"):
+        assert cursus("restore", "saved", "--topic", "audit", "--execute").status == 0
+    found = json.loads((tmp_path / "saved/positions.json").read_text())["last_records"]
+    assert sorted((it["topic"], it["offset"]) for it in found) == [("audit", 9), ("orders", 9)]
+
+
+@pytest.mark.parametrize(
+    ("policy", "need"),
+    [
+        ({"auth_policy": "acl", "read_acl": ["eve", "bob"]}, "the login eve or bob"),
+        ({"auth_policy": "acl", "read_acl": ["*"]}, "a login"),
+        ({"auth_policy": "deny_read"}, "another policy, because no login may read it"),
+    ],
+)
+def test_a_closed_topic_is_named_with_its_login(cursus, restored, policy, need):
+    with restored("saved") as (client, _):
+        client.create_topic("audit", **policy)
+        found = reset(cursus, "saved")
+        assert found.status == 1
+        assert f"topic audit needs {need}; not moved there: group auditor, watch\n" in found.err
+        assert "moved 1 of 3 groups" in found.err
+        assert [client.committed(group, "orders", 0) for group in ("billing", "watch")] == [5, 5]
+
+
+def test_each_login_moves_its_own_topic(cursus, original, tmp_path, monkeypatch):
+    file = str(tmp_path / "positions.json")
+    users = "ann:secret:*,eve:secret:*"
+    with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users=users) as broker:
+        monkeypatch.setenv("CURSUS_BROKER", address := f"127.0.0.1:{broker.port}")
+        monkeypatch.setenv("CURSUS_PRINCIPAL", "ann")
+        monkeypatch.setenv("CURSUS_TOKEN", "secret")
+        assert cursus("restore", str(original), "--positions", file, "--execute").status == 0
+        with sync.Client(address, principal="eve", token="secret") as client:
+            client.create_topic("audit", auth_policy="acl", read_acl=["eve"])
+            client.create_topic("orders", auth_policy="acl", read_acl=["ann"])
+        words = ("offset", "reset", "--from", file, "--execute")
+        assert "topic audit needs the login eve" in cursus(*words).err
+        assert cursus(*words, "--topic", "audit", "--principal", "eve").status == 0
+        for name, topic in (("eve", "audit"), ("ann", "orders")):
+            with sync.Client(address, principal=name, token="secret") as client:
+                assert client.committed("watch", topic, 0) == 5

@@ -21,6 +21,22 @@ from cursus.formats.display import safe_text
 _IN_DOUBLE_QUOTES: Final = re.compile(r'(?:\\?[^\\"$`!])+')
 #: The third character of this variable. Command substitution would drop a line feed at the end.
 _LINE_FEED: Final = '"${IFS#??}"'
+_PROGRAM: Final = r"(?:cursus|cursus-storage|inspect-db) [a-z]"
+#: A command inside a message is in backticks, or ends the message after a colon.
+_COMMAND: Final = re.compile(rf"`{_PROGRAM}[^`]*`|(?<=: )(?:{_PROGRAM}\S* .*-|\(set -C;).*")
+
+
+def unbroken_words(text: str) -> list[str]:
+    """Split a message at its spaces, but not inside a command, which a line break would end."""
+    words, at = [""], 0
+    for found in (*_COMMAND.finditer(text), None):
+        first, *rest = text[at : found.start() if found else None].split(" ")
+        words[-1] += first
+        words += rest
+        if found:
+            words[-1] += found[0]
+            at = found.end()
+    return words
 
 
 def quote(word: str) -> str:

@@ -11,6 +11,7 @@ from typing import Final
 from cursus import layout
 from cursus.backup import forecast, moving
 from cursus.backup.replacing import Replacement
+from cursus.formats.access import Risk, policies, risks, warnings
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 from cursus.host import access, mounts
@@ -26,6 +27,16 @@ _SHOWN: Final = 5
 #: The bits of a mode that let other accounts write.
 _SHARED: Final = 0o022
 _RESCUE: Final = "Copy the archive to a persistent disk now."
+
+
+def access_warnings(found: Replacement) -> Iterator[str]:
+    """The first lines of the plan."""
+    return (f"{text}." for text in warnings(_risks(found.old, found.new)))
+
+
+def _risks(old: Plan | None, new: Plan | None) -> tuple[Risk, ...]:
+    before, after = (policies(it.manifest.by_name.values()) if it else {} for it in (old, new))
+    return risks(after, {"the current directory": before})
 
 
 def steps(found: Replacement) -> Iterator[str]:
@@ -158,11 +169,11 @@ def _settings(old: Plan, new: Plan | None) -> Iterator[str]:
         n: (it.policy, after[n].policy) for n, it in old.manifest.by_name.items() if n in after
     }
     rights = attrgetter("auth_policy", "read_acl", "write_acl")
-    if names := [name for name, (one, other) in pairs.items() if rights(one) != rights(other)]:
+    widened = {item.topic for item in _risks(old, new) if item.kind == "wider_access"}
+    changed = {name for name, (one, other) in pairs.items() if rights(one) != rights(other)}
+    if names := sorted(changed - widened):
         yield f"Topics whose ACCESS CHANGES: {listed(names)}."
-    if names := [
-        name for name, (one, other) in pairs.items() if one != other and name not in names
-    ]:
+    if names := [n for n, (one, other) in pairs.items() if one != other and n not in changed]:
         yield f"Topics that get another policy: {listed(names)}."
 
 

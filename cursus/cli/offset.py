@@ -190,9 +190,9 @@ def _from_file(
 
 
 async def _by_access(client: Client, topics: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-    """The topics that this login may read, and what each closed topic needs."""
+    """The topics that this login may read, and for each other one a text with its logins."""
     from cursus.client import NotFound, PermissionDenied
-    from cursus.restore.topics import reading_needs
+    from cursus.formats import access
 
     readable, closed = [], {}
     for topic in topics:
@@ -203,7 +203,8 @@ async def _by_access(client: Client, topics: Sequence[str]) -> tuple[list[str], 
         except PermissionDenied as error:
             if error.code != "NOT_AUTHORIZED_FOR_TOPIC":
                 raise
-            closed[topic] = reading_needs((await client.describe(topic)).definition) or "a login"
+            policy = (await client.describe(topic)).definition.policy
+            closed[topic] = access.about_logins({topic: access.readers(policy) or ()})
         else:
             readable.append(topic)
     return readable, closed
@@ -223,7 +224,7 @@ def _say_logins(wanted: Mapping[str, _Wanted], closed: Mapping[str, str]) -> set
     left: set[str] = set()
     for topic, need in closed.items():
         groups = [group for group, offsets in wanted.items() if topic in offsets]
-        say(f"error: topic {topic} needs {need}; not moved there: group {', '.join(groups)}")
+        say(f"error: moving group {', '.join(groups)} needs access to {need}")
         left.update(groups)
     if closed:
         say(

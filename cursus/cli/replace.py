@@ -75,6 +75,7 @@ def replace(
             config=None if config is None else _configuration(config),
         ) as found:
             if not (repeated := found.stage == "done"):
+                _show(replace_plan.access_warnings(found))
                 _show(replace_plan.steps(found))
                 _show(replace_plan.consequences(found, time.time_ns()))
             if execute:

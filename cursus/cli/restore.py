@@ -74,7 +74,7 @@ def restore(
         cursus restore saved --execute
     """
     from cursus import restore as library
-    from cursus.formats import expectations
+    from cursus.formats import access, expectations
     from cursus.formats.positions import FILE_NAME
 
     expected = read_file(expect, expectations.decode) if expect else None
@@ -99,6 +99,8 @@ def restore(
             return REFUSED
         if plan.positions or plan.dated:
             _check_place(file)
+        for text in access.warnings(plan.risks):
+            say(text)
         if not (as_json and execute):
             show(_document(plan) if as_json else _rows(plan), as_json)
         told = list(_messages(plan))
@@ -199,6 +201,7 @@ def _document(plan: Plan) -> dict[str, Any]:
 
     return {
         "topics": _rows(plan),
+        "access": plan.risks,
         "notes": list(map(safe_text, plan.notes)),
         "left_out": list(map(safe_text, plan.left_out)),
     }

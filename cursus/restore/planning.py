@@ -12,7 +12,7 @@ from cursus import layout
 from cursus.client import Client, Description, InvalidRequest
 from cursus.client.client import sendable
 from cursus.findings import FormatError
-from cursus.formats import topic_manifest
+from cursus.formats import access, topic_manifest
 from cursus.formats.expectations import Expectations
 from cursus.formats.positions import LastRecord, Position, dated_name
 from cursus.formats.salvage_report import Report, SavedGroup
@@ -73,6 +73,8 @@ class Plan:
     left_out: list[str] = field(default_factory=list)
     #: Is the salvage complete, unchanged, and restored with all its topics?
     whole: bool = False
+    #: The topics that the law on access names.
+    risks: tuple[access.Risk, ...] = ()
 
     @property
     def last_records(self) -> list[LastRecord]:
@@ -118,6 +120,7 @@ async def plan(
         raise RestoreError(*refusals)
     await planner.add_groups(everything=not only)
     found = planner.found
+    found.risks = planner.risks()
     later = salvage.report is not None and salvage.report.later_release
     found.whole = salvage.whole and not (only or planner.changed or found.left_out or later)
     return found
@@ -171,6 +174,7 @@ class _Planner:
         self.changed = False
         self._saved = {item.topic: item.definition for item in report.topics} if report else {}
         self._expected = {item.topic: item.definition() for item in expected.topics}
+        self._policies = expected.policies
         self._logs: dict[str, list[SavedLog]] = defaultdict(list)
         for log in salvage.logs:
             self._logs[log.topic].append(log)
@@ -338,6 +342,22 @@ class _Planner:
         if end and existing and admitting(existing, self._client.address.principal) == existing:
             held = await records.compare(self._client, log, existing, self._progress)
         return PartitionPlan(log, snapshots, end, held)
+
+    def risks(self) -> tuple[access.Risk, ...]:
+        """Apply the law on access to the planned topics."""
+        topics, report = self.found.topics, self.found.salvage.report
+
+        def was_protected_by_hand(item: TopicPlan) -> bool:
+            """An open topic proves nothing, because an interrupted restore may have created it."""
+            kept = item.wanted == item.existing and not self._saved.get(item.wanted.name)
+            return kept and item.wanted.policy.auth_policy != "open"
+
+        wanted = access.policies(item.wanted for item in topics if not was_protected_by_hand(item))
+        more = {
+            "the broker": access.policies(item.existing for item in topics if item.existing),
+            access.EXPECTATIONS: self._policies,
+        }
+        return report.risks(wanted, more) if report else access.risks(wanted, more, self._logs)
 
     # -- groups ----------------------------------------------------------------------------
 

@@ -12,8 +12,6 @@ from cursus.formats.topic_manifest import TopicDefinition
 from cursus.restore.source import RestoreError
 
 _EVERYONE: Final = "*"
-#: The most principals that a message names.
-_NAMED: Final = 5
 
 
 def settings_of(definition: TopicDefinition) -> dict[str, Any]:
@@ -54,23 +52,6 @@ def admitting(definition: TopicDefinition, principal: str) -> TopicDefinition:
     )
     policy = replace(policy, auth_policy="acl", read_acl=read, write_acl=write)
     return replace(definition, policy=policy)
-
-
-def reading_needs(definition: TopicDefinition) -> str | None:
-    """What a client needs to read a topic, or to move its groups. ``None`` means nothing.
-
-    The text continues the words "TOPIC needs".
-    """
-    policy = definition.policy
-    if policy.auth_policy not in {"acl", "deny_read"}:
-        return None
-    names = [name.strip() for name in policy.read_acl] if policy.auth_policy == "acl" else []
-    if not names:
-        return "another policy, because no login may read it"
-    if _EVERYONE in names:
-        return "a login"
-    more = f" or one of {len(names) - _NAMED:,} more" * (len(names) > _NAMED)
-    return f"the login {' or '.join(names[:_NAMED])}{more}"
 
 
 async def _define(client: Client, definition: TopicDefinition) -> None:

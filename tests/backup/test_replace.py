@@ -174,7 +174,10 @@ def test_the_plan_names_what_is_given_up_and_changes_nothing():
 def test_the_plan_names_an_access_list_that_would_be_dropped():
     with BlockingRuntime.start("log", SETTINGS) as runtime:
         runtime.storage.create_topic("orders", {"auth_policy": "acl", "read_acl": ["ann"]})
-    assert 'Topics whose ACCESS CHANGES: "orders".' in replace(*WHOLE[:-1])[1].splitlines()
+    assert replace(*WHOLE[:-1])[1].startswith('ACCESS WIDENS: "orders" will admit clients that')
+    status, said = replace("--log-dir=backup", "--with=log", "--archive=archive")
+    assert (status, "WIDENS" in said) == (0, False)
+    assert 'Topics whose ACCESS CHANGES: "orders".' in said.splitlines()
 
 
 def test_a_packed_backup_must_be_unpacked_first():
@@ -412,3 +415,17 @@ def test_it_works_on_a_mount_point_and_the_broker_can_write(mount, operator):
         assert (done.returncode, done.stderr) == (0, "")
         assert "Now: 4 readable records in 1 topic." in done.stdout
         assert files(f"{work}/archive") == files("log")
+
+
+@pytest.mark.parametrize("name", ["CORP\\backups", "no-break\u00a0space\\"])
+def test_the_printed_commands_can_be_pasted(name):
+    def words_of(command):
+        found = subprocess.check_output(["sh", "-c", f"printf '%s\\0' {command}"])
+        return os.fsdecode(found).split("\0")
+
+    said = CliRunner().invoke(main, ["backup", "--log-dir", "log", "-o", name]).output
+    assert os.path.samefile(words_of(said.partition("Check the copy with: ")[2])[-2], name)
+    interrupt(layout.GUARD_COPYING, name)
+    said = replace("--log-dir=log", "--archive=other")[1]
+    command = said.partition("Finish it with: ")[2].splitlines()[0]
+    assert replace(*words_of(command)[2:-1])[0] == 0

@@ -127,9 +127,9 @@ def test_topics_restored_one_by_one_keep_their_last_records(cursus, restored, tm
 @pytest.mark.parametrize(
     ("policy", "need"),
     [
-        ({"auth_policy": "acl", "read_acl": ["eve", "bob"]}, "the login eve or bob"),
-        ({"auth_policy": "acl", "read_acl": ["*"]}, "a login"),
-        ({"auth_policy": "deny_read"}, "another policy, because no login may read it"),
+        ({"auth_policy": "acl", "read_acl": ["eve", "bob"]}, 'as one of "bob", "eve"'),
+        ({"auth_policy": "acl", "read_acl": ["*"]}, "as any user"),
+        ({"auth_policy": "deny_read"}, "nobody may read it"),
     ],
 )
 def test_a_closed_topic_is_named_with_its_login(cursus, restored, policy, need):
@@ -137,7 +137,7 @@ def test_a_closed_topic_is_named_with_its_login(cursus, restored, policy, need):
         client.create_topic("audit", **policy)
         found = reset(cursus, "saved")
         assert found.status == 1
-        assert f"topic audit needs {need}; not moved there: group auditor, watch\n" in found.err
+        assert f'moving group auditor, watch needs access to "audit" ({need})\n' in found.err
         assert "moved 1 of 3 groups" in found.err
         assert [client.committed(group, "orders", 0) for group in ("billing", "watch")] == [5, 5]
 
@@ -154,7 +154,7 @@ def test_each_login_moves_its_own_topic(cursus, original, tmp_path, monkeypatch)
             client.create_topic("audit", auth_policy="acl", read_acl=["eve"])
             client.create_topic("orders", auth_policy="acl", read_acl=["ann"])
         words = ("offset", "reset", "--from", file, "--execute")
-        assert "topic audit needs the login eve" in cursus(*words).err
+        assert '"audit" (as "eve")' in cursus(*words).err
         assert cursus(*words, "--topic", "audit", "--principal", "eve").status == 0
         for name, topic in (("eve", "audit"), ("ann", "orders")):
             with sync.Client(address, principal=name, token="secret") as client:

@@ -128,7 +128,7 @@ def test_positions_follow_the_records_and_are_applied_on_request(cursus, client,
     assert client.committed("mail", "orders", 0) == 0
     found = cursus("offset", "reset", "--from", file, "--execute")
     assert found.status == 1
-    assert "topic audit needs the login eve; not moved there: group auditor" in found.err
+    assert 'moving group auditor needs access to "audit" (as "eve")' in found.err
     assert "moved 2 of 3 groups" in found.err
     assert cursus("consume", "orders", "--group", "mail", "--until", "end").out == b"four\nfive\n"
     lags = [(row["topic"], row["lag"]) for row in cursus("offset", "get", "watch").rows]
@@ -360,3 +360,13 @@ def test_a_signal_puts_the_policy_back(cursus, client, saved, monkeypatch, numbe
     assert (found.status, audit.auth_policy, audit.write_acl) == (128 + number, "acl", ("ann",))
     assert during == ["open"]
     assert "repeat the command to continue" in found.err
+
+
+def test_a_restore_that_opens_a_topic_says_so_first(cursus, client, saved):
+    assert cursus("restore", str(saved), "--json").json["access"] == []
+    client.create_topic("orders", 2, idempotent=True, auth_policy="deny_write")
+    found = cursus("restore", str(saved), "--json")
+    assert found.err.startswith('ACCESS WIDENS: "orders" will admit clients that the broker denies')
+    assert [(it["topic"], it["kind"]) for it in found.json["access"]] == [
+        ("orders", "wider_access")
+    ]

@@ -39,6 +39,7 @@ from cursus.replay.interfaces import (
 from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
+from cursus.replay.suspects import in_doubt, involved, names
 
 #: The command that unpacks a file in place, by its ending.
 UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "zstd -qdf --rm"}
@@ -50,6 +51,8 @@ _ROTATIONS: Final = 64
 _REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
 _LOG_NAME: Final = re.compile(r"partition_[0-9]+_segment_[0-9]{20}\.log")
 _STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
+#: The start of a log is gone, and retention cannot have removed it.
+_HEADLESS: Final = frozenset({"log_head_missing", "segment_first_offset_mismatch"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +98,7 @@ def rotated(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str, Evidence
     logrotate's ``copytruncate`` leaves the beginning of a log in such a file, and the broker
     continues in the original. So neither is the whole log, and no rename helps.
     """
-    troubled = {item.path.partition("/")[0] for item in weighty(plan.findings)}
+    troubled = names(involved(weighty(plan.findings), plan))
     endings: dict[str, list[Rename]] = {}
     for entry in evidence.entries if troubled and not evidence.in_use else ():
         folder, _, name = entry.path.rpartition("/")
@@ -129,8 +132,7 @@ def _is_confirmed(rename: Rename, after: Plan) -> bool:
     # If the name is valid, a damaged offset is as likely as a rename. So nothing may stay wrong.
     valid = layout.classify(tuple(rename.found.split("/")), directory=False)
     for item in weighty(after.findings):
-        topic = item.detail.get("topic", item.path.partition("/")[0])
-        if valid.kind is FileKind.SEGMENT_LOG and topic == valid.topic:
+        if valid.kind is FileKind.SEGMENT_LOG and valid.topic in names(involved([item], after)):
             return False
         if item.code == "segment_offsets_overlap" and "/" in rename.original:
             if os.path.dirname(item.path) == os.path.dirname(rename.original):
@@ -150,8 +152,8 @@ def _is_confirmed(rename: Rename, after: Plan) -> bool:
 
 
 def _candidates(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterator[Rename]:
-    troubled = {item.path.partition("/")[0] for item in found}
-    troubled |= {str(item.detail["topic"]) for item in found if "topic" in item.detail}
+    troubled = names(involved(found, plan))
+    headless = names(in_doubt((item for item in found if item.code in _HEADLESS), plan))
     misnamed = {item.path for item in found if item.code == "segment_first_offset_mismatch"}
     # A compacted segment begins late. That is only wrong if the segments after it are gone.
     markers = (it.path for it in evidence.entries if it.kind is FileKind.COMPACTION_MARKER)
@@ -164,12 +166,12 @@ def _candidates(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Ite
         if entry.kind in _STRAY and not folder:
             yield from _top_file(entry, troubled)
         elif (entry.kind in _STRAY and folder in troubled) or entry.path in misnamed:
-            yield from _log(evidence, entry, found)
+            yield from _log(evidence, entry, headless)
 
 
 def _folders(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterator[Rename]:
     """The folders that hold the logs of another topic."""
-    foreign = {it.path.partition("/")[0] for it in found if it.code == "record_identity_mismatch"}
+    foreign = names(in_doubt((it for it in found if it.code == "record_identity_mismatch"), plan))
     declared = plan.manifest.by_name
     homeless = {name for name in declared if evidence.get(name) is None}
     for entry in evidence.entries:
@@ -189,7 +191,7 @@ def _top_file(entry: Entry, troubled: set[str]) -> Iterator[Rename]:
             yield Rename(entry.path, original, _packing(entry.path))
 
 
-def _log(evidence: Evidence, entry: Entry, found: Sequence[Finding]) -> Iterator[Rename]:
+def _log(evidence: Evidence, entry: Entry, headless: Collection[str]) -> Iterator[Rename]:
     topic, _, name = entry.path.rpartition("/")
     position, first = first_record(evidence, entry.path) or (0, None)
     hint = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
@@ -208,7 +210,7 @@ def _log(evidence: Evidence, entry: Entry, found: Sequence[Finding]) -> Iterator
         layout.topic_file(topic, make(first.partition, base))
         for make in (layout.segment_log, layout.segment_index)
     )
-    if log == entry.path or not _is_missed(evidence, topic, first.partition, base, found):
+    if log == entry.path or not _is_missed(evidence, topic, first.partition, base, headless):
         return
     yield Rename(entry.path, log, _packing(name))
     own = entry.path.removesuffix(".log") + ".index"
@@ -232,7 +234,7 @@ def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
 
 
 def _is_missed(
-    evidence: Evidence, topic: str, partition: int, base: int, found: Sequence[Finding]
+    evidence: Evidence, topic: str, partition: int, base: int, headless: Collection[str]
 ) -> bool:
     """Before the first segment, a file can also be a spare copy of one that has expired since."""
     files = [item for item in evidence.children(topic) if item.partition == partition]
@@ -241,12 +243,7 @@ def _is_missed(
     bases = [
         it.base or 0 for it in files if it.kind in {FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX}
     ]
-    never_expires = any(
-        item.code in {"log_head_missing", "segment_first_offset_mismatch"}
-        and item.path.partition("/")[0] == topic
-        for item in found
-    )
-    return never_expires or base >= min(bases, default=0)
+    return topic in headless or base >= min(bases, default=0)
 
 
 def _unique(candidates: Iterable[Rename], evidence: Evidence) -> list[Rename]:

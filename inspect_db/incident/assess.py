@@ -21,6 +21,7 @@ from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey import guard
+from cursus.replay.suspects import OLDER_PART, Part, in_doubt, involved, names, overlap
 from inspect_db import aggregate_gaps, bootstrap
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, conflicts, history, impact, places, way_out
@@ -165,6 +166,7 @@ class _Case:
         self.mixed = mixed or (unsettled and running)
         self.found = causes.evidence_of(self.plan)
         self.grave = [it for it in weighty(self.plan.findings) if not release.is_of_format(it)]
+        self.in_doubt = in_doubt(self.grave, self.plan)
         #: Any log may be older than the rest. An old journal would not mention its newer records,
         #: and if several topics are behind, no single one came from a backup.
         self.open_ended = self.mixed and (
@@ -202,39 +204,30 @@ class _Case:
     @cached_property
     def stale(self) -> set[str]:
         """The topics that are older than other files. A restore replaces a topic as a whole."""
-        found = set()
-        for item in self.found.get("different_times", ()):
-            if item.code == "committed_transaction_missing_in_log":
-                state = self.plan.journal.transactions[str(item.detail["transactional_id"])]
-                found |= {topic for topic, _ in state.partitions()}
-            elif item.code not in causes.OLDER_PART and item.code != "undeclared_persisted_topic":
-                found.add(str(item.detail.get("topic", causes.part(item))))
-        return found
+        signs = [
+            item
+            for item in self.found.get("different_times", ())
+            if item.code not in OLDER_PART and item.code != "undeclared_persisted_topic"
+        ]
+        return names(in_doubt(signs, self.plan))
 
     @cached_property
     def losses(self) -> dict[PartitionKey, Loss]:
         """The partitions that a grave finding concerns."""
-        troubled: set[tuple[object, object]] = {(topic, None) for topic in self.stale}
-        for item in self.grave:
-            entry = self.evidence.get(item.path)
-            number = item.detail.get("partition", entry and entry.partition)
-            troubled.add((item.detail.get("topic", causes.part(item)), number))
-            if item.code == "committed_transaction_missing_in_log":
-                state = self.plan.journal.transactions[str(item.detail["transactional_id"])]
-                troubled.update(state.partitions())
+        troubled = involved(self.grave, self.plan) | set(map(Part, self.stale))
         if not self.plan.manifest.definitions and self.plan.release.age == "current":
             # The startup check has not compared the logs with the definitions that a salvage finds.
             undefined = set(self.salvage.undefined)
             for key in (key for key in self.keys if key[0] not in undefined):
                 if (found := self.plan.partitions.get(key)) is None or found.log.log_start:
-                    troubled.add(key)
+                    troubled.add(Part(*key))
         orphans = set(self.plan.topics.undeclared)
-        keys = [k for k in self.keys if {k, (k[0], None)} & troubled and k[0] not in orphans]
+        keys = [k for k in self.keys if overlap([Part(*k)], troubled) and k[0] not in orphans]
         return {k: loss_of(self.salvage, k, self.commits, stale=k[0] in self.stale) for k in keys}
 
     def _needs_restore(self) -> bool:
         orphans = self.plan.topics.undeclared
-        grave = [it for it in self.grave if causes.part(it) not in orphans]
+        grave = [it for it in self.grave if names(involved([it], self.plan)).isdisjoint(orphans)]
         grave = [item for item in grave if item.path not in self.unborn]
         if self.plan.release.age == "older" or any(loss.filled for loss in self.losses.values()):
             return True
@@ -342,11 +335,7 @@ class _Case:
 
     def _metadata_has_loss(self) -> bool:
         """Is the consumer metadata older than the journal, or incomplete?"""
-        return any(
-            item.code == "committed_offset_behind_journal"
-            or (causes.part(item) == layout.INTERNAL_TOPIC and "log_end" not in item.detail)
-            for item in self.grave
-        )
+        return layout.INTERNAL_TOPIC in names(self.in_doubt)
 
     @cached_property
     def stored(self) -> dict[str, GroupPosition]:
@@ -410,7 +399,7 @@ class _Case:
         elif not self.at.fill_from:
             lost = (it for it in rows if it.measure in {"destroyed", "possibly_missing"})
             signs = (*self.found.get("missing", ()), *self.found.get("damaged_bytes", ()))
-            commits = rows and any(causes.part(it) == layout.INTERNAL_TOPIC for it in signs)
+            commits = rows and layout.INTERNAL_TOPIC in names(in_doubt(signs, self.plan))
             if commits or any(item.topic not in self.plan.topics.undeclared for item in lost):
                 yield way_out.look_for_copies(self.at)
         unfilled = {key: loss.unfilled for key, loss in self.losses.items()}

@@ -11,12 +11,15 @@ from typing import Final
 
 from cursus import layout
 from cursus.findings import Finding
+from cursus.formats.consumer_keys import INTERNAL_PARTITIONS
 from cursus.formats.terminal import counted
 from cursus.replay import release
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.limited import listed
 from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
 from cursus.replay.release import is_proven
+from cursus.replay.suspects import OLDER_PART, Part, in_doubt, involved, overlap, suspects
 from inspect_db.incident.result import Incident, Kind
 from inspect_db.renames import Rename
 
@@ -53,14 +56,6 @@ _CODES: Final[Mapping[Kind, str]] = {
     "orphan": "undeclared_persisted_topic",
 }
 _KINDS: Final = {code: kind for kind, codes in _CODES.items() for code in codes.split()}
-#: The part that looks too old, if it is not the topic of the finding.
-OLDER_PART: Final = {
-    "committed_offset_behind_journal": layout.INTERNAL_TOPIC,
-    "declared_topic_partition_out_of_range": layout.MANIFEST,
-    "lifecycle_marker_ahead": layout.MANIFEST,
-    "transactional_id_epoch_behind_log": layout.JOURNAL,
-    "txn_marker_decision_conflict": layout.JOURNAL,
-}
 _OPENINGS: Final[Mapping[Kind, str]] = {
     "damaged_bytes": "Bytes are damaged",
     "missing": "Something is missing",
@@ -79,8 +74,6 @@ AHEAD: Final = frozenset(
     {"hwm_checkpoint_ahead_of_log", "index_entry_beyond_log", "internal_metadata_tail_lost"}
 )
 _OF_A_RACE: Final = _TORN | AHEAD | {"index_without_log", "segment_offsets_gap"}
-#: A topic or a file at the top level, and a partition or ``None``.
-_Place = tuple[object, object]
 Signs = dict[Kind, list[Finding]]
 _QUOTED: Final = 200
 
@@ -94,7 +87,7 @@ def evidence_of(plan: Plan) -> Signs:
     blame_older_manifest(found)
     blame_running_broker(found, plan)
     drop_explained_differences(found, plan)
-    drop_old_crash_marks(found)
+    drop_old_crash_marks(found, plan)
     drop_consequences(found, plan)
     return {kind: items for kind, items in found.items() if items}
 
@@ -124,25 +117,25 @@ def blame_running_broker(found: Signs, plan: Plan) -> None:
         _move_missing(found, lambda item: item.code in _OF_A_RACE)
     elif found["crash"]:
         # A crash leaves no checkpoint ahead of an intact log, but a file-by-file copy does.
-        hurt = {_place(item) for item in _losses(found) if item.code not in AHEAD}
-        _move_missing(found, lambda item: item.code in AHEAD and _place(item) not in hurt)
+        faulty = in_doubt((item for item in _losses(found) if item.code not in AHEAD), plan)
+        _move_missing(found, lambda item: item.code in AHEAD and not suspects(item, plan) & faulty)
 
 
 def drop_explained_differences(found: Signs, plan: Plan) -> None:
     """A damaged or shortened part disagrees with the others, although it is not older."""
-    places = set(map(_place, _losses(found)))
-    broken = {name for name, _ in places}
+    faulty = in_doubt(_losses(found), plan)
     found["different_times"] = [
-        item for item in found["different_times"] if not _is_explained(item, plan, places, broken)
+        item
+        for item in found["different_times"]
+        if item.code == _ARCHIVED or not overlap(suspects(item, plan), faulty)
     ]
 
 
-def drop_old_crash_marks(found: Signs) -> None:
+def drop_old_crash_marks(found: Signs, plan: Plan) -> None:
     """An older part has older checkpoints, and lost frames may have finished a commit."""
     if found["different_times"]:
         found["crash"] = [it for it in found["crash"] if it.code in {*_TORN, _PENDING}]
-    older = (OLDER_PART.get(item.code) for item in found["different_times"])
-    if layout.JOURNAL in {*older, *(_place(item)[0] for item in _losses(found))}:
+    if Part(layout.JOURNAL) in in_doubt([*found["different_times"], *_losses(found)], plan):
         found["crash"] = [item for item in found["crash"] if item.code != _PENDING]
 
 
@@ -198,14 +191,22 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
             "."
         )
         message = message if len(message) <= _QUOTED else f"{message[:_QUOTED]}…"
-        more = f" (and {counted(len(items) - 1, 'more finding')} like it)" * (len(items) > 1)
         opening = _OPENINGS[kind]
         if all(item.code == _PENDING for item in items):
             # The original broker also leaves a commit unfinished when it stops properly.
             opening = "A commit was interrupted, by a crash, a shutdown or a snapshot of the files"
             # The list of findings omits notes, so this is the only place for the code.
             where += f", {_PENDING}"
-        yield Incident(kind, f"{opening}. {where}: {message}{more}.")
+        yield Incident(kind, f"{opening}. {where}: {message}{_others(kind, len(items) - 1)}.")
+
+
+def _others(kind: Kind, count: int) -> str:
+    """Most signs of a crash are harmless, so they must not sound like more torn records."""
+    if not count:
+        return ""
+    if kind == "crash":
+        return f" (and {counted(count, 'other sign')} of an interruption)"
+    return f" (and {counted(count, 'more finding')} like it)"
 
 
 def absent_topics(plan: Plan, declared: Iterable[str] | None) -> Iterator[Incident]:
@@ -232,34 +233,27 @@ def was_running(plan: Plan) -> bool:
     return any(item.code == _ARCHIVED or _kind(item, plan) == "crash" for item in plan.findings)
 
 
-def part(item: Finding) -> str:
-    """The topic folder or the file at the top level."""
-    return item.path.partition("/")[0]
-
-
 def _kind(item: Finding, plan: Plan) -> Kind:
     if release.is_of_format(item):
         return "unknown"
     if item.code == "producer_checkpoint_ahead_of_log" and item.detail.get("explained"):
         return "crash"  # the broker writes the records when it finishes the commit
     if item.code == "committed_offset_behind_journal":
-        # Without a manifest, no other finding says that the whole folder is gone.
-        there = any(topic == layout.INTERNAL_TOPIC for topic, _ in plan.partitions)
-        return "different_times" if there else "missing"
+        return "different_times" if _has_all_offset_logs(plan) else "missing"
     if item.code == "index_entry_beyond_log":
         # A power cut can keep the entry of a record that it has torn, so the record decides.
-        name = layout.classify(tuple(item.path.split("/")), directory=False)
-        found = plan.partitions.get((part(item), name.partition or 0))
-        return "unknown" if found and found.log.cut else "missing"
+        log = _log_of(item, plan)
+        return "unknown" if log and log.cut else "missing"
     if item.code in _TORN:
         return "missing" if _was_longer(item, plan) else "crash"
     if item.code == "declared_topic_partition_out_of_range":
         # A broker creates the empty logs of new partitions before it declares them.
-        found = plan.partitions.get((part(item), int(str(item.detail["partition"]))))
-        return "different_times" if found and found.log.next_offset else "crash"
+        log = _log_of(item, plan)
+        return "different_times" if log and log.next_offset else "crash"
     if item.code in {"record_identity_mismatch", "record_offset_not_contiguous"}:
         # A whole file of another partition is no damage, and compaction also skips offsets.
-        topic = plan.manifest.by_name.get(part(item))
+        (part,) = suspects(item, plan)
+        topic = plan.manifest.by_name.get(part.name)
         compacts = topic is None or "compact" in topic.policy.cleanup_policy
         skips = compacts and item.code == "record_offset_not_contiguous"
         return "damaged_bytes" if item.position and not skips else "unknown"
@@ -277,16 +271,20 @@ def _was_longer(item: Finding, plan: Plan) -> bool:
     return False
 
 
-def _place(item: Finding) -> _Place:
-    name = layout.classify(tuple(item.path.split("/")), directory=False)
-    return item.detail.get("topic", part(item)), item.detail.get("partition", name.partition)
+def _log_of(item: Finding, plan: Plan) -> CheckedLog | None:
+    """The log of the partition in which a finding was seen."""
+    parts = involved([item], plan)
+    keys = ((part.name, part.partition) for part in parts if part.partition is not None)
+    return next((plan.partitions[key].log for key in keys if key in plan.partitions), None)
 
 
-def _is_explained(item: Finding, plan: Plan, places: set[_Place], broken: set[object]) -> bool:
-    """``places`` are the partitions with damage or a loss, and ``broken`` their topics."""
-    if item.code in OLDER_PART:
-        return OLDER_PART[item.code] in broken
-    about = [_place(item)]
-    if item.code == "committed_transaction_missing_in_log":
-        about = list(plan.journal.transactions[str(item.detail["transactional_id"])].partitions())
-    return item.code != _ARCHIVED and any({key, (key[0], None)} & places for key in about)
+def _has_all_offset_logs(plan: Plan) -> bool:
+    """Without a manifest, no finding says that a partition of the consumer metadata is gone."""
+    declared = plan.manifest.by_name.get(layout.INTERNAL_TOPIC)
+    present = {
+        number
+        for (topic, number), found in plan.partitions.items()
+        if topic == layout.INTERNAL_TOPIC and found.log.segments
+    }
+    count = declared.partitions if declared else max(INTERNAL_PARTITIONS, len(present))
+    return all(number in present for number in range(count))

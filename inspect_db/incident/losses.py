@@ -115,12 +115,14 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
         for item in found.filled
     )
     loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in found.lost]
-    _, implied, synced = log.implied_end()
-    # An offset index is written before the sync. And in an intact log, the higher offset of a
-    # group can also be from an earlier life of the topic.
-    if implied > loss.end and not stale and synced:
-        loss.holes.append((loss.end, implied))
-        loss.end = implied
+    implied, proven = log.implied_end(), log.implied_end(groups=False).offset
+    # An offset index is written before the sync. And the higher offset of a group can also be from
+    # an earlier life of the topic, so it never gives a lower bound.
+    unproven = 0
+    if implied.offset > loss.end and not stale and implied.synced:
+        unproven = implied.offset - max(loss.end, proven)
+        loss.holes.append((loss.end, implied.offset))
+        loss.end = implied.offset
     if _expires(log) and not log.files.files.logs:
         first = min(log.reasons.bases, default=0)
         loss.holes = [(max(start, first), stop) for start, stop in loss.holes if stop > first]
@@ -133,12 +135,15 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     due = found.from_journal + sum(
         it.state == "committing" and key in it.partitions() for it in states
     )
-    further = max([implied, *log.longer.values()]) - loss.end - due
-    if further > 0 and not loss.markers:
+    certain_end = max([proven, *log.longer.values()])
+    if max(certain_end, implied.offset) > loss.end + due and not loss.markers:
         # In a log with transactions, any of the later offsets can be a marker.
-        loss.beyond = UNKNOWN if found.markers or commits.get(key) else Count(further, None)
+        has_markers = found.markers or commits.get(key)
+        loss.beyond = UNKNOWN if has_markers else Count(max(0, certain_end - loss.end - due), None)
     if stale and checked and not (loss.beyond.low or loss.holes or loss.filled):
         loss.beyond = Count(_unwritten(checked, commits), None)
+    # Offsets that only a group mentions may never have had a record.
+    loss.markers += Count(0, unproven)
     return loss
 
 

@@ -23,6 +23,7 @@ from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import weighty
 from cursus.replay.plan import Plan
+from cursus.replay.suspects import damaged, names
 from inspect_db.salvage import stretches
 from inspect_db.salvage.copies import Copy
 from inspect_db.salvage.log import Log
@@ -81,9 +82,9 @@ class Comparison:
             if relation == "same" and any(map(self._is_longer, keys)):
                 return False
         foreign = self.relation(layout.INTERNAL_TOPIC) in {"other", "unproven"}
-        return not (
-            self._plan.holds_nothing or (foreign and not self._is_hurt(layout.INTERNAL_TOPIC))
-        )
+        if foreign and layout.INTERNAL_TOPIC not in self._damaged:
+            return False
+        return not self._plan.holds_nothing
 
     @cached_property
     def has_diverged(self) -> bool:
@@ -105,17 +106,18 @@ class Comparison:
     def _is_longer(self, key: PartitionKey) -> bool:
         """A log that has lost its end is shorter than any copy, which proves nothing."""
         ours = self._plan.partitions.get(key)
-        if ours is None or self._is_hurt(key[0]):
+        if ours is None or key[0] in self._damaged:
             return False
         return self.copy.plan.partitions[key].log.log_end > ours.log.next_offset
 
-    def _is_hurt(self, topic: str) -> bool:
-        return topic in self._hurt
-
     @cached_property
-    def _hurt(self) -> set[str]:
-        found = (it for it in weighty(self._plan.findings) if "log_end" not in it.detail)
-        return {item.path.partition("/")[0] for item in found}
+    def _damaged(self) -> set[str]:
+        """The topics that have lost files or bytes.
+
+        A topic that only disagrees with another part is not among them. It may be an older copy,
+        and then a longer log in the copy is the proof.
+        """
+        return names(damaged(weighty(self._plan.findings), self._plan))
 
     def _relation(self, topic: str) -> Relation:
         ours, theirs = self.epochs(topic)
@@ -178,7 +180,7 @@ class Comparison:
         if ours is None or theirs is None or topic == layout.INTERNAL_TOPIC:
             return False
         logs = (item.log for key, item in plan.partitions.items() if key[0] == topic)
-        if not self._is_hurt(topic) or any(log.record_count for log in logs):
+        if topic not in self._damaged or any(log.record_count for log in logs):
             return False
         if any(item.code in _OLD_MANIFEST for item in plan.findings):
             return False
@@ -190,7 +192,7 @@ class Comparison:
     def _groups_that_went_back(self, topic: str) -> Iterator[str]:
         """A deletion of the topic ends the registration of its groups, or removes their offsets."""
         ours = self._plan.consumers
-        if self._is_hurt(layout.INTERNAL_TOPIC):
+        if layout.INTERNAL_TOPIC in self._damaged:
             return
         for name, theirs in self.copy.plan.consumers.groups.items():
             group = ours.groups.get(name)

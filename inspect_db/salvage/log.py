@@ -98,10 +98,11 @@ class Log:
         holes = (hole for item in self.own if item.ref.active for hole in item.holes())
         return next((hole for hole in holes if hole.stop > layout.MAX_OFFSET), None)
 
-    def implied_end(self) -> KnownEnd:
-        """The highest end that an index or a group implies, with its source."""
+    def implied_end(self, *, groups: bool = True) -> KnownEnd:
+        """The highest end that an index or one of the ``groups`` implies, with its source."""
         ends = known_ends(self.evidence, self.plan, self.files)
-        return max(ends, key=lambda item: item.offset, default=KnownEnd())
+        counted = (item for item in ends if groups or not item.of_group)
+        return max(counted, key=lambda item: item.offset, default=KnownEnd())
 
     # -- records of copies -----------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from cursus.replay.losses import is_grave
 from cursus.replay.older_generations import has_manifest
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import SurveyedPartition
+from cursus.replay.suspects import Part, involved
 from inspect_db.salvage import later
 
 #: Findings that the salvage accounts for in another way, so that a copy can make it complete.
@@ -92,20 +93,22 @@ class Problems:
             for item in scan.findings
         }
         for item in filter(is_grave, plan.findings):
-            name = item.path.partition("/")[0]
             if item.code in _ACCOUNTED or (item.path, item.code) in in_frames:
                 continue
             if later.is_decoded(item, plan):
                 continue
-            if name in {layout.INTERNAL_TOPIC, layout.MANIFEST, layout.LOG_DIR_LOCK}:
-                continue  # they hold no records; see ``definitions``
             text = f"{item.path or '.'}: {item.message}"
-            if name in topics:
-                entry = evidence.get(item.path)
-                partition = item.detail.get("partition", entry and entry.partition)
-                self._found.setdefault((name, partition), []).append((text, item.code in _OF_GAPS))
-            elif name in {"", layout.JOURNAL} or (everything and _may_hold_topics(item, name)):
-                self.add(text)
+            parts = involved([item], plan)
+            # The journal has records of any partition.
+            for part in {Part(layout.JOURNAL)} & parts or parts:
+                if part.name in {layout.INTERNAL_TOPIC, layout.MANIFEST, layout.LOG_DIR_LOCK}:
+                    continue  # they hold no records; see ``definitions``
+                if part.name in topics:
+                    self._found.setdefault(part, []).append((text, item.code in _OF_GAPS))
+                elif part.name in {"", layout.JOURNAL} or (
+                    everything and _may_hold_topics(item, part.name)
+                ):
+                    self.add(text)
         if changed := changed_backup(plan.findings):
             self.add(f"{changed.path}: {changed.message}, so records of this backup may be wrong")
         if plan.release.age == "later":
@@ -133,11 +136,15 @@ def _may_hold_topics(item: Finding, name: str) -> bool:
 
 
 class KnownEnd(NamedTuple):
-    """``synced`` is false for an offset index, which is written before its records are durable."""
+    """``synced`` is false for an offset index, which is written before its records are durable.
+
+    An offset ``of_group`` proves no record, because it can be from an earlier life of the topic.
+    """
 
     source: str = ""
     offset: int = 0
     synced: bool = True
+    of_group: bool = False
 
 
 def known_ends(evidence: Evidence, plan: Plan, files: SurveyedPartition) -> Iterator[KnownEnd]:
@@ -149,10 +156,10 @@ def known_ends(evidence: Evidence, plan: Plan, files: SurveyedPartition) -> Iter
     topic, partition = files.topic, files.partition
     for name, group in plan.consumers.groups.items():
         if offset := group.offsets.get(topic, {}).get(partition):
-            yield KnownEnd(f'the committed offset of group "{name}"', offset)
+            yield KnownEnd(f'the committed offset of group "{name}"', offset, of_group=True)
     for (name, *place), offset in plan.consumers.historical.items():
         if place == [topic, partition] and plan.release.age == "older":
-            yield KnownEnd(f'the committed offset of group "{name}"', offset)
+            yield KnownEnd(f'the committed offset of group "{name}"', offset, of_group=True)
     if indexes := files.files.indexes:
         entry = indexes[max(indexes)]
         index = load_index(evidence, entry, active=False, step=2)

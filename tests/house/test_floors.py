@@ -162,7 +162,7 @@ REPLAY_ORDER = (
     {"scan", "index_check"},
     {"checks"},
     {"changes", "older_generations", "release", "later_release"},
-    {"startup", "plan", "partial", "cross_checks", "verdict_text", "readable"},
+    {"startup", "plan", "partial", "cross_checks", "suspects", "verdict_text", "readable"},
 )
 
 

@@ -1,0 +1,107 @@
+"""Which parts a finding puts in doubt, and that only one module works this out."""
+
+import ast
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+from support.rides import (  # noqa: F401
+    ACTIVE,
+    assessed,
+    figures,
+    history,
+    kinds,
+    logs,
+    swap,
+    zero,
+)
+
+import inspect_db
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.replay.losses import weighty
+from cursus.replay.suspects import Part, damaged, in_doubt, involved
+from inspect_db.judging import examined
+
+OFFSETS = layout.INTERNAL_TOPIC
+CONVERTED = (
+    *("incident/causes.py", "incident/assess.py", "renames.py"),
+    *("salvage/problems.py", "salvage/comparison.py"),
+)
+
+
+def parts(directory, which=in_doubt):
+    with examined(str(directory)) as (_, plan):
+        return which(weighty(plan.findings), plan)
+
+
+def older_journal(directory, earlier):
+    shutil.copy(earlier / "old" / layout.JOURNAL, directory)
+
+
+def test_a_disagreement_accuses_the_older_part_and_not_its_witness(logs, history):  # noqa: F811
+    swap(logs, history, OFFSETS)
+    assert parts(logs) == {Part(OFFSETS)}
+    assert parts(logs, involved) == {Part(OFFSETS), Part(layout.JOURNAL)}
+    assert parts(logs, damaged) == set()
+
+
+def test_a_commit_that_a_log_lacks_accuses_that_partition(logs, history):  # noqa: F811
+    swap(logs, history, "payments")
+    assert (parts(logs), parts(logs, damaged)) == ({Part("payments", 0)}, set())
+
+
+def test_damage_accuses_its_own_partition(logs):  # noqa: F811
+    zero(logs / ACTIVE, 2, 2)
+    assert parts(logs) == parts(logs, damaged) == {Part("rides", 0)}
+
+
+def test_more_findings_never_put_less_in_doubt(logs, history):  # noqa: F811
+    swap(logs, history, "payments")
+    swap(logs, history, OFFSETS)
+    zero(logs / ACTIVE, 2, 2)
+    shutil.rmtree(logs / "carts")
+    rng = random.Random(1)
+    with examined(str(logs)) as (_, plan):
+        assert len(in_doubt(plan.findings, plan)) >= 4
+        for _ in range(200):
+            more = rng.sample(plan.findings, rng.randint(1, len(plan.findings)))
+            fewer = rng.sample(more, rng.randrange(len(more)))
+            assert in_doubt(fewer, plan) <= in_doubt(more, plan)
+
+
+def test_lost_offsets_do_not_explain_an_old_journal_away(logs, history):  # noqa: F811
+    older_journal(logs, history)
+    assert figures(assessed(logs))[None, "possibly_missing"] == ("unknown", None)
+    shutil.rmtree(logs / OFFSETS)
+    assert figures(assessed(logs))[None, "possibly_missing"] == ("unknown", None)
+
+
+def test_a_lost_partition_of_the_offsets_is_missing_and_not_older(logs):  # noqa: F811
+    (logs / layout.MANIFEST).unlink()
+    holder = next(it for it in (logs / OFFSETS).glob("*.log") if b"billing" in it.read_bytes())
+    for path in (logs / OFFSETS).glob(f"{holder.name[:11]}*"):
+        path.unlink()
+    assert kinds(assessed(logs)) == ["missing"]
+
+
+@pytest.mark.parametrize("damage", [False, True])
+def test_a_committed_offset_proves_no_lower_bound(logs, history, damage):  # noqa: F811
+    """The offset may be from an earlier life of the topic."""
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.commit_offsets("notify", "rides", {0: 30})
+    swap(logs, history, "rides")  # it has 20 records
+    if damage:
+        zero(logs / "rides" / layout.segment_log(0, 0), 2, 2)
+    found = figures(assessed(logs))
+    about_rides = {bound for (name, _), bound in found.items() if name == "rides"}
+    assert about_rides == {("unknown", None), *[("at_most", 11)] * damage}
+
+
+@pytest.mark.parametrize("name", CONVERTED)
+def test_no_other_module_takes_a_part_from_the_path_of_a_finding(name):
+    tree = ast.parse((Path(inspect_db.__file__).parent / name).read_text())
+    calls = [ast.unparse(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    cuts = [it for it in calls if it.endswith((".path.partition", ".path.split"))]
+    assert [it for it in cuts if not it.startswith("entry.")] == []  # an entry is a file

@@ -35,7 +35,7 @@ from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.judging import examined
 from inspect_db.renames import undone
-from inspect_db.salvage import definitions, later, leftovers
+from inspect_db.salvage import definitions, later, leftovers, policies
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Copy, opened_copies, require_whole
 from inspect_db.salvage.expiry import expiry
@@ -52,6 +52,9 @@ from inspect_db.salvage.workers import Progress, save_all
 
 #: The number of things in copies that each partition names as a problem.
 _NAMED: Final = 5
+_NO_MANIFEST: Final = (
+    "without a readable manifest, it is unknown which topics and partitions existed"
+)
 _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
 #: A note for each state of a topic whose records no broker would serve.
 _NOT_SERVED: Final = {
@@ -110,6 +113,8 @@ def salvage_with_report(
         target = new_directory(output, source.within or source.name)
         try:
             report = directory.report(directory.save_all(target, progress or (lambda *_: None)))
+            shown = policies.by_source(evidence, plan, directory.named)
+            report = policies.with_risks(report, shown)
         except BaseException:
             abandon(target)
             raise
@@ -166,8 +171,7 @@ class Directory:
             self._problems.add(text)
         if declared is None and not self._unknown:
             self._problems.add(
-                "without a readable manifest, it is unknown which topics and partitions existed"
-                + ", and their settings are not saved" * bool(self.undefined)
+                _NO_MANIFEST + ", and their settings are not saved" * bool(self.undefined)
             )
 
     @property
@@ -356,6 +360,7 @@ class Directory:
             dated_positions=self.dated_positions,
             borrowed=tuple(self.about_borrowed()),
             about_groups=tuple(about_groups),
+            about_manifest=() if self._is_declared or self.undefined else (_NO_MANIFEST,),
         )
 
     def about_borrowed(self) -> Iterator[str]:

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
-from itertools import islice
-from types import MappingProxyType
+from collections.abc import Iterator
 from typing import Final
 
-from cursus.formats.canonical_json import shorten
+from cursus.formats.name_lists import listed as listed
 
 #: Maximum number of findings with the same code and place. One additional finding contains the
 #: number of findings that were not reported.
 MAX_FINDINGS: Final = 1000
-#: Maximum number of names in a message.
-MAX_NAMES: Final = 5
 
 
 class Limit:
@@ -40,18 +36,6 @@ class Limit:
         for (code, place), count in self._counts.items():
             if count > MAX_FINDINGS:
                 yield code, place, count - MAX_FINDINGS
-
-
-def listed(names: Collection[str], notes: Mapping[str, str] = MappingProxyType({})) -> str:
-    """Format names for a message, for example ``"a", "b" and 3 more``.
-
-    ``notes`` contains text to add after some names.
-    """
-    shown = ", ".join(
-        f'"{shorten(name)}"{notes.get(name, "")}' for name in islice(names, MAX_NAMES)
-    )
-    more = len(names) - MAX_NAMES
-    return f"{shown} and {more} more" if more > 0 else shown
 
 
 _OTHER_TYPES: Final = {"symlink": "symbolic link", "fifo": "named pipe"}

@@ -24,13 +24,13 @@ from cursus.replay.survey import guard
 from cursus.replay.suspects import OLDER_PART, Part, in_doubt, involved, names, overlap
 from inspect_db import aggregate_gaps, bootstrap
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, conflicts, history, impact, places, way_out
+from inspect_db.incident import causes, conflicts, history, impact, places, rereading, way_out
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import UNKNOWN, Count, Loss, loss_of
 from inspect_db.incident.offers import offers
 from inspect_db.incident.result import Assessment, Impact, Incident, Offer, Step
 from inspect_db.incident.way_out import CommandContext
-from inspect_db.recovery.route import START, STOP
+from inspect_db.recovery.route import START, STOP, read_again
 from inspect_db.renames import Rename, undone, without
 from inspect_db.salvage import Directory, definitions, opened_copies
 from inspect_db.salvage.log import Log
@@ -101,11 +101,9 @@ def _without_conflicts(
         steps = [conflicts.step(copies, at.log_dir, None), *steps]
     else:
         moved = (entry.size for it in conflicts.leaving(copies) if (entry := evidence.get(it)))
-        if way_out.REPEAT not in steps and not any(it.command == START.command for it in steps):
-            steps.insert(sum(not step.owner for step in steps), START)
         try:
             aside = at.new_path("conflicts", places.Need(moved=sum(moved)))
-            steps = [STOP, conflicts.step(copies, at.log_dir, aside), *steps]
+            steps = way_out.with_starts([STOP, conflicts.step(copies, at.log_dir, aside), *steps])
         except places.NoPlace as error:
             steps = list(way_out.without_place(error))
     incidents = (conflicts.incident(copies), *rest.incidents)
@@ -190,9 +188,9 @@ class _Case:
         readers = self._saved_readers() if restored else self._kept_readers()
         rows = tuple(self._impact(readers, restored=restored))
         try:
-            route = tuple(self._route(readers, restored=restored))
+            route = way_out.with_starts(self._route(readers, restored=restored))
         except places.NoPlace as error:
-            route = way_out.without_place(error)
+            route = list(way_out.without_place(error))
         return rows, (*self._about_copies(rows), *route)
 
     # -- partitions ------------------------------------------------------------------------
@@ -441,13 +439,12 @@ class _Case:
             return way_out.obstacle(danger)
         if not self.keys:
             return way_out.start_empty(at, places.size_of(self.real))
-        again = sum(sum(it.offsets.values()) for it in readers)
         return way_out.recover(
             at,
             at.beside(self.evidence),
             salvage.undefined,
             salvage.about_borrowed(),
-            again or None,
+            read_again(rereading.new_offsets(salvage, readers, self.losses)),
             older_release=self.plan.release.age == "older",
         )
 

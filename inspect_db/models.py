@@ -12,15 +12,21 @@ The tables are generated from the scripts that create a database. Example::
             ...
 
 Columns that refer to other tables are foreign keys, so ``findings.join(files)`` needs no condition.
-Results contain the stored values. :mod:`inspect_db.values` converts them to numbers and names.
+On :func:`engine`, a value in a condition means the same as in ``Database.sql()``, and a note on how
+it was read becomes a warning. Results contain the stored values.
+:mod:`inspect_db.values` converts them to numbers and names.
 """
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Mapping
+from datetime import datetime
 from typing import Any, Final
 
 import apsw
 import sqlalchemy as sa
+from sqlalchemy.dialects import sqlite
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from inspect_db.database import read_only_uri, readable_path
@@ -32,12 +38,15 @@ from inspect_db.schema import (
     hidden_tables,
     schema_objects,
 )
+from inspect_db.sql import parameters
+from inspect_db.sql.plain import for_statement
+from inspect_db.sql.words import tokens_of
 
 
 class AnyValue(TypeDecorator[Any]):
     """A column with numbers, text or bytes.
 
-    Its values are not converted, either in comparisons or in results.
+    Its results are not converted.
     """
 
     impl = sa.types.NullType
@@ -51,17 +60,31 @@ class AnyValue(TypeDecorator[Any]):
         """Allow comparison with a value of any type."""
         return self
 
+    def process_bind_param(self, value: Any, dialect: sa.Dialect) -> Any:
+        """Give a time or a value of NumPy its stored form, also on an engine of the program."""
+        return for_statement("of a condition", value)
+
     def process_literal_param(self, value: Any, dialect: sa.Dialect) -> str:
         """Write a value as an SQL literal."""
+        value = self.process_bind_param(value, dialect)
         own = sa.literal(value).type.dialect_impl(dialect).literal_processor(dialect)
         if own is None:
             raise TypeError(f"{type(value).__name__} cannot be written into a statement")
         return own(value)
 
 
+class _Text(sa.Text):
+    """A column of text, which can hold times."""
+
+    def coerce_compared_value(self, op: Any, value: Any) -> TypeEngine[Any]:
+        if isinstance(value, datetime):  # SQLAlchemy would write it with a space and no zone
+            return AnyValue()
+        return super().coerce_compared_value(op, value)
+
+
 _TYPES: Final[dict[str, type[TypeEngine[Any]]]] = {
     "INTEGER": sa.Integer,
-    "TEXT": sa.Text,
+    "TEXT": _Text,
     "BLOB": sa.LargeBinary,
 }
 
@@ -113,4 +136,43 @@ def engine(path: str) -> sa.Engine:
     # SQLAlchemy decodes a URL given as text, so "#" or "?" in a path would cut off the mode.
     file = read_only_uri(readable_path(path)).partition("?")[0]
     options = {"mode": "ro", "uri": "true"}
-    return sa.create_engine(sa.URL.create("sqlite", database=file, query=options))
+    found = sa.create_engine(sa.URL.create("sqlite", database=file, query=options))
+    # SQLAlchemy would write these values in forms of its own, before we see them.
+    own = {sa.DateTime: _unconverted(sqlite.DATETIME), sa.Uuid: _unconverted(sa.Uuid)}
+    found.dialect.colspecs = {**found.dialect.colspecs, **own}
+    sa.event.listen(found, "before_cursor_execute", _prepared, retval=True)
+    return found
+
+
+def _unconverted(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any]]:
+    return type(base.__name__, (base,), {"bind_processor": lambda *_: None})
+
+
+def _prepared(
+    _connection: object, cursor: Any, sql: str, given: Any, _context: object, many: bool
+) -> tuple[str, Any]:
+    """Read the values of a statement as ``Database.sql()`` does."""
+    if many or not given:
+        return sql, given
+    if isinstance(given, Mapping):
+        named, values = sql, dict(given)
+    else:
+        named, values = _with_names(sql), {str(at): it for at, it in enumerate(given, 1)}
+    values = {key: for_statement(key, value) for key, value in values.items()}
+    statement, values = parameters.prepared(cursor.connection, named, values, typed=False)
+    for note in statement.notes:
+        warnings.warn(note, stacklevel=2)
+    if statement.sql != named or isinstance(given, Mapping):
+        return statement.sql, values
+    return sql, tuple(values.values())
+
+
+def _with_names(sql: str) -> str:
+    """Give the parameters ``?`` of a statement the names ``:1``, ``:2`` and so on."""
+    parts, done = [], 0
+    marks = (token for token in tokens_of(sql) if token[0] == "?")
+    for number, mark in enumerate(marks, 1):
+        numbered = sql[mark.end() : mark.end() + 1].isdigit()  # as in ?2
+        parts += [sql[done : mark.start()], ":" if numbered else f":{number}"]
+        done = mark.end()
+    return "".join(parts) + sql[done:]

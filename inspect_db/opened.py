@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import reprlib
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
+from html import escape
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Final, Self
 
+from cursus.formats.display import safe_bytes, safe_text
+from cursus.formats.terminal import counted
 from inspect_db.judging import Judgement, stored_judgement
-from inspect_db.sql.catalogue import moment, query_or_table
-from inspect_db.sql.plain import Time, plain
+from inspect_db.sql.catalogue import query_or_table
+from inspect_db.sql.plain import for_query, for_statement
 from inspect_db.sql.session import Reply, ask, questioned
 from inspect_db.sql.words import column_keys
-from inspect_db.values import SIGNED_MAX, SqlName, SqlValue, number
+from inspect_db.values import SqlValue
+
+#: How many rows the ``repr`` of an answer shows, how many a notebook, and how much of a value.
+_ROWS_IN_REPR: Final = 3
+_ROWS_IN_NOTEBOOK: Final = 20
+_CHARACTERS: Final = 80
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +41,40 @@ class Answer:
         keys = column_keys(self.columns)
         return [dict(zip(keys, row, strict=True)) for row in self.rows]
 
+    def __repr__(self) -> str:
+        short = reprlib.Repr()
+        short.maxlist, short.maxtuple, short.maxstring = _ROWS_IN_REPR, 12, 40
+        return (
+            f"<Answer with {counted(len(self.rows), 'row')}: columns={short.repr(self.columns)}, "
+            f"rows={short.repr(self.rows)}, notes={self.notes!r}>"
+        )
+
+    def _repr_html_(self) -> str:
+        """The table that Jupyter shows."""
+        shown = self.rows[:_ROWS_IN_NOTEBOOK]
+        count = counted(len(self.rows), "row")
+        if len(shown) < len(self.rows):
+            count = f"The first {len(shown)} of {count}"
+        notes = "".join(f"<p><b>Note:</b> {_html(safe_text(note))}</p>" for note in self.notes)
+        body = "".join(_html_row("td", row) for row in shown)
+        head = _html_row("th", self.columns)
+        return f"{notes}<table><thead>{head}</thead><tbody>{body}</tbody></table><p>{count}</p>"
+
+
+def _html_row(tag: str, values: Iterable[SqlValue]) -> str:
+    return "<tr>" + "".join(f"<{tag}>{_html(_cell(it))}</{tag}>" for it in values) + "</tr>"
+
+
+def _cell(value: SqlValue) -> str:
+    if isinstance(value, bytes):
+        return safe_bytes(value[: 4 * _CHARACTERS + 4], _CHARACTERS)
+    return "" if value is None else safe_text(str(value), _CHARACTERS)
+
+
+def _html(text: str) -> str:
+    # Jupyter would show the text between two dollar signs in one element as a formula.
+    return escape(text).replace("$", "<span>$</span>")
+
 
 class Database:
     """A database that is open for reading.
@@ -49,8 +92,8 @@ class Database:
 
     def query(self, name: str, /, **given: object) -> Answer:
         """Run a named query with parameters, or read a table with values of its columns."""
-        found = {key: plain(key, value) for key, value in given.items()}
-        values = {key: _text(value) for key, value in found.items() if value is not None}
+        found = {key: for_query(key, value) for key, value in given.items()}
+        values = {key: value for key, value in found.items() if value is not None}
         return _read(ask(self._connection, query_or_table(name), values))
 
     def sql(self, statement: str, /, **values: Any) -> Answer:
@@ -58,7 +101,7 @@ class Database:
 
         Integers above 2**63-1, times, and values of NumPy and pandas get their stored form.
         """
-        stored = {key: _stored(key, plain(key, value)) for key, value in values.items()}
+        stored = {key: for_statement(key, value) for key, value in values.items()}
         return _read(ask(self._connection, statement, stored, typed=False))
 
     @property
@@ -84,15 +127,3 @@ class Database:
 
 def _read(reply: Reply) -> Answer:
     return Answer(reply.columns, list(reply.rows), reply.notes)
-
-
-def _stored(key: str, value: Any) -> Any:
-    if isinstance(value, Time):
-        return moment(f"parameter {key}", value)
-    return number(value) if isinstance(value, int) and value > SIGNED_MAX else value
-
-
-def _text(value: object) -> SqlName:
-    if isinstance(value, float) and value.is_integer():  # a DataFrame turns integers into floats
-        value = int(value)
-    return value if isinstance(value, bytes) else str(value)

@@ -41,6 +41,7 @@ from inspect_db.datasette.metadata import LABELS
 from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import lacking
 from inspect_db.sql.catalogue import QueryError
+from inspect_db.sql.checks import with_nearest_columns
 from inspect_db.sql.parameters import Adapted
 from inspect_db.sql.words import column_keys
 
@@ -486,9 +487,10 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         except (sqlite3.Error, QueryError) as error:
             if error.args == ("interrupted",):
                 raise QueryInterrupted(error, sql, params) from None
+            message = with_nearest_columns(str(error), sql)
             if cost is not None and cost.csv:
-                raise BadRequest(str(error)) from None  # Datasette would send an empty CSV file
-            raise Mistake(str(error)) from None
+                raise BadRequest(message) from None  # Datasette would send an empty CSV file
+            raise Mistake(message) from None
 
     def close(self) -> None:
         """Stop all queries. Each connection is closed when its thread exits."""

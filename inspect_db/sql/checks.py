@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Mapping
 from typing import Final
 
-from inspect_db.schema import Rows
+from inspect_db.schema import Rows, schema_objects
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import readings
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
-from inspect_db.sql.words import words_of
+from inspect_db.sql.words import tables_of, words_of
 from inspect_db.values import SqlName, SqlValue
 
+_NO_COLUMN: Final = re.compile(r'no such column: "?([\w.]{1,100})')
 #: Parameters whose value must exist in the database. Each has a noun for messages, and SQL that
 #: returns all valid values.
 _NAMED: Final[Mapping[str, tuple[str, str]]] = {
@@ -103,3 +105,19 @@ def _check_names(rows: Rows, given: Mapping[str, SqlValue]) -> None:
             near = difflib.get_close_matches(str(value), texts, n=1)
             hint = f"; did you mean {near[0]!r}?" if near else ""
             raise QueryError(f"the database has no {what} {str(value)!r}{hint}")
+
+
+def with_nearest_columns(message: str, sql: str) -> str:
+    """Add to SQLite's "no such column" the most similar columns of the statement's tables."""
+    if not (missing := _NO_COLUMN.match(message)):
+        return message
+    wanted = missing[1].lower().rpartition(".")[2]
+    tables = dict.fromkeys(table for _, table in tables_of(words_of(sql)))
+    columns = list(dict.fromkeys(it for table in tables for it in schema_objects()[table].columns))
+    containing = [it for it in columns if wanted in it.split("_") or it in wanted.split("_")]
+    similar = dict.fromkeys([*containing, *difflib.get_close_matches(wanted, columns)])
+    if near := [it for it in similar if it != wanted][:3]:
+        return f"{message}; did you mean {' or '.join(near)}?"
+    if len(tables) == 1:
+        return f"{message}; {next(iter(tables))} has {', '.join(columns)}"
+    return message

@@ -24,13 +24,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from decimal import Decimal
+from typing import Any, Final, Literal
 
 from cursus.formats.timestamps import TYPED_EXAMPLE
 from inspect_db.schema import Rows
 from inspect_db.schema.columns import NUMBERS, Kind, kind
 from inspect_db.sql import readings
 from inspect_db.sql.catalogue import QueryError, moment
+from inspect_db.sql.plain import Figure, as_number
 from inspect_db.sql.words import literals_of, tokens_of, words_of
 from inspect_db.values import DIGITS, SIGNED_MAX, number
 
@@ -44,6 +46,9 @@ _START_OF_TIME: Final = re.compile(
 _EQUALITY: Final = {"=": "in", "==": "in", "<>": "not in", "!=": "not in"}
 _ORDER: Final = frozenset(("<", "<=", ">", ">=", "between"))
 _COMPARISON: Final = frozenset((*_EQUALITY, *_ORDER, "is"))
+_MATCHING: Final = frozenset((*_COMPARISON, "in", "like", "glob"))
+#: Functions through which a value is still matched with a column.
+_KEEPING: Final = frozenset(("cast", "lower", "upper", "trim", "hex", "quote"))
 _ARITHMETIC: Final = frozenset(("+", "-", "*", "/", "%", "&", "|", "<<", ">>", "->", "->>"))
 #: Functions whose result has the kind of their first argument, and functions that return text.
 _CHOOSING: Final = frozenset(("min", "max", "coalesce", "ifnull", "nullif"))
@@ -98,23 +103,50 @@ def prepared(
     lookups = readings.lookups_in(words_of(sql))
     notes = list(readings.on_literals(rows, lookups, literals_of(sql)))
     notes += dict.fromkeys(readings.on_comparisons(rows, lookups, words_of(sql)))
-    for key in dict.fromkeys(it[0][1:] for it in tokens_of(sql) if _PARAMETER.fullmatch(it[0])):
-        if isinstance(text := values.get(key), str):
-            value, said = readings.meant(rows, lookups, f"parameter {key}", text)
+    uses = _uses(sql)
+    for key in uses:
+        what, value = f"parameter {key}", values.get(key)
+        if isinstance(value, str):
+            meant, said = readings.meant(rows, lookups if uses[key] else (), what, value)
             notes += said
             # A program's text stays text if SQLite can take it, even with a NUL.
-            if typed or value != text.encode("utf-8", "replace"):
-                values[key] = value
+            if typed or meant != value.encode("utf-8", "replace"):
+                values[key] = meant
+        elif isinstance(value, float | Decimal):
+            places = lookups if "compared" in uses[key] else ()
+            text, said = readings.of_number(rows, places, what, Figure(value))
+            notes += said
+            # A whole number finds its text anyway, and may also be compared with numbers.
+            values[key] = text if text and not text.lstrip("-").isdigit() else as_number(value)
     statement = adapted(sql, values, typed=typed)
     return replace(statement, notes=(*notes, *statement.notes)), values
+
+
+def _uses(sql: str) -> dict[str, set[Literal["compared", "searched"]]]:
+    """For each parameter: is it compared with a column of names or bytes, or searched in one?"""
+    words, aliases = _padded_words(sql)
+    found: dict[str, set[Literal["compared", "searched"]]] = {}
+    for at, token in enumerate(tokens_of(sql)):
+        if _PARAMETER.fullmatch(token[0]):
+            uses = found.setdefault(token[0][1:], set())
+            if _compared_with(words, at, aliases) in _NAMES:
+                uses.add("compared")
+            elif any(kind(word) in _NAMES for word in _counterpart(words, at)):
+                uses.add("searched")
+    return found
+
+
+def _padded_words(sql: str) -> tuple[list[str], dict[str, int]]:
+    """The words of a statement, and for each alias the index of what it names."""
+    # The empty words are the neighbours of the last tokens and, by negative index, of the first.
+    words = words_of(sql) + [""] * 8
+    return words, {words[at + 1]: at - 1 for at, word in enumerate(words) if word == "as"}
 
 
 def adapted(sql: str, given: Mapping[str, Any], *, typed: bool = True) -> Adapted:
     """Adapt a statement to its values, which a person has ``typed`` or a program has chosen."""
     tokens = list(tokens_of(sql))
-    # The empty words are the neighbours of the last tokens and, by negative index, of the first.
-    words = words_of(sql) + [""] * 8
-    aliases = {words[at + 1]: at - 1 for at, word in enumerate(words) if word == "as"}
+    words, aliases = _padded_words(sql)
     reads_json = not {"json_each", "json_tree"}.isdisjoint(words)
     parts: list[str] = []
     originals: dict[str, str] = {}
@@ -250,6 +282,36 @@ def _compared_with(words: Sequence[str], at: int, aliases: Mapping[str, int]) ->
         if min(first, last) < 0:
             return None
     return None
+
+
+def _counterpart(words: Sequence[str], at: int) -> Sequence[str]:
+    """The words of the expression that the value at ``at`` is matched with, or searched in."""
+    first = last = at
+    for _ in range(8):
+        while words[first - 1] == "||" and first > 1:
+            first -= 2
+        while words[last + 1] == "||" and words[last + 2]:
+            last += 2
+        if words[operator := _operator(words, first)] in _MATCHING:
+            end = operator - 2 if words[operator - 1] == "not" else operator - 1
+            return words[_partner(words, end, -1) if words[end] == ")" else end : end + 1]
+        if words[last + 1] in _MATCHING:
+            start = last + 2
+            end = _partner(words, start + 1, 1) if words[start + 1] == "(" else start + 2
+            return words[start : end + 1]
+        start, end = _partner(words, first - 1, -1, -1), _partner(words, last + 1, 1, 1)
+        if min(start, end) < 0:
+            break
+        called, place = words[start - 1], sum(it <= first for it in _items(words, start)) - 1
+        if called in {"instr", "like", "glob"} or (called == "replace" and place == 1):
+            return words[start:end]
+        if called in _KEEPING:
+            first, last = start - 1, end
+        elif (first, last) == (start + 1, end - 1) and called in _MATCHING:
+            first, last = start, end
+        else:
+            break
+    return ()
 
 
 def _across(words: Sequence[str], first: int, last: int, aliases: Mapping[str, int]) -> Kind | None:

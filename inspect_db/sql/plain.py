@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Any, Final
+from typing import Any, Final, Self
 from uuid import UUID
 
-from inspect_db.sql.catalogue import QueryError
+from inspect_db.sql.catalogue import QueryError, moment
+from inspect_db.values import SIGNED_MAX, SqlName, number
 
 #: The keys with which `inspect-db dump`, `cursus consume` and Datasette write bytes as JSON.
 _BYTES_IN_JSON: Final = ({"hex"}, {"base64"}, {"$base64", "encoded"})
 
 
 def plain(key: str, value: Any) -> Any:
-    """``value`` as a built-in type. A missing value becomes ``None``.
+    """``value`` as a built-in type or a ``Decimal``. A missing value becomes ``None``.
 
     SQLite would compare a NumPy value as a blob of its memory. Raises :class:`QueryError`.
     """
@@ -39,10 +41,10 @@ def plain(key: str, value: Any) -> Any:
     if numpy and isinstance(value, numpy.generic):
         value = value.item()
     match value:
-        case Decimal() if value.is_finite() and value == int(value):
-            return int(value)
-        case float() | Decimal():
-            return None if value != value else float(value)  # noqa: PLR0124 (NaN)
+        case Decimal():
+            return None if value.is_nan() else value
+        case float():
+            return None if math.isnan(value) else value
         case datetime():
             return Time(value.isoformat())
         case date() | UUID():
@@ -52,6 +54,54 @@ def plain(key: str, value: Any) -> Any:
         case Mapping() if value.keys() in _BYTES_IN_JSON:
             return json.dumps(dict(value), default=str)
     return value
+
+
+def for_statement(key: str, value: Any) -> Any:
+    """The stored form of a value for free SQL. A ``Decimal`` stays, as it can also be a key."""
+    value = plain(key, value)
+    if isinstance(value, Time):
+        return moment(f"parameter {key}", value)
+    return number(value) if isinstance(value, int) and value > SIGNED_MAX else value
+
+
+def as_number(value: float | Decimal) -> int | float | str:
+    """The stored form of a number that SQLite may not be able to bind."""
+    if isinstance(value, Decimal) and value.is_finite() and value == int(value):
+        return number(int(value)) if value > SIGNED_MAX else int(value)
+    return float(value)
+
+
+def for_query(key: str, value: Any) -> SqlName | None:
+    """The text of a value for a named query, or its bytes."""
+    value = plain(key, value)
+    if value is None or isinstance(value, bytes):
+        return value
+    if isinstance(value, float | Decimal):
+        return Figure(value)
+    if isinstance(value, Iterable) and not isinstance(value, str | int):
+        return Printed(value)
+    return str(value)
+
+
+class Figure(str):
+    """The shortest text of a number, because a DataFrame turns integers into floats.
+
+    ``spelled`` is what ``str()`` gives, such as ``1.50``.
+    """
+
+    spelled: str
+
+    def __new__(cls, value: float | Decimal) -> Self:
+        whole = math.isfinite(value) and value == int(value)
+        figure = super().__new__(cls, int(value) if whole else float(value))
+        figure.spelled = str(value)
+        return figure
+
+
+class Printed(str):
+    """The printed form of a collection, which is usually a mistake."""
+
+    __slots__ = ()
 
 
 class Time(str):

@@ -2,8 +2,8 @@ r"""Find out which stored value a pasted key, name or payload means.
 
 One text can have several readings. ``a\n`` is a backslash and a letter in a script, but a line
 break if it was copied from a table. The database decides: the first reading that it contains is
-used, and a note names any other that it contains too. Most texts have only one reading, and need no
-look into the database.
+used. A note says so unless that is the text itself, and names any other that the database contains
+too. Most texts have only one reading, and need no look into the database. Add no further readings.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from cursus.formats.display import cell_text, unescaped
 from inspect_db.schema import Rows, schema_objects
 from inspect_db.schema.columns import kind
 from inspect_db.schema.coverage import lacking
+from inspect_db.sql.catalogue import QueryError
+from inspect_db.sql.plain import Figure, Printed
 from inspect_db.sql.words import tables_of
 from inspect_db.values import SqlName, from_name, name
 
@@ -95,25 +97,51 @@ def meant(
 
     The text as it is comes first, unless the front end asks for ``escaped`` text.
     """
+    if isinstance(text, Figure):
+        found, notes = of_number(rows, lookups, what, text)
+        return found or str(text), notes
+    if isinstance(text, Printed) and not _contains(rows, lookups, stored(str(text))):
+        raise QueryError(f"{what} needs one value, not a collection")
+    return _chosen(rows, lookups, what, str(text), escaped)
+
+
+def of_number(
+    rows: Rows, lookups: Sequence[str], what: str, figure: Figure
+) -> tuple[str | None, list[str]]:
+    """The text of a number that the database contains, if any, and the notes on this choice."""
+    forms = dict.fromkeys((str(figure), figure.spelled))
+    whole_values = [sql for sql in lookups if _INSIDE not in sql]
+    found = [form for form in forms if _contains(rows, whole_values, form)]
+    if not found or found[0] == figure.spelled:
+        return next(iter(found), None), []
+    also = f" The database also contains {figure.spelled}; pass that as text." * (len(found) > 1)
+    return found[0], [f"{what} was searched as {found[0]}, not as {figure.spelled}.{also}"]
+
+
+def _chosen(
+    rows: Rows, lookups: Sequence[str], what: str, text: str, escaped: bool
+) -> tuple[SqlName, list[str]]:
+    def chosen(value: SqlName, *notes: str) -> tuple[SqlName, list[str]]:
+        decoded = f"{what} was decoded as a printed value, instead of being used as it is."
+        return value, [decoded] * (value != stored(text)) + list(notes)
+
     first = unescaped(text) if escaped else text
     plain = list(dict.fromkeys(map(stored, (first, text, *_printed(text)))))
     bare = [it for it in dict.fromkeys(map(stored, _without_quotes(text))) if it not in plain]
     if not lookups or (len(plain) == 1 and not bare and "…" not in text):
-        return plain[0], []
+        return chosen(plain[0])
     if found := [it for it in plain if _contains(rows, lookups, it)]:
-        return found[0], [
-            f"{what} can also mean another value in the database. To ask for that one, write "
-            f"{_unmistakable(other)}"
-            for other in found[1:]
-        ]
+        also = f"{what} can also mean another value in the database. To ask for that one, write "
+        return chosen(found[0], *(also + _unmistakable(other) for other in found[1:]))
     for value in bare:
         if _contains(rows, (sql for sql in lookups if _INSIDE not in sql), value):
             return value, [f"{what} was found only without its quotes, so they were removed."]
     if any(_contains(rows, lookups, value) for value in bare):
-        return plain[0], [f"{what} was searched with its quotes. Payloads contain it without them."]
+        note = f"{what} was searched with its quotes. Payloads contain it without them."
+        return chosen(plain[0], note)
     if "…" in text:
-        return plain[0], [f"{what} looks shortened (…). --wide and JSON show whole values."]
-    return plain[0], []
+        return chosen(plain[0], f"{what} looks shortened (…). --wide and JSON show whole values.")
+    return chosen(plain[0])
 
 
 def _bytes(value: SqlName) -> bytes:

@@ -232,7 +232,7 @@ def execute(
     except KeyError as error:
         raise QueryError(f"the statement has no value for the parameter {error}") from None
     except (apsw.Error, ValueError, TypeError, OverflowError) as error:
-        raise _failed(error) from None
+        raise QueryError(checks.with_nearest_columns(str(_failed(error)), sql)) from None
     return tuple(columns), _rows(rows)
 
 

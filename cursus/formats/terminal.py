@@ -6,6 +6,8 @@ import unicodedata
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from cursus.formats.shell import unbroken_words
+
 #: The columns and rows of a small terminal.
 _COLUMNS: Final = 80
 _ROWS: Final = 24
@@ -48,15 +50,15 @@ def shortened(text: str, width: int) -> str:
 def wrapped(line: str, width: int) -> Iterator[str]:
     """Wrap ``line`` at ``width`` columns. Continuation lines are indented by two more spaces.
 
-    Words are never broken, so that a path can be copied. A line with a very long word can exceed
-    ``width``.
+    Words and commands are never broken, so that they can be copied. A line with a very long one can
+    exceed ``width``.
     """
     if display_width(line) <= width:
         yield line
         return
     text = line.lstrip(" ")
     indent = " " * (len(line) - len(text))
-    first, *words = text.split(" ")
+    first, *words = unbroken_words(text)
     piece = indent + first
     for word in words:
         if display_width(piece) + 1 + display_width(word) > width:

@@ -4,23 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
-from typing import Final
+from dataclasses import fields, replace
+from typing import Any, Final
 
 import msgspec
 
 from cursus import layout
 from cursus.evidence.checksums import has_changed
+from cursus.findings import FormatError
 from cursus.formats import canonical_json, later_manifest, topic_manifest
 from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
 from cursus.formats.salvage_report import LastCommit, SavedGroup
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.topic_manifest import Policy, TopicDefinition
 from cursus.formats.typed_text import decode_typed
 from cursus.replay.checks.later_groups import LaterResult, served, with_staged
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import is_grave
 from cursus.replay.partial import INCREMENTAL
 from cursus.replay.plan import Plan
+from cursus.replay.suspects import involved, names
 from inspect_db.salvage import later
 from inspect_db.salvage.transactions import COMMITS
 
@@ -53,9 +55,23 @@ def declared_topics(evidence: Evidence, plan: Plan) -> dict[str, TopicDefinition
     try:
         data = evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
         canonical_json.parse(data)  # refuses duplicate keys
-        return {item.name: item for item in msgspec.json.decode(data, type=_AnyManifest).topics}
-    except (OSError, ValueError, canonical_json.JsonError, msgspec.MsgspecError):
+        topics = msgspec.json.decode(data, type=_AnyManifest).topics
+        for item in topics:
+            topic_manifest.normalize_policy(item.policy)
+        if any(map(_has_damaged_name, msgspec.json.decode(data)["topics"])):
+            return None
+    except (OSError, ValueError, FormatError, canonical_json.JsonError, msgspec.MsgspecError):
         return None
+    return {item.name: item for item in topics}
+
+
+def _has_damaged_name(entry: dict[str, Any]) -> bool:
+    """Does an unknown member stand in the place of one that protects the topic or its keys?"""
+    if "policy" not in entry:
+        return bool(entry.keys() - {it.name for it in fields(TopicDefinition)})
+    members = entry["policy"].keys()
+    unknown = members - {it.name for it in fields(Policy)}
+    return bool(unknown and {"auth_policy", "cleanup_policy"} - members)
 
 
 def _as_typed(evidence: Evidence) -> Sequence[TopicDefinition]:
@@ -78,14 +94,13 @@ def doubt_about_offsets(plan: Plan) -> str | None:
     replayed = result.findings if isinstance(result, LaterResult) else ()
     judged = {(item.code, item.path) for item in replayed}
     for item in filter(is_grave, plan.findings):
-        source = item.path.partition("/")[0]
         if (item.code, item.path) in judged or later.is_decoded(item, plan):
             continue
         if item.code == "committed_offset_out_of_range":
             continue  # the offset is right, and the log is too short
         if item.code == INCREMENTAL:
             return item.message
-        if source in {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST}:
+        if names(involved([item], plan)) & {layout.INTERNAL_TOPIC, layout.JOURNAL, layout.MANIFEST}:
             return f"{item.path}: {item.message}"
     if isinstance(result, LaterResult):
         return result.doubt

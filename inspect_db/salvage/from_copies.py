@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cmp_to_key
+from functools import cmp_to_key, partial
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -36,23 +36,60 @@ def newer_definitions(
 ) -> Iterator[tuple[str, Borrowed]]:
     """The topics of the directory for which a copy has the only settings, or a higher revision."""
     counts = {topic: partition + 1 for topic, partition in plan.partitions} if named else {}
+    copies = [
+        each
+        for each in newest_first(named)
+        if not has_changed(each.copy.plan.findings, layout.MANIFEST)
+    ]
     for topic in sorted({*counts, *own} - {layout.INTERNAL_TOPIC}) if named else ():
-        found, revision = None, own[topic].revision if topic in own else 0
-        for each in _newest_first(named):
-            theirs = each.copy.plan.manifest.by_name.get(topic)
-            if theirs is None or theirs.revision <= revision:
-                continue
-            if has_changed(each.copy.plan.findings, layout.MANIFEST):
-                continue
-            # Even those of an earlier life are better than the defaults, which are open to all.
-            if topic not in own or each.relation(topic) == "same":
-                count = max(theirs.partitions, counts.get(topic, 0))
-                found, revision = (
-                    Borrowed(replace(theirs, partitions=count), each.copy),
-                    theirs.revision,
-                )
-        if found is not None:
-            yield topic, found
+        having = [each for each in copies if topic in each.copy.plan.manifest.by_name]
+        if topic in own:
+            same = [each.copy for each in having if _is_same_log(each, topic)]
+            newer = [copy for copy in same if _revision(copy, topic) > own[topic].revision]
+            best = max(newer, key=partial(_revision, topic=topic), default=None)
+        else:
+            best = _best_substitute(having, topic)
+        if best is not None:
+            theirs = best.plan.manifest.by_name[topic]
+            count = max(theirs.partitions, counts.get(topic, 0))
+            yield topic, Borrowed(replace(theirs, partitions=count), best)
+
+
+def _best_substitute(having: Sequence[Comparison], topic: str) -> Copy | None:
+    """The copy with the latest settings of a topic that has lost its own.
+
+    ``having`` are the copies with this topic, the newest first. Even the settings of an earlier
+    life are better than the defaults, which are open to all.
+    """
+    if not having:
+        return None
+    # The history comes before the times of the files, because ``cp -r`` resets them.
+    best, *others = (it.copy for it in sorted(having, key=partial(_is_foreign, topic=topic)))
+    for copy in others:
+        is_higher = _revision(copy, topic) > _revision(best, topic)
+        if is_higher and _is_same_log(Comparison(best.evidence, best.plan, copy), topic):
+            best = copy
+    return best
+
+
+def _revision(copy: Copy, topic: str) -> int:
+    return copy.plan.manifest.by_name[topic].revision
+
+
+def _is_foreign(each: Comparison, topic: str) -> bool:
+    """A recovery keeps the records of a topic, but it writes new records about the groups."""
+    histories = {each.relation(topic), each.relation(layout.INTERNAL_TOPIC)}
+    return bool(histories & {"other", "diverged", "truncated"})
+
+
+def _is_same_log(each: Comparison, topic: str) -> bool:
+    """May revisions be compared? They begin again after a recovery and after a deletion."""
+    if each.relation(topic) != "same" or _is_foreign(each, topic):
+        return False
+    partitions = each.copy.plan.partitions
+    has_records = any(partitions[key].log.record_count for key in each.keys.get(topic, ()))
+    # An empty topic in an earlier state of the broker may have been deleted since.
+    return has_records or not each.is_past
 
 
 def unknown_groups(
@@ -65,7 +102,7 @@ def unknown_groups(
     deleted = {
         it.group: it.epoch for it in readable if it.type == TOMBSTONE
     } | plan.consumers.deleted
-    for each in _newest_first(named):
+    for each in newest_first(named):
         theirs = each.copy.plan.consumers
         for group in definitions.replayed_groups(each.copy.plan):
             alive = theirs.groups[group.group].epoch > deleted.get(group.group, 0)
@@ -81,7 +118,7 @@ def dated_positions(
     """The versioned offsets in the same logs, for those ``groups`` that have a doubt."""
     doubted = {item.group for item in groups if item.doubt}
     epochs = plan.consumers.highest_epochs
-    for each in _newest_first(named) if doubted else ():
+    for each in newest_first(named) if doubted else ():
         theirs, found = each.copy.plan, []
         if theirs.release.age != "current" or definitions.doubt_about_offsets(theirs):
             continue
@@ -112,7 +149,8 @@ def _raised(plan: Plan, group: SavedGroup, epoch: int) -> dict[str, dict[int, in
     return found
 
 
-def _newest_first(named: Sequence[Comparison]) -> list[Comparison]:
+def newest_first(named: Sequence[Comparison]) -> list[Comparison]:
+    """The copy with the longest ``__consumer_offsets``, or between histories the latest one."""
     return sorted(named, key=cmp_to_key(_lead), reverse=True)
 
 

@@ -139,14 +139,23 @@ def create(
             show(await _define(client, name, given), as_json)
             return
         from cursus.client import PermissionDenied
+        from cursus.formats import access
         from cursus.formats.expectations import decode
 
-        made = []
-        for item in read_file(str(file), decode).topics:
+        wanted, existing = read_file(str(file), decode), {}
+        for item in wanted.topics:
             with suppress(PermissionDenied):  # creating a topic needs no permission to read
                 if old := await _existing(client, item.topic):
+                    existing[item.topic] = old
+        now = {"the broker": access.policies(existing.values())}
+        for text in access.warnings(access.risks(wanted.policies, now)):
+            say(text)
+        made = []
+        for item in wanted.topics:
+            with suppress(PermissionDenied):
+                if old := existing.get(item.topic):
                     await _warn_of_growth(client, item.topic, old.partitions, item.partitions)
-            made.append(await client.create_topic(item.topic, **item.definition()))
+            made.append(await _define(client, item.topic, item.definition()))
         show(made, as_json)
 
     run(target, work)

@@ -32,7 +32,7 @@ _EVERYONE: Final = frozenset({_ANY_LOGIN, _NO_LOGIN})
 class Risk(msgspec.Struct, frozen=True):
     """A topic that a result must name.
 
-    ``open`` means that clients without a login can read or write it. ``sources`` are those that
+    ``open`` means that it has the policy ``open``. ``sources`` are those that
     deny the access, or that have the ``compact`` policy.
     """
 
@@ -57,13 +57,13 @@ def risks(
     """
     found = []
     for topic, policy in sorted(result.items()):
-        is_open = _NO_LOGIN in _admitted(policy, "read") | _admitted(policy, "write")
+        is_open = _NO_LOGIN in _admitted(policy, "read") & _admitted(policy, "write")
         theirs = {name: source[topic] for name, source in sources.items() if topic in source}
         if denying := tuple(name for name, it in theirs.items() if grants_more(policy, it)):
             found.append(Risk(topic, "wider_access", is_open, denying))
         if topic in unknown and EXPECTATIONS not in theirs:
             found.append(Risk(topic, "unknown_settings", is_open))
-        elif topic in unknown and _admitted(policy, "read") == _EVERYONE:
+        elif topic in unknown and is_open:
             # The operator may have passed on a draft without correcting it.
             found.append(Risk(topic, "open_by_expectations", is_open))
         if losing := tuple(name for name, it in theirs.items() if _loses_keys(policy, it)):

@@ -24,6 +24,7 @@ from cursus.evidence import folder, ownership
 from cursus.evidence.ownership import Ownership
 from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.formats.access import Risk, risks
 from cursus.formats.expectations import Expectations
 from cursus.layout import FileKind
 from cursus.replay import startup
@@ -34,7 +35,7 @@ from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.bootstrap.steps import Step, Target, owner_step, route, steps
 from inspect_db.failure import Failure
 from inspect_db.renames import undone
-from inspect_db.salvage import Directory, opened_copies
+from inspect_db.salvage import Directory, opened_copies, policies
 
 _UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")
 
@@ -58,6 +59,7 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     ``never_stored`` says what no salvage of it can contain. ``route`` has the commands of ``steps``
     that change something, and ends with ``owner_step``, which applies the positions of the groups.
     ``without_positions`` says for each group that it cannot move why its offsets are unknown.
+    ``access`` has the topics of ``expectations`` that the law on access names.
     """
 
     log_dir: str
@@ -74,6 +76,7 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     route: tuple[Step, ...] = ()
     owner_step: Step | None = None
     without_positions: dict[str, str] = {}
+    access: tuple[Risk, ...] = ()
 
     @property
     def safe(self) -> bool:
@@ -176,7 +179,14 @@ def _plan_of(
         *obstacles(evidence, checked, salvage, settings, delete_later_release=delete_later_release),
     ]
     doubts: list[str] = []
-    expectations = expectations_of(salvage.evidence, doubts, known=salvage.settings_of_topics)
+    known = salvage.settings_of_topics
+    expectations = expectations_of(
+        salvage.evidence, doubts, known=known, borrowed_groups=salvage.borrowed_groups
+    )
+    wanted = expectations.policies
+    shown = policies.by_source(salvage.evidence, judged, salvage.named)
+    access = risks(wanted, shown, wanted.keys() - known.keys())
+    doubts += _contradictions(access)
     doubts += salvage.about_borrowed()
     groups = salvage.positions.groups
     if later := ownership.later_formats(judged, owners):
@@ -206,7 +216,17 @@ def _plan_of(
         route=() if dangers else route(target),
         owner_step=None if dangers else owner_step(target),
         without_positions={group.group: group.doubt for group in groups if group.doubt},
+        access=access,
     )
+
+
+def _contradictions(access: Sequence[Risk]) -> Iterator[str]:
+    """Programs that do not know ``access`` read only the doubts."""
+    for item in access:
+        if item.kind == "wider_access":
+            yield f"{item.topic} admits clients that {item.sources[0]} denies"
+        elif item.kind == "lost_compaction":
+            yield f"retention deletes live keys of {item.topic}, which {item.sources[0]} compacts"
 
 
 def _outside(log_dir: str, path: str) -> str:

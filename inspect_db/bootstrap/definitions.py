@@ -2,31 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
 
 from cursus import layout
-from cursus.formats import canonical_json
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
+from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import is_pattern
-from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
+from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.survey.survey import survey
+from inspect_db.salvage.policies import UNREADABLE, remaining_policy, written_topics
 
-_MANIFEST_BYTES: Final = 64 << 20
-#: Exceptions for documents that cannot be decoded or that lack an expected field.
-_UNREADABLE: Final = (
-    KeyError,
-    RecursionError,
-    TypeError,
-    UnicodeDecodeError,
-    UnreadableError,
-    canonical_json.JsonError,
-    msgspec.MsgspecError,
-)
 _DEFAULT_GROUP: Final = "default-group"
 #: Which record describes a group, among those of one epoch. A snapshot names only one of the topics
 #: that match the pattern of its group, so it counts only if the registration is lost.
@@ -39,13 +29,19 @@ def expectations_of(
     *,
     with_groups: bool = True,
     known: Mapping[str, TopicDefinition] = MappingProxyType({}),
+    borrowed_groups: Iterable[SavedGroup] = (),
 ) -> Expectations:
     """The topics and groups. The topic of the default group is first.
 
     When the first topic is created, the broker registers the default group for it. ``known``
-    has the settings that a salvage has found, also in copies.
+    has the settings that a salvage has found, also in copies. All other topics get a doubt.
+    ``borrowed_groups`` are those that the salvage takes from copies.
     """
-    groups = tuple(_groups(evidence)) if with_groups else ()
+    by_name = {
+        it.group: _group(it.group, it.topic, it.partitions or None) for it in borrowed_groups
+    }
+    by_name |= {item.group: item for item in (_groups(evidence) if with_groups else ())}
+    groups = tuple(by_name[name] for name in sorted(by_name))
     first = next((item.topic for item in groups if item.group == _DEFAULT_GROUP), None)
     topics = sorted(_topics(evidence, doubts, known), key=lambda item: item.topic != first)
     return Expectations(tuple(topics), groups)
@@ -54,61 +50,58 @@ def expectations_of(
 def _topics(
     evidence: Evidence, doubts: list[str], saved: Mapping[str, TopicDefinition]
 ) -> Iterator[ExpectedTopic]:
-    """The topics in a manifest of any version, and all other topics that have files.
-
-    If the manifest has no valid definition of a topic, the partitions are derived from the file
-    names.
-    """
+    """The topics that the salvage, a damaged manifest or file names show, in this precedence."""
     stored = {item.topic: item for item in _topics_by_name(evidence)}
-    unknown = []
-    written = {it.get("name"): it for it in _definitions(evidence, doubts) if _is_named(it)}
-    for name, definition in saved.items():
-        if name not in written or written[name].get("revision", 0) not in (0, definition.revision):
-            written[name] = msgspec.to_builtins(definition)
-    for name, item in written.items():
+    written, has_tail = written_topics(evidence)
+    from_damaged, by_default = [], []
+    for name in dict.fromkeys([*written, *saved, *stored]):
         if name == layout.INTERNAL_TOPIC:
             continue
-        by_name = stored.pop(name, None)
-        policy = item.get("policy")
-        given = {"topic": name, **item, **(policy if isinstance(policy, dict) else {})}
-        if given.get("min_in_sync_replicas", 0) is None:
-            del given["min_in_sync_replicas"]
-        known = {name: given[name] for name in ExpectedTopic.__struct_fields__ if name in given}
-        try:
-            found = msgspec.convert(known, ExpectedTopic)
-        except msgspec.ValidationError:
-            unknown.append(name)
-            if by_name is not None:
-                yield by_name
+        declared = _expected(written[name]) if name in written else None
+        found = _expected(msgspec.to_builtins(saved[name])) if name in saved else declared
+        if found is None:
+            found = _from_files(stored.get(name), written.get(name, {}))
+            is_open = found is None or found.auth_policy == "open"
+            (by_default if is_open else from_damaged).append(name)
+        elif name not in saved:
+            from_damaged.append(name)
+        if found is None:
             continue
-        if by_name is not None and by_name.partitions > found.partitions:
+        count = stored[name].partitions if name in stored else 0
+        if declared is not None and count > declared.partitions:
             doubts.append(f"{name} has files of more partitions than the manifest declares")
-            found = msgspec.structs.replace(found, partitions=by_name.partitions)
-        yield found
-    yield from stored.values()
-    unknown += stored
-    if unknown:
+        yield msgspec.structs.replace(found, partitions=max(found.partitions, count))
+    if from_damaged:
+        fault = "has extra text after its end" if has_tail else "is damaged"
+        doubts.append(
+            f"the manifest {fault}, so the settings of {', '.join(from_damaged)} may be wrong or "
+            "outdated, including who has access"
+        )
+    if by_default:
         lack = "the manifest has no valid settings"
         if evidence.get(layout.MANIFEST) is None:
             lack = "without a manifest, there are no settings"
-        doubts.append(f"{lack} for {', '.join(unknown)}; the default settings give everyone access")
+        names = ", ".join(by_default)
+        doubts.append(f"{lack} for {names}; the default settings give everyone access")
 
 
-def _is_named(item: object) -> bool:
-    return isinstance(item, dict) and isinstance(item.get("name"), str)
+def _from_files(stored: ExpectedTopic | None, entry: Mapping[str, Any]) -> ExpectedTopic | None:
+    """The topic that file names show. An invalid ``entry`` may still have a valid policy."""
+    if stored is None:
+        return None
+    return _expected({**stored.definition(), "name": stored.topic, "policy": entry.get("policy")})
 
 
-def _definitions(evidence: Evidence, doubts: list[str]) -> list[Any]:
-    """The topics in the manifest. Text after the end of the manifest is ignored, with a doubt."""
+def _expected(entry: Mapping[str, Any]) -> ExpectedTopic | None:
+    """The topic of a manifest's entry, or ``None`` if the entry is invalid."""
+    given = {**entry, **msgspec.to_builtins(remaining_policy(entry)), "topic": entry["name"]}
+    fields = ExpectedTopic.__struct_fields__
     try:
-        data = evidence.read(layout.MANIFEST, _MANIFEST_BYTES)
-        _, end = canonical_json.parse_prefix(data)
-        listed = msgspec.json.decode(data[:end])["topics"]
-    except _UNREADABLE:
-        return []
-    if end < len(data):
-        doubts.append("the manifest has extra text after its end, so its settings may be outdated")
-    return listed if isinstance(listed, list) else []
+        return msgspec.convert(
+            {name: given[name] for name in fields if given.get(name) is not None}, ExpectedTopic
+        )
+    except msgspec.ValidationError:
+        return None
 
 
 def _topics_by_name(evidence: Evidence) -> tuple[ExpectedTopic, ...]:
@@ -135,7 +128,7 @@ def _groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
             try:
                 document = msgspec.json.decode(item.record.payload)
                 group = document["group"]
-            except _UNREADABLE:
+            except UNREADABLE:
                 continue
             kind, epoch = str(document.get("type")), document.get("epoch")
             deleted = kind == "group_tombstone"
@@ -152,5 +145,9 @@ def _groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
                 evidence.scan(segment.ref, visit)
     for group, (_, topic, count) in sorted(found.items()):
         if topic is not None:
-            known = count if is_pattern(topic) and isinstance(count, int) else msgspec.UNSET
-            yield ExpectedGroup(group, topic, known)
+            yield _group(group, topic, count)
+
+
+def _group(name: str, topic: str, partitions: object) -> ExpectedGroup:
+    known = partitions if is_pattern(topic) and isinstance(partitions, int) else msgspec.UNSET
+    return ExpectedGroup(name, topic, known)

@@ -80,7 +80,7 @@ def command(
     """
     import msgspec
 
-    from cursus.formats import expectations
+    from cursus.formats import access, expectations
     from inspect_db import bootstrap
 
     settings = None if config is None else settings_of(config)
@@ -92,6 +92,8 @@ def command(
         delete_later_release=delete_later_release,
         fill_from=fill_from,
     )
+    for text in access.warnings(found.access):
+        say(text) if as_json else show([f"{safe_text(text)}."])
     if settings is not None and "log_dir" not in settings:
         say(f"warning: {config} does not set log_dir; confirm that the broker uses this directory")
     if expect is not None and found.unit:

@@ -79,6 +79,7 @@ def command(
     """
     import msgspec
 
+    from cursus.formats import access
     from inspect_db.salvage import salvage_with_report
     from inspect_db.salvage.output import is_unfinished
     from inspect_db.sources import PLAIN_TAR
@@ -94,6 +95,8 @@ def command(
             say(f"the salvage is unfinished; remove {output} before you repeat the command")
         raise
     found = report.partitions
+    for text in access.warnings(report.access):
+        say(text)
     if report.later_release:
         say(
             f"a later release wrote this storage ({', '.join(report.later_release[:5])}). That "

@@ -1,0 +1,68 @@
+"""The law on access. The broker's own check says who is admitted."""
+
+import json
+from itertools import product
+
+import pytest
+
+from cursus.formats import access, expectations
+from cursus.formats.topic_manifest import Policy, TopicDefinition
+from cursus.server.security import may_use
+
+LISTS = [(), ("ann",), (" ann", "bob"), ("*",), ("",)]
+POLICIES = [
+    *(Policy(auth_policy=it, read_acl=("ann",)) for it in ("open", "deny_read", "deny_write")),
+    *(Policy(auth_policy="acl", read_acl=r, write_acl=w) for r, w in product(LISTS, repeat=2)),
+]
+CLOSED = Policy(auth_policy="acl")
+
+
+def admitted(policy):
+    clients = product(("", "ann", "bob", "anybody"), ("read", "write"))
+    return {it for it in clients if may_use(TopicDefinition(policy=policy), *it)}
+
+
+def test_a_topic_is_named_exactly_if_the_broker_would_admit_another_client():
+    for new, old in product(POLICIES, repeat=2):
+        named = access.risks({"t": new}, {"a": {"t": new}, "b": {"t": old}})
+        assert [it.sources for it in named] == [("b",)] * bool(admitted(new) - admitted(old))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "named"),
+    [
+        ("compact", "delete", True),
+        ("compact", "delete,compact", True),
+        ("delete,compact", "", True),
+        ("delete,compact", "Compact, Delete", False),
+        ("delete,compact", "compact", False),
+        ("delete", "compact", False),
+    ],
+)
+def test_a_lost_compaction_is_named(old, new, named):
+    found = access.risks(
+        {"t": Policy(cleanup_policy=new)}, {"a": {"t": Policy(cleanup_policy=old)}}
+    )
+    assert [it.kind for it in found] == ["lost_compaction"] * named
+
+
+def test_the_first_lines_name_five_topics_and_count_the_rest():
+    found = access.risks(
+        dict.fromkeys("abcdefgh", Policy()), {"X": dict.fromkeys("abcdefg", CLOSED)}, "h"
+    )
+    assert list(access.warnings(found)) == [
+        'OPEN TO EVERYONE: "h", whose settings are unknown',
+        'ACCESS WIDENS: "a", "b", "c", "d", "e" and 2 more will admit clients that X denies',
+    ]
+
+
+def test_entries_of_a_file_may_repeat_but_not_contradict_each_other():
+    def decode(**members):
+        return expectations.decode(json.dumps(members).encode())
+
+    topic = {"topic": "pay", "partitions": 1, "auth_policy": "acl", "read_acl": ["a", "b"]}
+    assert len(decode(topics=[topic, topic | {"read_acl": ["b", "a"]}]).topics) == 2
+    with pytest.raises(ValueError, match='contradict each other for the topic "pay"'):
+        decode(topics=[topic, {"topic": "pay", "partitions": 1}])
+    with pytest.raises(ValueError, match='contradict each other for the group "g"'):
+        decode(groups=[{"group": "g", "topic": name} for name in "ab"])

@@ -7,7 +7,7 @@ import os
 import click
 
 from inspect_db.cli.options import PATH, settings_of
-from inspect_db.cli.output import show, write_json
+from inspect_db.cli.output import say, show, write_json
 from inspect_db.failure import Failure
 
 MISSING = 3
@@ -85,7 +85,11 @@ def command(
         expect and _absolute(expect),
         expected,
     )
-    result = recover(request)
+    try:
+        result = recover(request)
+    except KeyboardInterrupt:
+        say("the source is unchanged; repeat the command to finish the recovery")
+        raise
     if as_json:
         write_json(msgspec.to_builtins(result))
     else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from cursus import restore
-from cursus.formats.salvage_report import Report, Salvaged
+from cursus.formats.salvage_report import Report, Salvaged, SavedGroup
 from cursus.formats.terminal import counted, spanned
 from cursus.replay.limited import listed
 from inspect_db.recovery.result import Missing, Topic
@@ -15,48 +15,76 @@ def missing(
     report: Report, sent: restore.Plan, topics: Sequence[Topic], unknown: Sequence[str]
 ) -> Iterator[Missing]:
     """``topics`` were counted in the new directory. The settings of ``unknown`` were not saved."""
+    yield from _records(report)
+    if sent.left_out:
+        yield _left_out(report, sent, topics)
+    if unknown:
+        text = f"It lacks the settings of {counted(len(unknown), 'topic')}"
+        yield Missing("settings", len(unknown), text, tuple(unknown))
+    yield from _groups(report, sent)
+    if report.later_release:
+        text = "It lacks what only a later release stores, so keep the old directory"
+        yield Missing("later_release", None, text, report.later_release)
+    if report.unknown:
+        yield Missing("unknowable", None, "A loss may have left no trace", report.unknown)
+
+
+def _records(report: Report) -> Iterator[Missing]:
+    """The records that the salvage lacks, may lack or distrusts."""
     parts = report.partitions
     if gaps := [(item, gap) for item in parts for gap in item.lost]:
         count = sum(gap.last - gap.first + 1 for _, gap in gaps)
-        places = [f"{_name(it)}, {spanned('offset', gap.first, gap.last)}" for it, gap in gaps]
-        yield Missing(
-            "lost", count, f"It lacks the records of {counted(count, 'offset')}", tuple(places)
-        )
+        places = [f"{_name(it)}, {spanned('old offset', gap.first, gap.last)}" for it, gap in gaps]
+        text = f"It lacks the records of {counted(count, 'offset')}, so any later ones move down"
+        yield Missing("lost", count, text, tuple(places))
     if signs := tuple(dict.fromkeys(text for it in parts for text in _signs(it, report))):
         yield Missing("possibly_lost", None, f"It may lack {'more ' * bool(gaps)}records", signs)
     if count := sum(item.doubtful + item.conflicting for item in parts):
         files = (path for it in parts for path in (it.doubtful_file, it.conflicting_file) if path)
         text = f"Only the salvage has {counted(count, 'record')} that may be wrong"
         yield Missing("doubtful", count, text, tuple(files))
-    if sent.left_out:
-        records = sum(item.records for item in parts) - sum(item.records for item in topics)
-        lacking = {
-            "saved record": records,
-            "snapshot": sum(it.snapshots for it in parts) - sum(it.snapshots for it in topics),
-            "group": len({it.group for it in report.groups} - {it.group for it in sent.groups}),
-        }
-        what = ", ".join(counted(n, noun) for noun, n in lacking.items() if n) or "everything"
-        text = f"The new broker could not take {what}"
-        yield Missing("left_out", sum(lacking.values()), text, tuple(sent.left_out))
-    if unknown:
-        text = f"It lacks the settings of {counted(len(unknown), 'topic')}"
-        yield Missing("settings", len(unknown), text, tuple(unknown))
-    kept = {item.group for item in report.with_positions}
-    if groups := [item for item in report.groups if item.group not in kept]:
-        text = f"{counted(len(groups), 'group')} must read everything again"
-        names: dict[str | None, list[str]] = {}
-        for group in groups:
-            names.setdefault(group.doubt, []).append(group.group)
-        reasons = (listed(them) + f", because {why}" * bool(why) for why, them in names.items())
-        yield Missing("positions", len(groups), text, tuple(reasons))
-    if report.groups_missing or not (groups or report.has_all_positions):
-        why = {report.groups_missing} - {item.doubt for item in groups}
+
+
+def _left_out(report: Report, sent: restore.Plan, topics: Sequence[Topic]) -> Missing:
+    """What the salvage has, and the new broker has not taken."""
+    parts = report.partitions
+    lacking = {
+        "saved record": sum(it.records for it in parts) - sum(it.records for it in topics),
+        "snapshot": sum(it.snapshots for it in parts) - sum(it.snapshots for it in topics),
+        "group": len({it.group for it in report.groups} - {it.group for it in sent.groups}),
+    }
+    what = ", ".join(counted(n, noun) for noun, n in lacking.items() if n) or "everything"
+    text = f"The new broker could not take {what}"
+    return Missing("left_out", sum(lacking.values()), text, tuple(sent.left_out))
+
+
+def _groups(report: Report, sent: restore.Plan) -> Iterator[Missing]:
+    """The groups without exact offsets, and whether whole groups are lost."""
+    exact = {item.group for item in report.with_positions}
+    inexact = [item for item in report.groups if item.group not in exact]
+    if inexact:
+        text = _about_offsets(len(inexact), len({item.group for item in sent.dated}))
+        yield Missing("positions", len(inexact), text, tuple(_reasons(inexact)))
+    if report.groups_missing or not (inexact or report.has_all_positions):
+        why = {report.groups_missing} - {item.doubt for item in inexact}
         yield Missing("groups", None, "It may lack groups", tuple(filter(None, why)))
-    if report.later_release:
-        text = "It lacks what only a later release stores, so keep the old directory"
-        yield Missing("later_release", None, text, report.later_release)
-    if report.unknown:
-        yield Missing("unknowable", None, "A loss may have left no trace", report.unknown)
+
+
+def _about_offsets(inexact: int, in_backup: int) -> str:
+    """``in_backup`` of the ``inexact`` groups can continue where a backup has them."""
+    older = f"{counted(in_backup, 'group')} can continue only from the older offsets of a backup"
+    lost = f"{counted(inexact - in_backup, 'group')} must read everything again"
+    if not in_backup:
+        return lost
+    return older if in_backup == inexact else f"{older}, and {lost}"
+
+
+def _reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
+    names: dict[str | None, list[str]] = {}
+    for group in groups:
+        names.setdefault(group.doubt, []).append(group.group)
+    for why, them in names.items():
+        yield listed(them) + f", because {why}" * bool(why)
 
 
 def _name(item: Salvaged) -> str:
@@ -65,7 +93,8 @@ def _name(item: Salvaged) -> str:
 
 def _signs(item: Salvaged, report: Report) -> Iterator[str]:
     """The signs of a loss whose size is unknown."""
-    yield from (text for text in item.problems if text not in report.unknown)
+    no_sign = {*report.unknown, *report.about_manifest}
+    yield from (text for text in item.problems if text not in no_sign)
     yield from (f"{path} is not a regular file" for path in item.skipped)
     if item.unread_bytes and not item.lost:
         yield f"{_name(item)} has {counted(item.unread_bytes, 'unreadable byte')}"

@@ -68,8 +68,9 @@ class Request:
         if not room.holds(size + (reserve := room.reserve(limits))):
             raise Failure(
                 f"{parent} has {mib(room.free)} free, but the recovery needs about {mib(size)}, "
-                f"and a broker keeps {mib(reserve)} free (storage_min_free_bytes and "
-                "storage_min_free_percent). Free some space, or name another disk with -o"
+                f"and it runs a broker there, which keeps {mib(reserve)} free "
+                "(storage_min_free_bytes and storage_min_free_percent). Free some space, or name "
+                "another disk with -o"
             )
 
 

@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from cursus.formats import typed_json
+from cursus.formats.access import Risk
 from inspect_db.incident.result import Step
 
 
@@ -44,8 +45,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file.
 
     ``open_topics`` are open because their settings are unknown. ``repeat`` is the command that
-    takes all unknown settings from the file ``expected``. ``request`` and ``checksum_list`` are the
-    digests by which a repeated command recognises its own result.
+    takes the settings of all topics in ``access`` from the file ``expected``. ``request`` and
+    ``checksum_list`` are the digests by which a repeated command recognises its own result.
     """
 
     version: Literal[1] = 1
@@ -71,6 +72,10 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     borrowed: tuple[str, ...] = ()
     #: The warnings about the file system of the new directory.
     warnings: tuple[str, ...] = ()
+    #: The topics that the law on access names.
+    access: tuple[Risk, ...] = ()
+    #: The logins that may read each protected topic in which groups have positions.
+    logins: dict[str, tuple[str, ...]] = {}
 
 
 def encode(result: Result) -> bytes:

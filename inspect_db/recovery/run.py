@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from msgspec import structs
@@ -14,11 +14,12 @@ from cursus.evidence import recovered
 from cursus.evidence.in_use import is_path_in_use
 from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
-from cursus.formats import expectations, positions
+from cursus.formats import access, expectations, positions
+from cursus.formats.display import safe_text
+from cursus.formats.name_lists import listed
 from cursus.formats.salvage_report import Report
 from cursus.formats.terminal import counted, spanned
 from cursus.host import mounts
-from cursus.replay.limited import listed
 from cursus.user_files import read_limited
 from inspect_db import sources
 from inspect_db.failure import Failure
@@ -123,16 +124,18 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
         write(inside(sent.dated_name), positions.encode(sent.dated, sent.last_records))
     guessed = expected_topics(it.wanted for it in sent.topics if it.wanted.name not in known)
     unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
-    if unknown:
+    policies = access.policies(item.wanted for item in sent.topics)
+    risks = report.risks(policies, {access.EXPECTATIONS: given.policies})
+    if named := {item.topic for item in risks}:
         expected = beside.expected
-        draft = expectations.Expectations((*guessed, *given.topics), given.groups)
+        added = named.difference(given.policies)
+        drafted = expected_topics(it.wanted for it in sent.topics if it.wanted.name in added)
+        draft = expectations.Expectations((*drafted, *given.topics), given.groups)
         write(inside(expected), expectations.encode(draft))
         repeat = _again(request, expected)
+    logins = _logins(sent, policies)
     lacks = tuple(missing(report, sent, topics, unknown))
-    notes = [text.replace(shop.salvage, beside.salvage) for text in _notes(report, sent, given)]
-    if sent.dated:
-        dated = os.path.join(beside.salvage, sent.dated_name)
-        notes.insert(0, f"a backup has older offsets for `cursus offset reset --from`: {dated}")
+    notes = [text.replace(shop.salvage, beside.salvage) for text in _notes(report, sent)]
     return Result(
         complete=report.complete and not (lacks or source.plain_tar or source.kind == "topic"),
         source=source.name,
@@ -147,13 +150,22 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
         repeat=repeat,
         missing=lacks,
         notes=tuple(dict.fromkeys(notes)),
-        steps=tuple(_steps(request, source, report, sent, in_use or _is_in_use(source))),
+        steps=tuple(_steps(request, source, report, sent, logins, in_use or _is_in_use(source))),
         request=digest,
         source_state=state,
         borrowed=report.borrowed,
         warnings=tuple(warnings),
         checksum_list=sealing.list_digest(shop.log_dir),
+        access=risks,
+        logins=logins,
     )
+
+
+def _logins(sent: restore.Plan, policies: access.Policies) -> dict[str, tuple[str, ...]]:
+    """Only a client that may read a topic can move its groups."""
+    topics = sorted({item.topic for item in (*(sent.positions or ()), *sent.dated)})
+    readers = {topic: access.readers(policies[topic]) for topic in topics}
+    return {topic: names for topic, names in readers.items() if names is not None}
 
 
 def _state(source: sources.Source) -> tuple[str, str] | None:
@@ -178,14 +190,10 @@ def _again(request: Request, expect: str | None) -> str:
     )
 
 
-def _notes(
-    report: Report, sent: restore.Plan, expected: expectations.Expectations
-) -> Iterator[str]:
+def _notes(report: Report, sent: restore.Plan) -> Iterator[str]:
     """The warnings of the salvage come first, because the screen shows only a few notes."""
-    saved = {item.topic for item in report.topics if item.definition}
-    given = (it for it in expected.topics if it.topic not in saved)
-    if names := sorted(item.topic for item in given if item.auth_policy == "open"):
-        yield f"the file of expectations leaves {listed(names)} open to everyone"
+    if report.about_manifest:
+        yield "without the manifest, a lost topic that no copy has would leave no trace"
     # The result says these things in other members.
     said = {*report.borrowed, *report.about_groups, *sent.lacks}
     yield from (text for text in reversed(report.notes) if text not in said)
@@ -200,7 +208,12 @@ def _notes(
 
 
 def _steps(
-    request: Request, source: sources.Source, report: Report, sent: restore.Plan, in_use: bool
+    request: Request,
+    source: sources.Source,
+    report: Report,
+    sent: restore.Plan,
+    logins: Mapping[str, tuple[str, ...]],
+    in_use: bool,
 ) -> Iterator[Step]:
     if source.kind == "topic":
         yield Step("This is only one topic, so it must not replace a log directory.")
@@ -213,13 +226,41 @@ def _steps(
         "BROKERS_LOG_DIR" if source.archive else source.name,
         request.beside,
         request.settings,
-        read_again=sum(item.offset for item in sent.positions) if sent.positions else None,
+        read_again=route.read_again(item.offset for item in sent.positions or ()),
+        config=request.config,
         older_release=bool(report.older_release),
     )
-    for step in (route.STOP, *remaining):
+    for step in (route.STOP, *_with_owners_steps(list(remaining), request, sent, logins)):
         # Without the replacement, a script would apply the new positions to the old log.
         if source.archive and step.command:
             text = step.text.replace(", for example:", ".") + EXAMPLE + step.command
             yield structs.replace(step, text=text, command=None)
         else:
             yield step
+
+
+def _with_owners_steps(
+    steps: list[Step], request: Request, sent: restore.Plan, logins: Mapping[str, tuple[str, ...]]
+) -> Iterator[Step]:
+    """Add what only a finished recovery knows: the logins, and the offsets of a backup."""
+
+    def about_logins(moved: Iterable[positions.Position]) -> str:
+        topics = {item.topic for item in moved}
+        needed = {topic: names for topic, names in logins.items() if topic in topics}
+        text = f" These topics need a login: {safe_text(access.about_logins(needed))}."
+        return text if needed else ""
+
+    for step in steps:
+        if step == route.START_APPLICATIONS and sent.dated:
+            file = os.path.join(request.beside.salvage, sent.dated_name)
+            groups = listed(dict.fromkeys(item.group for item in sent.dated))
+            yield Step(
+                f"The application's owner gives {safe_text(groups)} the older offsets of a backup, "
+                f"before the consumers start.{route.about_connecting(request.settings)}"
+                + about_logins(sent.dated),
+                route.reset_command(file, request.settings),
+                owner=True,
+                without="Without this step, they read from the beginning.",
+            )
+        more = about_logins(sent.positions or ()) if step.owner else ""
+        yield structs.replace(step, text=step.text + more)

@@ -1,4 +1,4 @@
-"""The result of a recovery as text. Totals are never cut; details are, to fit one screen."""
+"""The result of a recovery as text. To fit one screen, it cuts details, never totals or access."""
 
 from __future__ import annotations
 
@@ -6,19 +6,20 @@ import os
 from collections.abc import Iterator
 from typing import Final
 
+from cursus.formats import access
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import Command, counted, fits_one_screen
-from cursus.replay.limited import listed
 from inspect_db.recovery.result import Missing, Result
 from inspect_db.recovery.route import Beside
 
 _MOST_DETAILS: Final = 3
+_OF_RECORDS: Final = frozenset({"lost", "possibly_lost", "doubtful", "left_out"})
 #: In the text of a step, this precedes a command that a person must adapt.
 EXAMPLE: Final = " For example: "
 
 
 def screen(result: Result) -> list[str]:
-    """The lines. If they cannot fit one screen, the last one repeats the answer."""
+    """The lines. If they cannot fit one screen, the last ones repeat what has scrolled away."""
     # First the notes give way, then the details of one kind after the other, from the last.
     kinds = len(result.missing)
     choices = [(_MOST_DETAILS, kinds, notes) for notes in range(_MOST_DETAILS, -1, -1)]
@@ -26,9 +27,23 @@ def screen(result: Result) -> list[str]:
     for choice in choices:
         if fits_one_screen(lines := list(_lines(result, *choice))):
             return lines
-    warning = " Some topics are open to everyone, see the top." * bool(result.open_topics)
-    warning += " Read the warning at the top." * bool(result.warnings and not warning)
-    return [*_lines(result, 1, kinds, 0), f"{_answer(result)}.{warning}"]
+    return [*_lines(result, 1, kinds, 0), *_summary(result)]
+
+
+def _summary(result: Result) -> Iterator[str]:
+    yield from _about_access(result)
+    totals = (f" {item.text}." for item in result.missing if item.kind in _OF_RECORDS)
+    warning = " Read the warnings at the top." * bool(result.warnings or result.borrowed)
+    yield f"{_answer(result)}.{''.join(totals)}{warning}"
+
+
+def _about_access(result: Result) -> Iterator[str]:
+    # Reports of earlier releases have no member ``access``.
+    unknown = (name for it in result.missing if it.kind == "settings" for name in it.details)
+    risks = result.access or [
+        access.Risk(name, "unknown_settings", name in result.open_topics) for name in unknown
+    ]
+    return (f"{safe_text(text)}." for text in access.warnings(risks))
 
 
 def _answer(result: Result) -> str:
@@ -45,15 +60,12 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
     def near(path: str) -> str:
         return safe_text(os.path.relpath(path, os.path.dirname(result.new_dir)))
 
-    yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
+    yield from _about_access(result)
     if result.expected:
-        warning = "Some settings come from a damaged manifest. If they are wrong"
-        if result.open_topics:
-            names = safe_text(listed(result.open_topics))
-            warning = f"OPEN TO EVERYONE: {names}, whose settings are unknown. To protect topics"
-        yield f"{warning}, correct {near(result.expected)} and run:"
+        yield f"To change these settings, correct {near(result.expected)} and run:"
         yield Command(f"  {result.repeat}")
     yield from (f"CHECK WHO HAS ACCESS: {safe_text(text)}." for text in result.borrowed)
+    yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
     yield f"{_answer(result)}: {safe_text(result.new_dir)}"
     counts = [counted(result.records, "record")]
     if snapshots := sum(item.snapshots for item in result.topics):

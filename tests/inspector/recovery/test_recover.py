@@ -148,7 +148,8 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
     assert said.splitlines()[:3] == [
         f"RECOVERED, BUT SOMETHING IS MISSING: {out}/new",
         "It has 41 records, 1 snapshot, 4 topics and 4 groups.",
-        "It lacks the records of 3 offsets: orders partition 0, offsets 10 to 12.",
+        "It lacks the records of 3 offsets, so any later ones move down: "
+        "orders partition 0, old offsets 10 to 12.",
     ]
     assert "Producer IDs and transactional IDs begin anew" in said
     assert f"cursus replace --log-dir {source} --with {out}/new --archive" in said
@@ -201,7 +202,7 @@ def test_an_archive_is_filled_from_a_copy(recover, source, original, out, tmp_pa
         assert "offsets 10 to 12 came from" in (out / "new-report.json").read_text()
         assert "For example:\n   cursus replace --log-dir BROKERS_LOG_DIR --with" in said
     steps = json.loads((out / "new-report.json").read_bytes())["steps"]
-    assert [step["command"] for step in steps] == [None] * 5
+    assert [step["command"] for step in steps] == [None] * 6
     with client_of(out / "new") as client:
         assert read(client, "orders") == ORDERS
 
@@ -209,7 +210,7 @@ def test_an_archive_is_filled_from_a_copy(recover, source, original, out, tmp_pa
 def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, out, capsys):
     (source / layout.MANIFEST).write_text("{")
     status, said, _ = recover()
-    warning, command = said.splitlines()[:2]
+    warning, _, command = said.splitlines()[:3]
     assert status == 3
     assert warning.startswith('OPEN TO EVERYONE: "audit", "carts", "orders", "sealed"')
     file = out / "new-salvage" / "expected.json"
@@ -220,11 +221,67 @@ def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, 
     assert run([*shlex.split(command)[1:], "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert report["open_topics"] == []
-    assert 'leaves "carts", "orders", "sealed" open to everyone' in report["notes"][0]
+    left_open = [(name, "open_by_expectations") for name in ("carts", "orders", "sealed")]
+    assert [(it["topic"], it["kind"]) for it in report["access"]] == left_open
     with client_of(Path(report["new_dir"])) as client:
         assert client.describe("audit").definition.policy.read_acl == ("eve",)
         assert client.describe("carts").definition.event_sourcing
         assert read(client, "orders") == ORDERS
+
+
+def test_an_outdated_file_of_expectations_is_named_first(recover, source, out, tmp_path, capsys):
+    with BlockingRuntime.start(str(source)) as runtime:
+        runtime.storage.create_topic("orders", DOOR)
+    file = tmp_path / "outdated.json"
+    file.write_text(json.dumps({"topics": [{"topic": "audit", "partitions": 1}]}))
+    status, said, _ = recover("--expect", file)
+    assert status == 0
+    assert said.startswith('ACCESS WIDENS: "audit" will admit clients that the old storage denies.')
+    assert 'These topics need a login: "orders" (as "eve").' in said
+    report = json.loads((out / "new-report.json").read_bytes())
+    assert [(it["topic"], it["kind"]) for it in report["access"]] == [("audit", "wider_access")]
+    assert report["logins"] == {"orders": ["eve"]}
+
+
+@pytest.mark.full_size
+def test_a_lost_manifest_that_a_copy_replaces_is_no_sign_of_lost_records(recover, source, original):
+    (source / layout.MANIFEST).unlink()
+    status, said, _ = recover("--fill-from", original, "--json")
+    report = json.loads(said)
+    assert (status, report["missing"], report["access"]) == (0, [], [])
+    assert not report["complete"]
+
+
+@pytest.mark.full_size
+def test_a_backup_from_before_a_recovery_does_not_open_a_topic(recover, source, out, tmp_path):
+    with BlockingRuntime.start(str(source)) as runtime:
+        for hours in (360, 720):
+            runtime.storage.create_topic("orders", {"retention_hours": hours})
+    subprocess.run(["cp", "-a", source, tmp_path / "old"], check=True)
+    with BlockingRuntime.start(str(source)) as runtime:
+        runtime.storage.create_topic("orders", DOOR)
+    recover()
+    for name in ("newer", "live"):
+        subprocess.run(["cp", "-a", out / "new", tmp_path / name], check=True)
+    for path in (tmp_path / "old").rglob("*"):
+        os.utime(path)  # as after cp -r
+    copies = ("--fill-from", tmp_path / "old", "--fill-from", tmp_path / "newer")
+    for name in ("with-manifest", "without-manifest"):
+        report = json.loads(recover(*copies, "--json", of=tmp_path / "live", to=out / name)[1])
+        policies = {item["topic"]: item["auth_policy"] for item in report["topics"]}
+        assert (policies["orders"], report["access"]) == ("acl", [])
+        (tmp_path / "live" / layout.MANIFEST).unlink(missing_ok=True)
+
+
+@pytest.mark.full_size
+def test_the_offsets_of_a_backup_get_a_step(recover, source, original, out):
+    shutil.rmtree(source / layout.INTERNAL_TOPIC)
+    said = recover("--fill-from", original)[1]
+    assert "1 group can continue only from the older offsets of a backup" in said
+    steps = json.loads((out / "new-report.json").read_bytes())["steps"]
+    (words,) = (shlex.split(step["command"]) for step in steps if step["owner"])
+    saved = json.loads(Path(words[words.index("--from") + 1]).read_bytes())["positions"]
+    assert [(it["group"], it["offset"]) for it in saved] == [("mail", 30)]
 
 
 @pytest.mark.full_size
@@ -408,6 +465,7 @@ def test_an_interrupted_run_leaves_no_broker_and_is_repeated(moment, how, recove
     )
     assert ended.returncode == (-how if how == signal.SIGKILL else 128 + how)
     assert "Traceback" not in ended.stderr
+    assert how != signal.SIGINT or "repeat the command" in ended.stderr
     assert (out / "new").exists() == (moment[1] == "empty")
     assert how == signal.SIGKILL or not os.listdir(out)
     until = time.monotonic() + 120

@@ -1,0 +1,128 @@
+"""No result exposes a topic without naming it."""
+
+import json
+import shutil
+
+import pytest
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.access import Risk
+from cursus.formats.record import Record
+from inspect_db import bootstrap
+from inspect_db.cli.program import run
+from inspect_db.incident.result import Step
+from inspect_db.recovery.result import Missing, Result
+from inspect_db.recovery.screen import screen
+from inspect_db.salvage import salvage_with_report
+
+DOOR = {"auth_policy": "acl", "read_acl": ["hr"], "write_acl": ["hr"]}
+
+
+@pytest.fixture
+def logs(tmp_path):
+    with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
+        runtime.storage.create_topic("pay", {"partitions": 1, "cleanup_policy": "compact", **DOOR})
+        runtime.storage.publish("pay", 0, [Record(key=b"k", payload=b"secret")])
+        runtime.storage.register_group("mail", "pay", 1)
+    return tmp_path / "logs"
+
+
+def alter(logs, **settings):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("pay", settings)
+
+
+def edit(logs, old, new):
+    path = logs / layout.MANIFEST
+    head, name, rest = path.read_bytes().partition(b'"pay"')
+    assert old in rest
+    path.write_bytes(head + name + rest.replace(old, new, 1))
+
+
+def kinds(result):
+    return [item.kind for item in result.access]
+
+
+@pytest.mark.parametrize("version", [b"3", b"2"])
+@pytest.mark.parametrize(
+    ("old", "new"), [(b"auth_policy", b"cuth_policy"), (b'"acl"', b'"acm"')], ids=["name", "value"]
+)
+def test_a_flipped_bit_leaves_the_topic_protected_and_in_doubt(logs, version, old, new):
+    edit(logs, old, new)
+    path = logs / layout.MANIFEST
+    path.write_bytes(path.read_bytes().replace(b'"version": 3', b'"version": ' + version))
+    plan = bootstrap.plan(str(logs))
+    (topic,) = plan.expectations.topics
+    assert (topic.auth_policy, topic.read_acl, kinds(plan)) == (
+        "acl",
+        ("hr",),
+        ["unknown_settings"],
+    )
+    assert any("pay" in doubt for doubt in plan.doubts)
+
+
+def test_a_copy_outranks_a_damaged_entry_with_the_same_revision(logs, tmp_path):
+    backup = shutil.copytree(logs, tmp_path / "backup")
+    edit(logs, b"cleanup_policy", b"aleanup_policy")
+    plan = bootstrap.plan(str(logs), fill_from=[str(backup)])
+    assert (plan.expectations.topics[0].cleanup_policy, plan.access) == ("compact", ())
+
+
+def test_a_copy_that_is_stricter_than_the_result_is_named_first(logs, tmp_path, capsys):
+    backup = shutil.copytree(logs, tmp_path / "backup")
+    alter(logs, auth_policy="open", cleanup_policy="delete")
+    run(["salvage", str(logs), "-o", str(tmp_path / "saved"), "--fill-from", str(backup)])
+    said = capsys.readouterr().err
+    run(["bootstrap-plan", str(logs), "--fill-from", str(backup)])
+    for text in (said, capsys.readouterr().out):
+        first, second, *_ = text.splitlines()
+        assert first.startswith(f'ACCESS WIDENS: "pay" will admit clients that {backup}')
+        assert second.startswith('COMPACTION IS LOST: retention will delete live keys of "pay"')
+    saved = json.loads((tmp_path / "saved" / "salvage.json").read_bytes())
+    assert [item["kind"] for item in saved["access"]] == ["wider_access", "lost_compaction"]
+
+
+def test_a_damaged_manifest_can_deny_what_a_copy_grants(logs, tmp_path):
+    alter(logs, auth_policy="open")
+    backup = shutil.copytree(logs, tmp_path / "backup")
+    alter(logs, **DOOR)
+    edit(logs, b"partitioner", b"qartitioner")
+    report = salvage_with_report(str(logs), str(tmp_path / "saved"), fill_from=[str(backup)])
+    assert report.access == (Risk("pay", "wider_access", True, ("the old manifest",)),)
+
+
+def test_the_revision_of_a_deleted_empty_topic_is_not_compared(logs, tmp_path):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        for hours in (1, 2, 3):
+            runtime.storage.create_topic("tax", {"partitions": 1, "retention_hours": hours})
+    backup = shutil.copytree(logs, tmp_path / "backup")
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.delete_topic("tax")
+        runtime.storage.create_topic("tax", {"partitions": 1, **DOOR})
+    plan = bootstrap.plan(str(logs), fill_from=[str(backup)])
+    assert plan.expectations.policies["tax"].auth_policy == "acl"
+
+
+def test_the_plan_has_the_groups_that_the_salvage_takes_from_a_copy(logs, tmp_path):
+    backup = shutil.copytree(logs, tmp_path / "backup")
+    shutil.rmtree(logs / layout.INTERNAL_TOPIC)
+    groups = bootstrap.plan(str(logs), fill_from=[str(backup)]).expectations.groups
+    assert [(item.group, item.topic) for item in groups] == [("mail", "pay")]
+
+
+def test_a_result_that_is_too_long_ends_with_the_access_and_the_lost_records():
+    paths = dict.fromkeys(("source", "new_dir", "salvage", "request", "checksum_list"), "/new")
+    result = Result(
+        **paths,
+        **dict.fromkeys(("positions", "expected", "repeat")),
+        **dict.fromkeys(("topics", "groups", "open_topics", "notes"), ()),
+        complete=False,
+        records=1,
+        missing=(Missing("lost", 7, "It lacks the records of 7 offsets"),),
+        steps=(Step("Wait."),) * 30,
+        access=(Risk("pay", "wider_access", True, ("the backup",)),),
+    )
+    first, *_, repeated, last = screen(result)
+    assert first == repeated == 'ACCESS WIDENS: "pay" will admit clients that the backup denies.'
+    assert last == "RECOVERED, BUT SOMETHING IS MISSING. It lacks the records of 7 offsets."

@@ -37,7 +37,12 @@ _TOTALS: Final = {
     "possibly_missing": "possibly missing",
     "recoverable": "recovered",
 }
-_FIRST: Final = {"space": "free space", "permissions": "correct the permissions"}
+_FIRST: Final = {
+    "space": "free space",
+    "permissions": "correct the permissions",
+    "unfinished_replace": "finish the interrupted `cursus replace`",
+}
+_RENUMBERED: Final = "Offsets change, because a recovery numbers the records from 0 without gaps."
 NO_IMPACT: Final = "No file shows a lost or repeated record."
 _NAME: Final = 60
 
@@ -115,9 +120,8 @@ def lines(found: Assessment, *, everything: bool, first: Sequence[Offer] = ()) -
             yield f"  … and {len(found.impact) - ROWS:,} more (--all shows them)"
     elif is_harmless(found):
         yield from ("", "Impact, after the way out", f"  {NO_IMPACT}")
-    if (found.impact or is_harmless(found)) and (number := _step_for_offsets(found)):
-        cost = safe_text(found.way_out[number - 1].without or "").replace("this step", "that step")
-        yield f"  This holds only if step {number} is done before the consumers start. {cost}"
+    if found.impact or is_harmless(found):
+        yield from (f"  {safe_text(text)}" for text in _about_offsets(found))
     if first:
         yield from ("", "Before a broker runs here", *_offered(first))
     if found.way_out:
@@ -150,7 +154,10 @@ def reminder(offers: Sequence[Offer]) -> str:
     kinds = {item.kind for item in offers}
     due = [words for kind, words in _FIRST.items() if kind in kinds]
     said = [f"Before a broker runs here, {' and '.join(due)}."] * bool(due)
-    said += ['A copy differs: see "For you to decide".'] * any(item.copy for item in offers)
+    if "positions" in kinds:
+        said.append('A copy has offsets: see "For you to decide" before the consumers start.')
+    elif any(item.copy for item in offers):
+        said.append('A copy differs: see "For you to decide".')
     return " ".join(said)
 
 
@@ -168,6 +175,15 @@ def answer(found: Assessment) -> str:
         repeat = "They repeat more" if again else "Groups read records again"
         said.append(f"{repeat} unless step {number} is done before the consumers start.")
     return " ".join(filter(None, said))
+
+
+def _about_offsets(found: Assessment) -> Iterator[str]:
+    """What the figures of the impact do not show."""
+    if number := _step_for_offsets(found):
+        cost = str(found.way_out[number - 1].without).replace("this step", "that step")
+        yield f"This holds only if step {number} is done before the consumers start. {cost}"
+    if any(str(step.command).startswith("inspect-db recover ") for step in found.way_out):
+        yield _RENUMBERED
 
 
 def _step_for_offsets(found: Assessment) -> int | None:

@@ -62,8 +62,9 @@ def test_damage_explains_a_difference_only_in_its_own_partition():
 def test_an_older_journal_explains_an_unfinished_commit_but_not_a_torn_record():
     older = [finding("transactional_id_epoch_behind_log", layout.JOURNAL)]
     marks = [TORN, PENDING, finding("hwm_checkpoint_behind_log", HWM)]
-    assert after(causes.drop_old_crash_marks, crash=marks)["crash"] == marks
-    assert after(causes.drop_old_crash_marks, crash=marks, different_times=older)["crash"] == [TORN]
+    assert after(causes.drop_old_crash_marks, plan(), crash=marks)["crash"] == marks
+    found = after(causes.drop_old_crash_marks, plan(), crash=marks, different_times=older)
+    assert found["crash"] == [TORN]
 
 
 def test_after_a_named_incident_only_the_first_cause_stays_unknown():

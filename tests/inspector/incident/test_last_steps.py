@@ -1,0 +1,90 @@
+"""The step for the offsets: its figure, its place in time, and commands that can be pasted."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+from support.rides import CARTS, FIRST, SECOND, assessed, copy, follow, swap, zero
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from inspect_db.cli.program import run
+from inspect_db.recovery import route
+
+
+def owners(steps):
+    (step,) = (step for step in steps if step["owner"])
+    return step
+
+
+def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs, tmp_path):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        for group, topic, offset in (("audit", "payments", 8), ("view", "carts", 10)):
+            runtime.storage.register_group(group, topic, 1)
+            runtime.storage.commit_offsets(group, topic, {0: offset})
+    for path in (logs / FIRST, (logs / FIRST).with_suffix(".index")):
+        path.unlink()  # as retention does
+    zero(logs / SECOND, 1, 1)
+    zero(logs / CARTS, 4, 4)  # version 3 of a, so its versions 4 and 5 are left out
+    audit, view, notify, billing = 8 - 4, 10 - 1 - 2, 13 - 10 - 1, 15 - 10 - 1
+    said = f"Without this step, groups read up to {audit + view + notify + billing} more records"
+    assert owners(assessed(logs)["way_out"])["without"] == f"{said} again."
+    assert run(["recover", str(logs), "-o", str(tmp_path / "new"), "--allow-missing"]) == 0
+    steps = json.loads((tmp_path / "new-report.json").read_text())["steps"]
+    assert owners(steps)["without"] == f"{said} again."
+
+
+def test_the_impact_says_what_depends_on_the_step_for_the_offsets(logs, capsys):
+    data = bytearray((logs / SECOND).read_bytes())
+    data[1] ^= 1  # a length field, so no record is lost
+    (logs / SECOND).write_bytes(data)
+    assert run(["verdict", str(logs)]) == 5
+    out = capsys.readouterr().out
+    impact = out[out.index("Impact") : out.index("Way out")]
+    assert "only if step 5 is done before the consumers start" in impact
+    assert f"up to {13 + 15} more records again" in impact
+    assert "Offsets change" in impact
+    assert "unless step 5" in out.splitlines()[-1]
+    assert "repeats no record" not in out
+
+
+@pytest.mark.parametrize("accident", ["older offsets", "rename", "conflict copy"])
+def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, history, accident):
+    if accident == "older offsets":
+        swap(logs, history, layout.INTERNAL_TOPIC)
+    elif accident == "rename":
+        (logs / SECOND).rename(logs / f"{SECOND}.bak")
+    else:
+        shutil.copy(logs / SECOND, logs / SECOND.replace(".log", " (1).log"))
+    *earlier, last = assessed(logs)["way_out"]
+    assert (last["text"], last["command"]) == ("Start the applications.", None)
+    assert [step["command"] for step in earlier].count("systemctl start cursus") == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "guessed"),
+    [({}, True), ({"log_retention_hours": 1}, True), ({"broker_port": 9400}, False)],
+)
+def test_the_step_says_if_the_address_is_a_guess(settings, guessed):
+    steps = route.remaining_steps("/logs", route.Beside("/new"), settings, read_again=1)
+    (step,) = (step for step in steps if step.owner)
+    assert ("address is a guess" in step.text) is guessed
+
+
+def test_the_printed_commands_can_be_pasted_and_pass_the_configuration_on(
+    history, tmp_path, monkeypatch, capsys
+):
+    (folder := tmp_path / "a\\b\u200b $c'").mkdir()
+    monkeypatch.chdir(folder)
+    logs = copy(history / "new", folder / "logs")
+    (folder / "broker.yaml").write_text("broker_port: 9400\n")
+    zero(logs / SECOND, 2, 6)
+    assert run(["verdict", str(logs), "--config", "broker.yaml"]) == 5
+    lines = capsys.readouterr().out.splitlines()
+    assert not [line for line in lines if "printf" in line and not line.startswith(" " * 7)]
+    _, recover, replace, _, _ = (line for line in lines if line.startswith(" " * 7))
+    words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {replace}"], text=True)
+    assert words.splitlines()[-3:] == ["--config", str(folder / "broker.yaml"), "--execute"]
+    follow({"way_out": [{"command": recover}, {"command": replace}]})
+    assert assessed(logs)["verdict"] == "starts_clean"

@@ -134,7 +134,7 @@ def may_be_broker(uid: int, log_dir: str) -> bool:
 def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
     """If ``account`` cannot write in the top directory: a sentence, and the command for root.
 
-    A broker starts there, because its files are writable, and fails later.
+    If its files exist and are writable, a broker starts there, and fails later.
     """
     log_dir = os.path.realpath(log_dir)
     if account.may(log_dir, WRITE_IN) or os.statvfs(log_dir).f_flag & os.ST_RDONLY:
@@ -144,10 +144,11 @@ def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
         commands.append(f"chown {quote(account.name)} {quote(log_dir)}")
     if found.st_mode & 0o700 != 0o700 or not commands:
         commands.append(f"chmod u+rwx {quote(log_dir)}")
-    text = (
-        f"The account {account.name} cannot write in {log_dir}, so a broker under it cannot "
-        "create topics, and its transactions fail after a while."
-    )
+    effect = "cannot create topics, and its transactions fail after a while"
+    first_files = (os.path.join(log_dir, it) for it in (layout.LOG_DIR_LOCK, layout.MANIFEST))
+    if not all(map(os.path.lexists, first_files)):
+        effect = "does not start"
+    text = f"The account {account.name} cannot write in {log_dir}, so a broker under it {effect}."
     return text, " && ".join(commands)
 
 

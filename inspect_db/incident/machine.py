@@ -1,4 +1,4 @@
-"""What keeps a broker from working although the files are fine: permissions and a full disk.
+"""What to correct although the files are fine: permissions, a full disk, an interrupted command.
 
 These are facts about this account and this machine. An investigator's read-only copy is normal, so
 they are offers, which change no verdict and are never stored. Nothing is written to find them.
@@ -12,17 +12,18 @@ from contextlib import suppress
 from typing import Any, Final
 
 from cursus import layout
+from cursus.formats import replace_record
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 from cursus.host import access
 from cursus.host.access import WRITE, WRITE_IN, Account
 from cursus.host.room import Room
 from cursus.layout import FileClass, FileKind
-from cursus.replay.interfaces import Entry, Evidence
+from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
 from inspect_db.incident.result import Offer
 
-KINDS: Final = frozenset({"permissions", "space"})
+KINDS: Final = frozenset({"permissions", "space", "unfinished_replace"})
 #: A broker opens these files for writing. It replaces its other files, or only reads them.
 _OPENED: Final = frozenset(
     {
@@ -55,6 +56,29 @@ def offers(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> Itera
         return
     yield from _space(root, disk, room, room.reserve(settings))
     yield from _permissions(root, access.broker_account(root), evidence, plan)
+    yield from _unarmed_guard(evidence, plan)
+
+
+def _unarmed_guard(evidence: Evidence, plan: Plan) -> Iterator[Offer]:
+    """A replacement that ended before it moved the first file, or after the last.
+
+    A broker may have used the directory since, so only a person knows if it is still wanted.
+    """
+    path, segment = (
+        layout.topic_file(layout.GUARD, name)
+        for name in (layout.GUARD_RECORD, layout.GUARD_SEGMENT)
+    )
+    if plan.in_use or evidence.get(path) is None or evidence.get(segment) is not None:
+        return
+    with suppress(UnreadableError):
+        record = replace_record.decode(evidence.read(path, replace_record.MAX_BYTES))
+        if record is not None and record.role == "log_dir":
+            text = (
+                "A `cursus replace` was interrupted, but no file is half moved. If no broker has "
+                "run here since, repeat it, and continue with the steps that came after it "
+                "instead of any way out below:"
+            )
+            yield Offer("unfinished_replace", text, record.command(evidence.log_dir))
 
 
 def _space(root: str, disk: os.statvfs_result, room: Room, reserve: int) -> Iterator[Offer]:

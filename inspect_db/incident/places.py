@@ -80,7 +80,7 @@ def choose(
         except OSError as error:
             reason = f"cannot be examined ({error.strerror})"
         reasons.append(f"{folder} {reason}")
-    reserve = ", including the broker's reserve" * need.reserve
+    reserve = ", including the reserve of the broker that a recovery runs there" * need.reserve
     raise NoPlace(
         f"There is no place for new files: {', and '.join(reasons)}. Change to a folder on "
         f"persistent storage that this account can write and that has {mib(max(wanted, LEAST))} "

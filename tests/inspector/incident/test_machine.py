@@ -9,9 +9,11 @@ import subprocess
 import sys
 
 import pytest
-from support.rides import ACTIVE, FIRST, assessed, files
+from support.rides import ACTIVE, FIRST, assessed, files, follow
 
 from cursus import layout
+from cursus.formats import replace_record
+from cursus.host import access
 from inspect_db.cli.program import run
 
 
@@ -93,3 +95,23 @@ def test_a_disk_that_is_really_full(tmp_path):
     (offer,) = json.loads(done.stdout)["offers"]
     assert offer["kind"] == "space"
     assert offer["text"].startswith("The disk is full: it has 0 bytes free")
+
+
+def test_an_empty_volume_that_the_broker_cannot_write_is_said_to_stop_it(tmp_path):
+    (volume := tmp_path / "volume").mkdir(0o555)
+    text, _ = access.directory_warning(str(volume), access.Account(54321, 54321))
+    assert text.endswith("so a broker under it does not start.")
+
+
+def test_a_replacement_that_was_interrupted_before_its_first_move_is_offered(logs, history):
+    """Ctrl-C can come after the guard has its arguments, and before it has its segment."""
+    archive = logs.parent / "archive"
+    record = replace_record.ReplaceRecord("log_dir", str(logs), str(archive), str(history / "old"))
+    (logs / layout.GUARD).mkdir()
+    (logs / layout.GUARD / layout.GUARD_RECORD).write_bytes(replace_record.encode(record))
+    (offer,) = assessed(logs)["offers"]
+    assert offer["kind"] == "unfinished_replace"
+    follow({"way_out": [offer]})
+    assert (logs / FIRST).exists()
+    assert ((logs / ACTIVE).exists(), (archive / ACTIVE).exists()) == (False, True)
+    assert assessed(logs)["offers"] == []

@@ -63,7 +63,7 @@ def test_a_disk_without_room_for_the_recovery_is_not_named(logs, tmp_path, capsy
     assert run(["verdict", str(logs), "--config", "c.json"]) == 5
     text = " ".join(capsys.readouterr().out.split())
     assert f"{tmp_path} has too little room" in text
-    assert re.search(r"that has 1,073,741,824\.\d MiB free, including the broker's reserve", text)
+    assert re.search(r"that has 1,073,741,824\.\d MiB free, including the reserve of", text)
     assert "inspect-db recover" not in text
 
 

@@ -11,12 +11,16 @@ from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 from cursus.replay.limited import listed
 from cursus.replay.losses import weighty
+from cursus.replay.plan import Plan
 from inspect_db.bootstrap.steps import addresses
 from inspect_db.incident import places
 from inspect_db.incident.result import Offer
 from inspect_db.incident.way_out import CommandContext
-from inspect_db.recovery.route import saved_size
+from inspect_db.recovery import route
 from inspect_db.salvage import Copy, Directory
+from inspect_db.salvage.comparison import Comparison
+from inspect_db.salvage.expiry import expiry
+from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.leftovers import Leftover
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
@@ -33,52 +37,66 @@ _THEN: Final = {
 
 
 def offers(directory: Directory, at: CommandContext, *, restored: bool) -> Iterator[Offer]:
-    """``restored`` means that the way out is a recovery, which takes what the salvage has."""
+    """The newest copy comes first. ``restored`` means that the way out is a recovery."""
     found = directory.leftovers(filled=restored)
-    for number, comparison in enumerate(directory.named, 1):
-        copy = comparison.copy
+    if restored and not at.archived:
+        # A short list must not hide this offer, because it is useless once the consumers run.
+        yield from _positions(directory, at)
+    for comparison in newest_first(directory.named):
+        copy, number = comparison.copy, directory.named.index(comparison) + 1
         own = [item for item in found if item.copy is copy]
         whole = not (restored or comparison.is_past) and _can_serve(copy, at)
         if own and whole and comparison.has_all_of_the_directory():
-            yield _replacement(copy, own, at, places.size_of(directory.evidence))
+            yield _replacement(directory, copy, own, at)
+        elif len(own) > 1 and _is_of_another_history(comparison, directory.plan):
+            yield _whole_salvage(copy, own, at, number)
         else:
             yield from (_of(item, at, number) for item in own)
-    if restored and not at.archived and (dated := directory.dated_positions):
-        try:
-            saved = at.beside(directory.evidence).salvage
-        except places.NoPlace:
-            return  # the way out says what is needed, and the next verdict makes this offer
-        file = os.path.join(saved, positions.dated_name(dated.date))
-        yield Offer(
-            "positions",
-            f"{dated.origin} ({dated.date}) has offsets of "
-            f"{listed([group.group for group in dated.groups])}. After the way out, the "
-            "application's owner can restore them, so that the groups repeat only what they have "
-            "read since then.",
-            f"cursus offset reset{addresses(at.settings)[0]} --from {quote(file)} --execute",
-            copy=dated.origin,
-        )
+
+
+def _positions(directory: Directory, at: CommandContext) -> Iterator[Offer]:
+    if not (dated := directory.dated_positions):
+        return
+    try:
+        saved = at.beside(directory.evidence).salvage
+    except places.NoPlace:
+        return  # the way out says what is needed, and the next verdict makes this offer
+    yield Offer(
+        "positions",
+        f"{dated.origin} ({dated.date}) has offsets of "
+        f"{listed([group.group for group in dated.groups])}. The application's owner can restore "
+        "them when the new broker runs, before the consumers start. Then these groups repeat only "
+        f"what they have read since that day.{route.about_connecting(at.settings)}",
+        route.reset_command(os.path.join(saved, positions.dated_name(dated.date)), at.settings),
+        copy=dated.origin,
+    )
 
 
 def _can_serve(copy: Copy, at: CommandContext) -> bool:
-    """Would ``cursus replace`` take the copy, and is it whole?"""
-    source = copy.source
+    """Would ``cursus replace`` take the copy, and would a broker open all its logs?"""
+    source, plan = copy.source, copy.plan
     on_disk = source is not None and source.kind == "directory" and source.archive is None
-    intact = not weighty(copy.plan.findings) and not copy.plan.in_use
-    return on_disk and intact and not at.archived
+    intact = not weighty(plan.findings) and not plan.in_use
+    # A broker finishes an interrupted truncation, which deletes the records that the copy shows.
+    opened = all(item.live or not item.log.record_count for item in plan.partitions.values())
+    return on_disk and intact and opened and not at.archived
 
 
-def _replacement(copy: Copy, found: Sequence[Leftover], at: CommandContext, size: int) -> Offer:
+def _replacement(
+    directory: Directory, copy: Copy, found: Sequence[Leftover], at: CommandContext
+) -> Offer:
     records = sum(item.records or 0 for item in found)
     topics = listed(sorted({item.topic for item in found}))
-    command, then = None, "To put the copy into service, stop the broker and run:"
+    command, then = None, "To put the copy into service, run this before a broker starts here:"
+    if risk := _risk_of_replacing(directory.plan, copy, at):
+        then = f"But {risk}. Read this plan, and add --execute if you accept it:"
     try:
-        command = (
-            f"cursus replace --log-dir {quote(at.log_dir)} --with {quote(copy.name)} "
-            f"--archive {quote(at.new_path('archive', places.Need(moved=size)))} --execute"
-        )
+        archive = at.new_path("archive", places.Need(moved=places.size_of(directory.evidence)))
+        command = route.replace_command(at.log_dir, copy.name, archive, at.config, execute=not risk)
     except places.NoPlace as error:
         then = f"{error} {_AGAIN}"
+    if directory.plan.in_use:
+        command, then = None, f"The broker can add records at any time, so stop it. {_AGAIN}"
     return Offer(
         "newer_copy",
         f"{copy.label} has all records of this directory, and more: {counted(records, 'record')} "
@@ -87,6 +105,44 @@ def _replacement(copy: Copy, found: Sequence[Leftover], at: CommandContext, size
         copy=copy.name,
         records=records,
     )
+
+
+def _risk_of_replacing(plan: Plan, copy: Copy, at: CommandContext) -> str | None:
+    """Why a broker may serve less, or more clients. The plan of ``cursus replace`` has details."""
+    ours, theirs = plan.manifest.by_name, copy.plan.manifest.by_name
+    if changed := [it for it in ours if it in theirs and ours[it].policy != theirs[it].policy]:
+        return f"it has other settings for {listed(changed)}"
+    expiring = {
+        key[0]
+        for key, item in copy.plan.partitions.items()
+        if item.log.record_count
+        and expiry(copy, key, theirs.get(key[0]), at.settings, start=None, size=0).kept
+        > item.log.log_start
+    }
+    return f"retention may delete records of {listed(sorted(expiring))}" if expiring else None
+
+
+def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
+    """A recovery writes every log again, so an earlier copy differs in all topics at once."""
+    logs = comparison.copy.plan.partitions.items()
+    shared = {key[0] for key, item in logs if item.log.record_count and key in plan.partitions}
+    relations = set(map(comparison.relation, shared))
+    return "other" in relations and relations.isdisjoint({"same", "diverged"})
+
+
+def _whole_salvage(copy: Copy, found: Sequence[Leftover], at: CommandContext, number: int) -> Offer:
+    text = f"{copy.label} is from another history, as before a recovery."
+    if absent := sorted(item.topic for item in found if item.kind == "absent"):
+        text += f" The directory lacks {listed(absent)}."
+    command, then = None, "To compare its records, save them:"
+    try:
+        need = places.Need(route.saved_size(places.size_of(copy.evidence)))
+        saved = at.new_path(f"from-copy-{number}", need)
+        command = f"inspect-db salvage {quote(copy.name)} -o {quote(saved)}"
+    except places.NoPlace as error:
+        then = f"{error} {_AGAIN}"
+    records = sum(item.records or 0 for item in found)
+    return Offer("other_history", f"{text} {then}", command, copy.name, records=records)
 
 
 def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
@@ -98,7 +154,7 @@ def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
     else:
         # A topic can have an offer for its settings and another for its records.
         name = item.topic[:100] + "-settings" * (item.kind == "settings")
-        need = places.Need(saved_size(places.size_of(item.copy.evidence, item.topic)))
+        need = places.Need(route.saved_size(places.size_of(item.copy.evidence, item.topic)))
         try:
             saved, then = quote(at.new_path(f"{name}-from-copy-{number}", need)), _THEN[item.kind]
             command = (

@@ -113,10 +113,13 @@ def recover_command(
     return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
 
 
-def replace_command(log_dir: str, source: str, archive: str, config: str | None) -> str:
+def replace_command(
+    log_dir: str, source: str, archive: str, config: str | None, *, execute: bool = True
+) -> str:
     """With the broker's ``config``, the command forecasts what its retention deletes."""
     paths = f"--log-dir {quote(log_dir)} --with {quote(source)} --archive {quote(archive)}"
-    return f"cursus replace {paths}{f' --config {quote(config)}' if config else ''} --execute"
+    options = f" --config {quote(config)}" if config else ""
+    return f"cursus replace {paths}{options}{' --execute' * execute}"
 
 
 def read_again(new_offsets: Iterable[int]) -> int | None:

@@ -1,0 +1,92 @@
+"""The offers are few, come in the order of their use, and take no record out of service."""
+
+import os
+import time
+
+import pytest
+from support.rides import assessed, copy, follow, work
+
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.settings import Settings
+from cursus.formats.record import Record
+from cursus.storage.log_settings import LogSettings
+from inspect_db import sources, verdict
+from inspect_db.cli.program import run
+
+
+def served(logs):
+    """What a broker has after a pass of retention."""
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.retain("rides", 0)
+        return {bytes(it.payload) for it in runtime.storage.partition("rides", 0).records()}
+
+
+def make_old(logs):
+    for path in logs.rglob("*"):
+        os.utime(path, (time.time() - 8 * 86_400,) * 2)
+
+
+def shorten_retention(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("rides", {"retention_bytes": 100})
+
+
+def lose_head(logs):
+    with BlockingRuntime.start(str(logs), Settings(log=LogSettings(log_retention_bytes=100))) as it:
+        it.storage.retain("rides", 0)
+
+
+@pytest.mark.parametrize("change", [make_old, shorten_retention, lose_head])
+def test_no_offer_takes_a_record_out_of_service(logs, history, tmp_path, change):
+    directory = copy(history / "old", tmp_path / "directory")
+    change(logs)
+    offers = assessed(directory, logs)["offers"]
+    assert offers
+    follow({"way_out": offers})
+    assert served(directory) >= {b"ride-%d" % number for number in range(20)}
+
+
+def test_an_old_copy_is_put_into_service_if_the_configuration_keeps_it(logs, history, tmp_path):
+    directory = copy(history / "old", tmp_path / "directory")
+    make_old(logs)
+    (config := tmp_path / "broker.yaml").write_text("log_retention_hours: -1\n")
+    with sources.opened(str(directory)) as source:
+        (offer,) = verdict.assessed(
+            source,
+            settings={"log_retention_hours": -1},
+            fill_from=[str(logs)],
+            config_file=str(config),
+        ).offers
+    assert offer.command.endswith(f" --config {config} --execute")
+
+
+def test_no_replacement_is_offered_while_the_broker_can_add_records(logs, history, tmp_path):
+    directory = copy(history / "old", tmp_path / "directory")
+    with BlockingRuntime.start(str(directory)):
+        (offer,) = assessed(directory, logs)["offers"]
+    assert (offer["kind"], offer["command"]) == ("newer_copy", None)
+
+
+def test_the_offers_of_the_newest_copy_come_first(logs, history, tmp_path):
+    newer = copy(logs, tmp_path / "newer")
+    with BlockingRuntime.start(str(logs)) as runtime:
+        work(runtime.storage, 30, 32)
+        runtime.storage.delete_topic("carts")
+    for copies in ([history / "old", newer], [newer, history / "old"]):
+        offers = assessed(logs, *copies)["offers"]
+        assert [it["copy"] for it in offers] == [str(newer), str(history / "old")]
+
+
+def test_a_backup_from_before_a_recovery_gets_one_offer_for_everything(logs, history, tmp_path):
+    new = tmp_path / "new"
+    assert run(["recover", str(logs), "-o", str(new)]) == 0
+    with BlockingRuntime.start(str(new)) as runtime:
+        runtime.storage.publish("rides", 0, [Record(payload=b"later")])
+        runtime.storage.delete_topic("carts")
+    (offer,) = assessed(new, history / "old")["offers"]
+    assert (offer["kind"], offer["records"]) == ("other_history", 20 + 10 + 10)
+    assert 'The directory lacks "carts".' in offer["text"]
+    follow({"way_out": [offer]})
+    (saved,) = tmp_path.glob("*-from-copy-1")
+    lines = {path.name: len(path.read_bytes().splitlines()) for path in saved.glob("*.jsonl")}
+    assert lines == {"rides-0.jsonl": 20, "payments-0.jsonl": 10, "carts-0.jsonl": 10}

@@ -10,7 +10,16 @@ from typing import Any
 from datasette import hookimpl
 
 from cursus.formats.display import safe_text
-from inspect_db.datasette import cells, databases, metadata, pages, permissions, releases, requests
+from inspect_db.datasette import (
+    cells,
+    csv_files,
+    databases,
+    metadata,
+    pages,
+    permissions,
+    releases,
+    requests,
+)
 from inspect_db.datasette.addresses import QUERY, Addresses, addresses_in
 from inspect_db.datasette.connections import current_cost
 
@@ -127,7 +136,8 @@ def extra_template_vars(database: str | None, datasette: Any) -> dict[str, Any]:
     at = addresses_in(datasette, datasette.databases[name])
     bar = {"at": at, "section": section, "list": datasette.urls.path("/-/cursus")}
     notes = [safe_text(note) for note in request.remarks.notes] if request else []
-    return {"cursus": bar | {"notes": notes, "occasions": metadata.occasions()}}
+    more = {"occasions": metadata.occasions(), "from_first_row": csv_files.from_first_row}
+    return {"cursus": bar | {"notes": notes} | more}
 
 
 def _ours(datasette: Any, database: str | None) -> str | None:

@@ -91,8 +91,13 @@ def _queries(page: Page) -> Any:
 # -- findings ----------------------------------------------------------------------------------
 
 
+def _way_out(page: Page) -> str | None:
+    """The URL of the page with the way out, if the database has one."""
+    return None if page.json or not overview.has_way_out(page.rows) else page.addresses.home
+
+
 def _findings(page: Page) -> Any:
-    return page.answer("findings.html", findings.findings(page.rows))
+    return page.answer("findings.html", findings.findings(page.rows), way_out=_way_out(page))
 
 
 def _code(page: Page) -> Any:
@@ -100,12 +105,12 @@ def _code(page: Page) -> Any:
     found = findings.of_code(page.rows, code, page.choice)
     if found is None:
         raise page.unknown("code", code, page.addresses.code)
-    return page.answer("code.html", found)
+    return page.answer("code.html", found, way_out=_way_out(page))
 
 
 def _finding(page: Page) -> Any:
     found = findings.finding(page.rows, min(page.number("finding"), SIGNED_MAX))
-    return page.answer("finding.html", found)
+    return page.answer("finding.html", found, way_out=_way_out(page))
 
 
 # -- the inventory -----------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from datasette.utils import tilde_decode
 
 from inspect_db.datasette import answers, asking, csv_files, databases, metadata, permissions
 from inspect_db.datasette.addresses import QUERY, addresses_in, query_name
-from inspect_db.datasette.connections import Cost, Lane, counted, current_cost
+from inspect_db.datasette.connections import ANSWER, Cost, Lane, counted, current_cost
 from inspect_db.schema import schema_objects
 from inspect_db.sql.catalogue import named_queries
 
@@ -95,8 +95,7 @@ def guard(datasette: Any) -> Callable[[App], App]:
             if not place.page:
                 scope = _without_base(scope, base)
             cost = place.cost()
-            if cost.csv:
-                send = csv_files.neutralising(send)
+            answer = _for_csv(datasette, app, place, cost) if cost.csv else app
             if cost.export:
                 shape = dict(place.given).get("_shape", "objects")
                 in_body = place.format == "json" and shape in {"objects", "arrays"}
@@ -104,13 +103,41 @@ def guard(datasette: Any) -> Callable[[App], App]:
             if cost.lane == "page":
                 work = app(scope, _nothing, send)
             else:
-                work = _in_turn(turns[cost.lane], app, scope, send)
+                work = _in_turn(turns[cost.lane], answer, scope, send)
             with counted(cost):
                 await _while_there(work, receive)
 
         return guarded
 
     return wrap
+
+
+def _for_csv(datasette: Any, app: App, place: Place, cost: Cost) -> App:
+    """Datasette's link to the CSV file of a table gives only one page. Give all rows instead."""
+    given = dict(place.given)
+    linked = given.get("_size") == "max" and not given.keys() & {"_stream", "_next", "_trace"}
+    streams = datasette.setting("allow_csv_stream")
+    heading = given.get("_header") != "off"
+
+    def cut(lines: int) -> None:
+        cost.remarks.cut = max(lines - heading, 0)
+
+    async def answer(scope: Any, receive: Any, send: Any) -> None:
+        if not linked or cost.statement or place.row:
+            await app(scope, receive, csv_files.neutralising(send))
+            return
+        whole = {**scope, "query_string": scope["query_string"] + b"&_stream=on" * bool(streams)}
+        await csv_files.collected(
+            lambda keep: app(whole, receive, csv_files.neutralising(keep)),
+            send,
+            cut,
+            most_bytes=ANSWER,
+            # Without a stream, a full page is the only sign of further rows.
+            most_lines=None if streams else datasette.setting("max_returned_rows") - 1 + heading,
+            seconds=datasette.setting("sql_time_limit_ms") / 1000,
+        )
+
+    return answer
 
 
 def _place(datasette: Any, scope: Any) -> Place | None:

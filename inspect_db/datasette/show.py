@@ -26,6 +26,16 @@ _PAYLOAD: Final = 16_384
 _LINE: Final = 16
 _HIGH_BYTES: Final = "".join(map(chr, range(0xDC80, 0xDD00)))
 
+_ON_OVERVIEW: Final = (
+    (
+        "the way out that `inspect-db verdict` prints for the whole log directory",
+        'the <a href="{}#way-out">way out on the overview</a>',
+    ),
+    (". `inspect-db verdict` tells", '. The <a href="{}">overview</a> tells'),
+    (", and prints the way out", ', and shows the <a href="{}#way-out">way out</a>'),
+    ("`inspect-db verdict` counts", 'the <a href="{}">overview</a> counts'),
+)
+
 
 def finalize(value: Any) -> Any:
     """Put text on one line, with escapes for invisible characters."""
@@ -93,6 +103,14 @@ def sentence(text: Any) -> Any:
 def prose(text: Any) -> Markup:
     """Text of the catalogue, in which backticks enclose commands."""
     return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", str(escape(safe_text(str(text))))))
+
+
+def advice(text: Any, overview: str | None) -> Markup:
+    """Advice that links to the ``overview``, if this shows what ``inspect-db verdict`` prints."""
+    shown = prose(text)
+    for words, instead in _ON_OVERVIEW if overview else ():
+        shown = shown.replace(prose(words), Markup(instead).format(overview))
+    return shown
 
 
 def command(text: str) -> Markup:
@@ -189,6 +207,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "count": count,
     "sentence": sentence,
     "prose": prose,
+    "advice": advice,
     "command": command,
     "payload": payload,
     # What a form shows is escaped already, and must not be escaped a second time.

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-import msgspec
-
 from inspect_db.compat.advice import has_old_way_out
 from inspect_db.documents import (
     FINDING,
@@ -15,6 +13,7 @@ from inspect_db.documents import (
     findings,
     first,
     if_known,
+    incidents,
     objects,
     partial_note,
     recovered,
@@ -25,13 +24,10 @@ from inspect_db.documents.inventory import strays
 from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.topics import TOPICS
 from inspect_db.documents.transactions import blocking
-from inspect_db.incident import text
-from inspect_db.incident.result import Assessment
 from inspect_db.judging import stored_assessment, stored_headline, stored_release
 from inspect_db.reading import Rows
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.verdict import assessment_json
 
 #: Number of rows in each short list of the first page.
 _TOP: Final = 5
@@ -62,7 +58,7 @@ def overview(rows: Rows) -> Object:
         "word": word,
         "sentence": sentence,
         "release": stored_release(rows).notice or None,
-        **_assessment(assessed),
+        **incidents.assessment(rows, assessed),
         "way_out_is_outdated": assessed is not None and has_old_way_out(rows),
         "steps": findings.steps(rows),
         "first_cause": _first_cause(rows),
@@ -90,6 +86,12 @@ def overview(rows: Rows) -> Object:
     }
 
 
+def has_way_out(rows: Rows) -> bool:
+    """Does the first page show a way out?"""
+    assessed = stored_assessment(rows)
+    return bool(assessed and assessed.way_out) and not has_old_way_out(rows)
+
+
 def log_bytes(rows: Rows) -> int | None:
     """The size of all segments. The size of all files says little: indexes are preallocated."""
     return if_known(lambda: total(rows, "select total(size) from segments"))
@@ -112,23 +114,6 @@ def queries(rows: Rows) -> list[Object]:
         if not it.databases  # these queries need two databases, but Datasette serves one
         if coverage is None or it.name in coverage.queries
     ]
-
-
-def _assessment(found: Assessment | None) -> Object:
-    """The members of the verdict's JSON. The rows of the impact also have their words."""
-    document = assessment_json(found)
-    if found is not None:
-        shown = text.foremost(found.impact, text.ROWS)
-        document["impact"] = [
-            msgspec.structs.asdict(item)
-            | {"subject": text.subject(item), "what": text.what(item)}
-            | {"figure": text.figure(item)}
-            for item in shown
-        ]
-    return document | {
-        "impact_total": None if found is None else len(found.impact),
-        "impact_summary": None if found is None else text.answer(found) or None,
-    }
 
 
 def _top(rows: Rows, listing: Listing) -> Object:

@@ -16,6 +16,8 @@ from inspect_db.values import SqlName, SqlNumber, from_name, name, number
 
 #: A search examines about this many records for one page.
 SEARCHED: Final = 400_000
+#: A page has at most this many ranges of lost offsets.
+_RANGES: Final = 4 * LINES
 _END: Final = 1 << 62
 #: A record that is out of order is looked for within these numbers of bytes of its usual place.
 _NEAR, _LATE = 1 << 10, 4 << 20
@@ -48,7 +50,7 @@ def record_list(
     """Some records of a partition, or ``None`` if the partition has no files.
 
     ``next`` is the place at which the list continues. ``searched_all`` is false if the list is
-    short only because the search has stopped.
+    short only because the search has stopped. ``lost`` has the lost offsets among the records.
     """
     found = first(
         rows,
@@ -70,10 +72,45 @@ def record_list(
         "key": None if wanted.key is None else from_name(wanted.key),
         "transaction": None if wanted.transaction is None else from_name(wanted.transaction),
         "items": payloads.with_payloads(rows, reader, items[:LINES]),
+        "lost": if_known(lambda: _lost(rows, (topic, partition), items, wanted)),
         "next": following and {"file_id": following[0], "position": following[1]},
         "searched_all": following is None or len(items) > LINES,
         "has_evidence": reader is not None,
     }
+
+
+def _lost(
+    rows: Rows, address: tuple[SqlName, SqlNumber], items: list[Object], wanted: Wanted
+) -> list[Object]:
+    """The ranges of lost offsets on a page. Each has the index of the record ``before`` it belongs.
+
+    A range between two pages is on the first one. A list of one key or transaction gets the ranges
+    of the whole partition, because nobody knows what the lost records were.
+    """
+    offsets = [item["record_offset"] for item in items]
+    start = wanted.offset if wanted.place is None else next(iter(offsets), None)
+    end = offsets[LINES] if len(offsets) > LINES else None
+    low, high = (end, start) if wanted.newest else (start, end)
+    if wanted.key is not None or wanted.transaction is not None:
+        low = high = None
+    elif any(item["state"] == "deleted" for item in items) or (wanted.place and not items):
+        return []
+    found = objects(
+        rows,
+        "select kind, first_offset, last_offset, records from damage "
+        "where topic = ? and partition = ? and kind <> 'unreachable' "
+        "and coalesce(last_offset >= ?, 1) and coalesce(first_offset <= ?, 1) "
+        f"order by first_offset {'desc' if wanted.newest else ''} limit {_RANGES}",
+        (*address, *(None if it is None else number(it) for it in (low, high))),
+    )
+    for loss in found:
+        later = (
+            index
+            for index, offset in enumerate(offsets[:LINES])
+            if offset is not None and (offset < loss["first_offset"]) == wanted.newest
+        )
+        loss["before"] = next(later, len(offsets[:LINES]))
+    return found
 
 
 def _segments(

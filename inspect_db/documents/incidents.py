@@ -1,0 +1,91 @@
+"""The incidents and the impact on the first page, each with what it is about."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from inspect_db.documents import Object, first
+from inspect_db.incident import text
+from inspect_db.incident.result import Assessment, Impact
+from inspect_db.reading import Rows
+from inspect_db.values import name, number
+from inspect_db.verdict import assessment_json
+
+#: The incident names this path as a whole word. Names can have any bytes.
+_NAMED: Final = "instr(?1, cast(' ' || f.path || {} as blob))"
+_ENDS: Final = " or ".join(_NAMED.format(f"'{end}'") for end in " :,.")
+_AT_BYTE: Final = " or ".join(
+    _NAMED.format(f"' at byte ' || f.position || '{end}'") for end in ":,"
+)
+_GROUPS: Final = " union all ".join(
+    f"select group_name from {table}"
+    for table in ("consumer_groups", "group_lives", "_histories", "historical_offsets")
+)
+
+
+def assessment(rows: Rows, found: Assessment | None) -> Object:
+    """The members of the verdict's JSON, with the words and the subjects of their rows."""
+    document = assessment_json(found)
+    if found is not None:
+        for incident in document["incidents"]:
+            incident["place"] = _place(rows, incident["text"])
+        document["impact"] = [
+            msgspec.structs.asdict(item)
+            | {"subject": text.subject(item), "what": text.what(item)}
+            | {"figure": text.figure(item), "about": _about(rows, item)}
+            for item in text.foremost(found.impact, text.ROWS)
+        ]
+    return document | {
+        "impact_total": None if found is None else len(found.impact),
+        "impact_summary": None if found is None else text.answer(found) or None,
+    }
+
+
+def _place(rows: Rows, sentence: str) -> Object | None:
+    """The finding that an incident quotes, or else the file that it names.
+
+    A database stores only the sentence, which has the path, the position and the message.
+    """
+    data = (sentence.encode("utf-8", "surrogateescape"),)
+    quoted = "instr(?1, cast(rtrim(substr(f.message, 1, 30), '.') as blob))"
+    return first(
+        rows,
+        "select f.finding_id, f.path, f.file_id, f.position, p.type from findings as f "
+        "left join files as p using (file_id) "
+        f"where {_AT_BYTE} or {quoted} and (f.path = '' or {_ENDS}) "
+        f"order by coalesce({_AT_BYTE}, 0) desc, f.path = '', {quoted} desc, f.finding_id limit 1",
+        data,
+    ) or first(
+        rows,
+        "select null as finding_id, f.path, f.file_id, null as position, f.type from files as f "
+        f"where instr(?1, cast(f.path as blob)) and ({_ENDS}) "
+        "order by length(f.path) desc limit 1",
+        data,
+    )
+
+
+def _about(rows: Rows, item: Impact) -> list[str]:
+    """Which subjects of a figure the database has. Damage can have removed any of them."""
+    topic = None if item.topic is None else name(item.topic)
+    partition = None if item.partition is None else number(item.partition)
+    group, key = (None if it is None else name(it) for it in (item.group, item.aggregate))
+    sources = {
+        "group": (f"({_GROUPS}) where group_name = ?", (group,)),
+        "aggregate": (
+            "aggregates where (topic, partition, key) = (?, ?, ?)",
+            (topic, partition, key),
+        ),
+        "partition": (
+            "(select topic, partition from partitions union all select topic, ?2 from topics "
+            "where ?2 < declared_partitions) where (topic, partition) = (?1, ?2)",
+            (topic, partition),
+        ),
+        "topic": ("topics where topic = ?", (topic,)),
+    }
+    return [
+        subject
+        for subject, (source, values) in sources.items()
+        if first(rows, f"select 1 from {source}", values)
+    ]

@@ -1,0 +1,107 @@
+"""The overview and the findings lead to the evidence, and lists and downloads hide no gaps."""
+
+import csv
+import html
+import io
+import re
+import sys
+
+import httpx
+import pytest
+from support import database_help as help_
+from support.browse_help import Site, site
+from support.served import environment_of, free_port, running
+
+from inspect_db.datasette import requests
+
+FLIPPED, GAP, SMALL = "damaged-length-bit-flip", "damaged-missing-segment", "small-healthy"
+
+
+def links(text):
+    found = re.findall(r'<a [^>]*href="([^"]*)"[^>]*>([^<]*)</a>', text)
+    return {label: html.unescape(address) for address, label in found}
+
+
+def between(text, start, end):
+    return text.partition(start)[2].partition(end)[0]
+
+
+def test_an_incident_links_to_its_bytes():
+    path, position = "orders/partition_0_segment_00000000000000000501.log", 17138
+    ((file,),) = help_.rows(help_.built(FLIPPED), "select file_id from files where path = ?", path)
+    text = site(FLIPPED).page(f"/-/cursus/{FLIPPED}")
+    address = links(between(text, "<dt>Incident", "</dd>"))["Show the bytes"]
+    assert address == f"/-/cursus/{FLIPPED}/record/{file}/{position}"
+
+
+@pytest.mark.parametrize("name", [GAP, "segment-name-other-base", "journal-gone", "shop-killed"])
+def test_every_incident_and_every_figure_has_a_link_that_opens(name):
+    own, home = site(name), f"/-/cursus/{name}"
+    text, found = own.page(home), own.json(f"{home}/overview.json")
+    assert found["incidents"]
+    assert all(item["place"] for item in found["incidents"])
+    impact = links(between(text, "<h2>Impact", "</table>"))
+    for item in found["impact"]:
+        if item["partition"] is not None:
+            where = f"{item['topic']}/{item['partition']}"
+            assert impact[where] == f"{home}/topic/{where}"
+        if item["group"] is not None:
+            assert impact[item["group"]] == f"{home}/group/{item['group']}"
+    for address in (impact | links(between(text, "<dt>Incident", "</dd>"))).values():
+        own.page(address)
+
+
+def test_the_findings_link_to_the_way_out():
+    home = f"/-/cursus/{FLIPPED}"
+    text = site(FLIPPED).page(f"{home}/findings")
+    assert links(text)["way out on the overview"] == f"{home}#way-out"
+    assert "inspect-db verdict" not in text
+    assert 'id="way-out"' in site(FLIPPED).page(home)
+
+
+@pytest.mark.parametrize("order", ["oldest", "newest"])
+def test_the_records_and_the_lost_rows_cover_every_offset_once(order):
+    ((topic, partition, end),) = help_.rows(
+        help_.built(GAP), "select topic, partition, log_end from partitions where missing_offsets"
+    )
+    address = f"/-/cursus/{GAP}/topic/{topic}/{partition}/records?order={order}"
+    seen, lost = [], 0
+    while address:
+        text = site(GAP).page(address)
+        for kind, cell in re.findall(r"<tr( class=\"lost\")?><td[^>]*>(.*?)</td>", text):
+            ends = [int(it) for it in re.findall(r"\d+", re.sub("<.*?>|,", "", cell))]
+            seen += sorted(range(ends[0], ends[-1] + 1), reverse=order == "newest")
+            lost += bool(kind)
+        address = links(text).get("Older records →") or links(text).get("Newer records →")
+    assert lost == 1
+    assert seen == sorted(range(end), reverse=order == "newest")
+    filtered = site(GAP).page(f"/-/cursus/{GAP}/topic/{topic}/{partition}/records?key=nobody")
+    assert "This list may be incomplete" in filtered
+
+
+@pytest.mark.parametrize("release", ["0.65", pytest.param("1.0", marks=pytest.mark.full_size)])
+def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
+    path, port = help_.built(SMALL), free_port()
+    command = [sys.executable, "-m", "inspect_db", "serve", path, "--base-url", "/cursus/"]
+    command += ["--host", "127.0.0.1", "--port", port]
+    with (
+        running(command, port, tmp_path / "log", environment_of(release)) as root,
+        httpx.Client(base_url=root, timeout=60, trust_env=False) as client,
+    ):
+        answer = client.get(links(client.get("/cursus/broker/records?_next=100").text)["CSV"])
+    places = help_.rows(path, "select file_id, position from records")
+    found = csv.DictReader(io.StringIO(answer.text))
+    assert len(places) > 1000
+    assert sorted((int(row["file_id"]), int(row["position"])) for row in found) == sorted(places)
+    assert "incomplete" not in answer.headers.get("content-disposition", "")
+
+
+@pytest.mark.parametrize("settings", [{}, {"allow_csv_stream": False, "max_returned_rows": 200}])
+def test_a_csv_file_that_lacks_rows_says_so(settings, monkeypatch):
+    if not settings:
+        monkeypatch.setattr(requests, "ANSWER", 20_000)
+    answer = Site({"b": help_.built(SMALL)}, settings=settings).get("/b/records.csv?_size=max")
+    count = len(list(csv.DictReader(io.StringIO(answer.text))))
+    assert count > 50
+    assert f"incomplete-first-{count}-rows.csv" in answer.headers["content-disposition"]
+    assert f"only the first {count} rows" in answer.headers["cursus-note"]

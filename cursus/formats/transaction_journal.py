@@ -389,6 +389,36 @@ def merge(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
     return structs.replace(metadata, **merged)
 
 
+def records_in(envelope: Envelope) -> Sequence[StagedRecord]:
+    """Return the records that one frame contains, followed by the events of a later release."""
+    events = _collection(envelope, "streams")
+    records = _collection(envelope, "messages")
+    return [*records, *map(_as_record, events)] if events else records
+
+
+def topics_in(envelope: Envelope) -> set[str]:
+    """Return the topics for which one frame has records, offsets or participants."""
+    found = {item.topic for item in records_in(envelope)}
+    found.update(item.topic for item in _collection(envelope, "offsets"))
+    found.update(item["topic"] for item in _collection(envelope, "participants"))
+    return found
+
+
+def _collection(envelope: Envelope, name: str) -> Sequence[Any]:
+    delta = envelope.delta
+    found: Sequence[Any] = (
+        delta[f"{name}_append"] if delta else getattr(envelope.transaction, name, ())
+    )
+    return found
+
+
+def _as_record(event: Values) -> StagedRecord:
+    message: Message = event["Message"]
+    version = message.aggregate_version or event["ExpectedVersion"]
+    message = structs.replace(message, key=message.key or event["Key"], aggregate_version=version)
+    return StagedRecord(event["Topic"], event["Partition"], message)
+
+
 def packed(state: Transaction) -> Transaction:
     """Return an equal state whose staged records and offsets need a fraction of the memory."""
     if not state.messages and not state.offsets:

@@ -13,13 +13,14 @@ other kind is kept.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 import apsw
 
 from inspect_db.schema import script
-from inspect_db.schema.coverage import coverage_of, lacking
-from inspect_db.schema.partial import restrict
+from inspect_db.schema.coverage import coverage_of, journal_lack, lacking
+from inspect_db.schema.partial import fail, restrict
 
 
 def _from_2(copy: apsw.Connection) -> None:
@@ -32,9 +33,18 @@ def _from_4(copy: apsw.Connection) -> None:
     copy.execute(script("compat", "from_4.sql"))
 
 
+def _from_6(copy: apsw.Connection) -> None:
+    if "journal_frames" in _objects(copy, "table"):  # a part of a directory has no journal
+        copy.execute(script("compat", "from_6.sql"))
+
+
 #: The step that leaves each released schema. Schemas 1 and 3 were never released, and schema 5
 #: needs no step, because schema 6 only adds to it.
-_STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {2: _from_2, 4: _from_4}
+_STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
+    2: _from_2,
+    4: _from_4,
+    6: _from_6,
+}
 
 
 def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
@@ -49,6 +59,8 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     copy.pragma("legacy_alter_table", True)
     copy.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     copy.execute("begin")
+    # Version 0.3.0 filled every table from an incremental archive. These tables stay readable.
+    filled = {*_objects(copy, "table")} if version >= 6 else set()
     ours = _objects(copy, "view").keys() & {*tables, *views}
     for name in ours:
         # A table that a user has dropped is an error. Below, it would come back empty.
@@ -74,7 +86,10 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     copy.execute(script("load", "totals.sql"))
     copy.execute("commit")
     if coverage := coverage_of(copy):
-        restrict(copy, coverage)  # what the evidence lacked has come back as empty tables
+        # What the evidence lacked has come back as empty tables.
+        restrict(copy, replace(coverage, tables=coverage.tables | filled))
+    elif message := journal_lack(copy):
+        fail(copy, "staged_records", message)
     copy.pragma("analysis_limit", 1000)
     copy.execute("analyze")
 

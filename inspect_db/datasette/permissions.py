@@ -28,6 +28,8 @@ from inspect_db.sql.functions import FUNCTIONS
 
 #: Stands for the files of the log directory, from which every table was made.
 EVIDENCE: Final = "the evidence"
+#: This table has keys and payloads, so it is as private as ``records``.
+_STAGED: Final = "staged_records"
 #: Internal tables with sums for each row of a listed table.
 _TOTALS: Final = {"_group_totals": {"consumer_groups"}, "_topic_totals": {"topics"}}
 
@@ -93,14 +95,17 @@ def _needs() -> dict[str, set[str]]:
     for name in set(hidden_tables()) - _sources().keys():
         if needs[name] == {name}:
             needs[name] |= _TOTALS.get(name, listed.keys())
+    needs[_STAGED].add("records")
     return needs | {EVIDENCE: set(listed)}
 
 
 def is_added(table: str) -> bool:
-    """Is this a named query, or a way around a denied table: unlisted, or a view of ``records``?"""
+    """Is this a named query, or a way around a denied table: unlisted, or with records?"""
     name = table.lower()
     return (
-        name.startswith(QUERY) or name in hidden_tables() or "records" in _sources().get(name, ())
+        name.startswith(QUERY)
+        or name in (*hidden_tables(), _STAGED)
+        or "records" in _sources().get(name, ())
     )
 
 

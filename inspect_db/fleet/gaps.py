@@ -31,7 +31,9 @@ _ALL: Final = frozenset(schema_objects()) - _set(
     "build findings finding_codes recovery_steps recovery_actions"
 )
 _MANIFEST: Final = _set("topics inventory orphan_directories")
-_JOURNAL: Final = _set("journal_frames transactions transaction_partitions staged_offsets events")
+_JOURNAL: Final = _set(
+    "journal_frames transactions transaction_partitions staged_records staged_offsets events"
+)
 _GROUPS: Final = _set(
     "consumer_recovery consumer_records lifecycle_records snapshots snapshot_offsets snapshot_runs "
     "initial_offsets historical_offsets historical_partitions "

@@ -30,6 +30,7 @@ EXPORTS: Final = "exports"
 #: Rows are written when they take this much memory.
 GROUP_BYTES: Final = 48 << 20
 _SLICE_ROWS: Final = 2000
+_EARLIER: Final = "by an earlier release"
 _RAW: Final = "_raw"
 _WIDE: Final = pa.decimal128(38, 0)
 
@@ -79,7 +80,7 @@ def write(
     for table, described in exported().items():
         columns = list(described.columns)
         lacks = []
-        if table == "records" and built[0] != "all":
+        if table in {"records", "staged_records"} and built[0] != "all":
             lacks.append(f"rows, because of --records {built[0]}")
         if coverage and (unknown := coverage.unknown.get(table, frozenset()) & {*columns}):
             lacks.append(f"{', '.join(sorted(unknown))}: built from {coverage.evidence}")
@@ -92,10 +93,10 @@ def write(
             batches = _batches(table, broker, columns, rows, slice_rows, misfits)
             count = _write_file(path_of(table), schemas()[table], batches)
         except apsw.SQLError as error:  # a view can fail after its first rows
-            if coverage is None or lacking(error) is None:
+            if lacking(error) is None:
                 raise
             count = _write_file(path_of(table), schemas()[table], ())
-            lacks = [f"all rows: built from {coverage.evidence}"]
+            lacks = [f"all rows: built {f'from {coverage.evidence}' if coverage else _EARLIER}"]
         if harm := summary([gap for gap in gaps if table in gap.tables]):
             lacks.append(harm)
         lacks += [f"{counted(n, 'number')} too large for {name}" for name, n in misfits.items()]

@@ -175,7 +175,7 @@ class _Fill:
         judged = settled(judged, evidence, self.looks)
         load_files(writer, evidence, start.contents, hashes=options.hashes)
         consumers = replay_all(names, known, judged.consumers)
-        load_plan(writer, evidence, judged, consumers, known.summaries)
+        load_plan(writer, evidence, judged, consumers, known.summaries, options)
         if evidence.location.topic is None:
             assess(writer, evidence, judged, options.config)
         document, refusal = inventory_to_store(evidence, known)
@@ -285,6 +285,7 @@ def load_plan(
     judged: Plan,
     consumers: ConsumerResult,
     summaries: Mapping[str, Summary],
+    options: BuildOptions,
 ) -> None:
     """Write the content of the plan.
 
@@ -298,7 +299,7 @@ def load_plan(
     groups, doubts = proven(evidence, judged, after_startup(judged, consumers))
     load_consumers(writer, groups, logs, doubts)
     judged = replace(judged, consumers=consumers)
-    load_transactions(writer, evidence, judged, summaries)
+    load_transactions(writer, evidence, judged, summaries, options)
     load_producers(writer, evidence, judged, summaries)
     load_checkpoints(writer, judged)
     load_aggregates(writer, evidence, judged)

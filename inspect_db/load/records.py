@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from cursus.formats.record_columns import ExtendedColumns, RecordColumns
 from cursus.formats.text_column import Int64s, TextColumn, UInt64s
 from cursus.replay.interfaces import SegmentRef
-from inspect_db.values import SIGNED_MAX, name, name_or_none, number
+from inspect_db.values import SIGNED_MAX, SqlName, name, name_or_none, number
 
 #: Maximum number of combinations in memory. If there are more, some are written twice.
 MAX_HEADERS: Final = 50_000
@@ -252,11 +252,12 @@ def _payloads(column: TextColumn, most: int) -> list[Any]:
             return found
     except UnicodeDecodeError:
         pass
-    lengths = column.length.tolist()
-    return [
-        name(_whole_characters(value) if length > most else value)
-        for value, length in zip(values, lengths, strict=True)
-    ]
+    return list(map(cut_payload, values, column.length.tolist()))
+
+
+def cut_payload(start: bytes, length: int) -> SqlName:
+    """The stored form of the ``start`` of a payload that has ``length`` bytes."""
+    return name(_whole_characters(start) if length > len(start) else start)
 
 
 def _whole_characters(data: bytes) -> bytes:

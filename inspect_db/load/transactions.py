@@ -10,12 +10,14 @@ Source: docs/spec/journal.md, sections 1 and 5.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 import numpy as np
 
 from cursus import layout
+from cursus.evidence.progress import tick
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, timestamps, transaction_journal
 from cursus.formats.canonical_json import JsonError
@@ -23,10 +25,13 @@ from cursus.formats.transaction_journal import Transaction
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.journal_scan import VERSIONS, JournalFrame
 from cursus.replay.checks.transactions import JournalReplay
-from cursus.replay.interfaces import Evidence
+from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.plan import Partition, Plan
+from inspect_db.load.journal_history import attempts
 from inspect_db.load.offset_runs import OffsetRuns
+from inspect_db.load.options import BuildOptions
 from inspect_db.load.scan_cache import Summary
+from inspect_db.load.staged_records import StagedRecords
 from inspect_db.load.writer import Row, Writer
 
 #: A transactional ID and a producer epoch.
@@ -34,15 +39,22 @@ TransactionKey = tuple[str, int]
 #: The numbers of staged records and of staged offsets.
 _Staged = tuple[int, int]
 _NOTHING: Final[_Staged] = (0, 0)
+#: The columns ``initialisation``, ``outcome`` and ``topics`` of a frame.
+_Mark = tuple[bool, str | None, str | None]
+_PLAIN: Final[_Mark] = (False, None, None)
+_INITIALISATION: Final[_Mark] = (True, None, None)
 
 
 def load_transactions(
-    writer: Writer, evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary]
+    writer: Writer,
+    evidence: Evidence,
+    judged: Plan,
+    summaries: Mapping[str, Summary],
+    options: BuildOptions,
 ) -> None:
     """Write the journal and the records of its transactions."""
     journal = judged.journal
     frames = (*journal.frames, *journal.salvage)  # in the order of the file
-    writer.insert("journal_frames", (_frame(evidence, frame) for frame in frames))
     last = {frame.transactional_id: frame for frame in frames if frame.transactional_id}
     states = dict(_last_states(evidence, journal, last))
     writer.insert(
@@ -50,12 +62,40 @@ def load_transactions(
     )
     writer.insert("staged_offsets", _staged_offsets(states.values()))
     writer.insert("transaction_partitions", _partitions(states, judged, summaries))
+    marks = _load_history(StagedRecords(writer, options), evidence, frames)
+    writer.insert(
+        "journal_frames", (_frame(evidence, it, marks.get(it.position, _PLAIN)) for it in frames)
+    )
 
 
 # -- the journal ---------------------------------------------------------------------------
 
 
-def _frame(evidence: Evidence, frame: JournalFrame) -> Row:
+def _load_history(
+    staged: StagedRecords, evidence: Evidence, frames: Sequence[JournalFrame]
+) -> dict[int, _Mark]:
+    """Write the staged records, and return what the frame at each position means."""
+    marks: dict[int, _Mark] = {}
+    if not frames:
+        return marks
+    # If the journal has gone since its scan, the build reports it as a changed file.
+    with suppress(OSError, UnreadableError), evidence.open(layout.JOURNAL) as source:
+        for attempt in attempts(source, frames):
+            tick()
+            staged.add(attempt)
+            topics = ",".join(sorted(attempt.topics)) or None
+            own, mark = attempt.frames, (False, None, topics)
+            if attempt.initialised:
+                marks.setdefault(own[0].position, _INITIALISATION)  # or it ended a transaction
+            for frame in own[attempt.initialised :]:
+                marks[frame.position] = mark
+            if end := attempt.end:
+                marks[end.position] = (end.position > own[-1].position, attempt.outcome, topics)
+    staged.finish()
+    return marks
+
+
+def _frame(evidence: Evidence, frame: JournalFrame, mark: _Mark) -> Row:
     return {
         "file_id": layout.JOURNAL,
         "position": frame.position,
@@ -69,6 +109,9 @@ def _frame(evidence: Evidence, frame: JournalFrame) -> Row:
         "updated_at": frame.updated_at,
         "updated_at_written": _written_time(evidence, frame, "updated_at", frame.updated_at),
         "after_damage": frame.salvage,
+        "initialisation": mark[0],
+        "outcome": mark[1],
+        "topics": mark[2],
     }
 
 

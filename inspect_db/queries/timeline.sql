@@ -1,18 +1,36 @@
 -- title: Last events
 -- question: What are the latest events?
 -- occasion: offsets and groups
+-- answer: event who initialisation outcome
 -- how to read: The newest event is first. Events are offset commits, registrations and deletions of
 --   groups, and changes to transactions. Ordinary records are not included, because they have no
---   timestamp.
+--   timestamp. If `initialisation` is 1, a producer was initialised, which the journal stores as an
+--   abort. A transaction ended only where `outcome` has a value.
 -- parameter limit: Maximum number of rows. (default 20) [integer]
+-- parameter since: Time of the earliest event; no limit if omitted. [time]
+-- parameter until: Time of the latest event; no limit if omitted. [time]
+-- parameter who: Name of a group, or a transactional id; all if omitted.
+-- parameter topic: Name of the topic; all topics if omitted.
 select
     at,
     event,
     who,
     topic,
     epoch,
-    revision
+    revision,
+    initialisation,
+    outcome,
+    file_id,
+    position
 from events
 where at is not null
-order by at desc
+  and (:since is null or at >= :since)
+  and (:until is null or at <= :until)
+  and (:who is null or who = :who)
+  and (:topic is null or topic = :topic or (file_id, position) in (
+    select file_id, position
+    from journal_frames
+    where instr(',' || topics || ',', ',' || :topic || ',')
+  ))
+order by at desc, file_id desc, position desc
 limit :limit

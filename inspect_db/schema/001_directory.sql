@@ -197,11 +197,11 @@ create table _later_records ( -- The additional fields of records that later rel
 ) strict, without rowid;
 
 -- The last columns are subqueries, which cost nothing unless a query uses them.
-create view records ( -- Every record of the segment files.
+create view records ( -- Every record of the segment files. The records in the transaction journal are in `staged_records`.
     topic, -- Name of the topic.
     partition, -- Number of the partition.
     record_offset, -- Offset of the record. The original's 0.1.0 did not store offsets, so it is null for its records after a loss in their partition.
-    state, -- State of the record: `live` (consumers receive the record), `unreachable` (the record follows an error in a live segment), or `deleted` (the segment of the record is marked as deleted).
+    state, -- State of the record: `live` (the record can be read in a live segment), `unreachable` (the record follows an error in a live segment), or `deleted` (the segment of the record is marked as deleted). Transaction markers, aborted records and the records of orphaned directories are `live` too, although consumers do not receive them.
     key, -- Key, or null.
     payload, -- The first bytes of the payload, if the database was built with `--payload-bytes`.
     payload_bytes, -- Size of the payload in bytes.

@@ -12,7 +12,10 @@ create table journal_frames ( -- Every complete frame of the transaction journal
     updated_at_written text, -- The original timestamp in the frame, if `updated_at` is null because of the year.
     after_damage integer not null, -- 1 if the frame follows a damaged part of the journal. No broker reads such a frame.
     epoch any as (producer_epoch), -- Deprecated: use `producer_epoch`.
-    salvage integer as (after_damage) -- Deprecated: use `after_damage`.
+    salvage integer as (after_damage), -- Deprecated: use `after_damage`.
+    initialisation integer, -- 1 if the frame initialises a producer. Its `state` is `aborted`, even if there was no transaction. Null if a database before schema 7 does not show this.
+    outcome text, -- `committed` or `aborted` if the frame ends a transaction, otherwise null. An initialisation aborts a transaction that is still open. The expiry of an id repeats its last `state`, and has no outcome.
+    topics any -- The topics for which the transaction of this frame staged records or offsets, separated by commas. Before schema 7, only those in `transaction_partitions` are known.
 ) strict;
 
 create table transactions ( -- The last state of each transactional id in the journal. States after a damaged part of the journal are included.
@@ -33,7 +36,8 @@ create table transactions ( -- The last state of each transactional id in the jo
     position integer not null, -- Byte position of the last frame of this transactional id in the journal.
     epoch any as (producer_epoch), -- Deprecated: use `producer_epoch`.
     created_at text as (coalesce(@short_time(began_at), began_at_written)), -- Deprecated: use `began_at`.
-    updated_at text as (coalesce(@short_time(changed_at), changed_at_written)) -- Deprecated: use `changed_at`.
+    updated_at text as (coalesce(@short_time(changed_at), changed_at_written)), -- Deprecated: use `changed_at`.
+    initialisation integer as (state = 'aborted' and ready) -- 1 if the last frame initialised a producer. The `state` is then `aborted`, even if there was no transaction.
 ) strict, without rowid;
 
 create table transaction_partitions ( -- Records and group offsets of each transaction in each partition, with one row for each outcome.
@@ -54,6 +58,26 @@ create table transaction_partitions ( -- Records and group offsets of each trans
     first_open_offset any as (first_offset), -- Deprecated: use `first_offset`.
     primary key (transactional_id, producer_epoch, topic, partition, outcome)
 ) strict, without rowid;
+
+create table staged_records ( -- Each record of each transaction that the journal still has, once. The table is empty unless the database was built with `--records all`. Databases before schema 7 lack it.
+    transactional_id any not null, -- Transactional id.
+    producer_epoch any not null, -- Producer epoch.
+    topic any not null, -- Name of the topic.
+    partition any not null, -- Number of the partition.
+    sequence any not null, -- Sequence number of the producer.
+    key any, -- Key, or null.
+    payload any, -- The first bytes of the payload, if the database was built with `--payload-bytes`.
+    payload_bytes integer not null, -- Size of the payload in bytes.
+    outcome text not null, -- Outcome of the transaction according to the journal: `open`, `committing`, `committed`, `aborted`, or `undecided` (later frames exist, but the one with the outcome is missing).
+    in_log integer not null, -- 1 if a live segment also has the record. If it is 0 after a commit, retention, compaction or damage has removed the record from the log.
+    after_damage integer not null, -- 1 if the frame follows a damaged part of the journal. No broker reads such a frame.
+    file_id integer not null references files (file_id), -- ID of the journal file.
+    position integer not null references journal_frames (position), -- Byte position of the last frame that contains the record.
+    item integer not null, -- Number of the record in this frame, starting at 0.
+    primary key (position, item)
+) strict;
+
+create index staged_records_by_id on staged_records (transactional_id);
 
 create table staged_offsets ( -- Group offsets that are staged in the last journal frame of each transactional id.
     transactional_id any not null, -- Transactional id.
@@ -141,7 +165,7 @@ create table aggregate_snapshots ( -- Saved states of aggregates. Clients write 
 
 -- The rules are those of docs/spec/journal.md, section 5. `payload` repeats two conditions, because
 -- SQLite may evaluate a user's json_extract() before it has applied them.
-create view committed_records ( -- The records that a read-committed consumer would receive from the log. It omits markers, aborted records, `__consumer_offsets`, and everything from the first undecided record of a partition onwards.
+create view committed_records ( -- The records that a read-committed consumer would receive from the log. It omits markers, aborted records, `__consumer_offsets`, and everything from the first undecided record of a partition onwards. It includes orphaned directories, which no broker serves.
     topic, -- Name of the topic.
     partition, -- Number of the partition.
     record_offset, -- Offset of the record.

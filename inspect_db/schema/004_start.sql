@@ -78,7 +78,9 @@ create view events ( -- All events with a timestamp. These are offset commits, r
     revision, -- Revision of the snapshot or transaction; null for lifecycle records.
     part, -- Where the event is stored: a partition of __consumer_offsets, or __transaction_state.journal.
     file_id, -- ID of the file.
-    position -- Byte position in the file.
+    position, -- Byte position in the file.
+    initialisation, -- 1 if a producer was initialised. The `event` is then `transaction_aborted`, even if there was no transaction. Null if a database before schema 7 does not show this.
+    outcome -- `committed` or `aborted` if the event ends a transaction, otherwise null. An initialisation aborts a transaction that is still open.
 ) as
 select
     s.committed_at,
@@ -89,7 +91,9 @@ select
     s.revision,
     f.topic || '/' || f.partition,
     s.file_id,
-    s.position
+    s.position,
+    0,
+    null
 from snapshots as s
 join files as f on f.file_id = s.file_id
 where s.state <> 'deleted'
@@ -103,7 +107,9 @@ select
     null,
     f.topic || '/' || f.partition,
     l.file_id,
-    l.position
+    l.position,
+    0,
+    null
 from lifecycle_records as l
 join files as f on f.file_id = l.file_id
 where l.state <> 'deleted'
@@ -117,7 +123,9 @@ select
     j.revision,
     f.path,
     j.file_id,
-    j.position
+    j.position,
+    j.initialisation,
+    j.outcome
 from journal_frames as j
 join files as f on f.file_id = j.file_id
 where j.kind <> 'watermark';

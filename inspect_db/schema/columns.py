@@ -21,7 +21,7 @@ _LISTED: Final[dict[Kind, str]] = {
     "name": """
         aggregate auth_policy cleanup_policy control_type doubt event_id event_type failure
         group_name instance_id inventory_error log_dir marker member message named_topic part
-        partitioner path payload_digest problem producer state text topic transaction_marker
+        partitioner path payload_digest problem producer state text topic topics transaction_marker
         transaction_state transactional_id type who without_it
     """,
     # Text that the build chooses. `timestamp` is a deprecated time in another form.

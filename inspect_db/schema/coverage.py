@@ -25,8 +25,12 @@ from inspect_db.schema import Rows
 
 _BUILT: Final = "This database was built from"
 _WHOLE: Final = "Build one from the whole log directory."
+_BEFORE_7: Final = (
+    "An earlier release built this database, so it lacks the records of the transaction journal. "
+    "Build it again from the log directory."
+)
 #: SQLite quotes the message of a view in an error of its own, which depends on the version.
-_QUOTED: Final = re.compile(rf"({_BUILT} .+ {re.escape(_WHOLE)})")
+_QUOTED: Final = re.compile(rf"({_BUILT} .+ {re.escape(_WHOLE)}|{re.escape(_BEFORE_7)})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +181,17 @@ def coverage_of(rows: Rows, schema: str = "main") -> Coverage | None:
         (ONE_TOPIC, REPORTS, INCREMENTAL),
     ).fetchone()
     return None if found is None else Coverage.of(found[0], json.loads(found[1]))
+
+
+def journal_lack(rows: Rows, schema: str = "main") -> str | None:
+    """Why the table ``staged_records`` cannot be read, or ``None`` if it can."""
+    if coverage := coverage_of(rows, schema):
+        return coverage.lacks("the records of the transaction journal")
+    older = rows.execute(
+        f'select 1 from "{schema}".build, "{schema}".journal_frames '
+        "where schema_version < 7 and kind <> 'watermark' limit 1"
+    )
+    return _BEFORE_7 if older.fetchall() else None
 
 
 def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:

@@ -23,7 +23,7 @@ def restrict(connection: apsw.Connection, coverage: Coverage) -> None:
     for kind, name, sql in ((str(kind), str(name), str(sql)) for kind, name, sql in found):
         unknown = coverage.unknown.get(name, ())
         if kind == "table" and name not in coverage.tables:
-            _fail(connection, name, coverage.lacks())
+            fail(connection, name, coverage.lacks())
         elif unknown and kind == "table":
             _clear_table(connection, name, sql, unknown)
         elif unknown:
@@ -36,7 +36,8 @@ def _columns(connection: apsw.Connection, table: str, *, generated: bool = True)
     return [str(name) for (name,) in connection.execute(sql, (table, generated))]
 
 
-def _fail(connection: apsw.Connection, table: str, message: str) -> None:
+def fail(connection: apsw.Connection, table: str, message: str) -> None:
+    """Replace a table by a view that fails with ``message``, which must contain no quotes."""
     # Only a trigger can call raise(). An invalid JSON path is an error that quotes any text.
     columns = ", ".join(f'null as "{name}"' for name in _columns(connection, table))
     connection.execute(

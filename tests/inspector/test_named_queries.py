@@ -407,6 +407,12 @@ def frames_before_the_damage() -> Rows:
     return [(transactional_id, item["epoch"])] * known["journal_frames"]
 
 
+@answers("journal_records", SMALL, "key topic partition outcome in_log", transaction="batch-open")
+def records_of_the_open_transaction() -> Rows:
+    staged = truth(SMALL)["transactions"]["batch-open"]["staged_messages"]
+    return [(item["key"], item["topic"], item["partition"], "open", 0) for item in staged]
+
+
 @answers("recovery_actions", "zero-tail-of-three-bytes", "kind path position")
 def one_tail_is_cut() -> Rows:
     repairs = case("zero-tail-of-three-bytes")["broker"]["repairs"]
@@ -464,7 +470,8 @@ def test_every_parameter_narrows() -> None:
         required = {item.name: strange[item.kind] for item in query.parameters if item.required}
         for item in query.parameters:
             if item.name != "limit":
-                given = required | {item.name: strange[item.kind]}
+                value = "2999-01-01T00:00:00Z" if item.name == "since" else strange[item.kind]
+                given = required | {item.name: value}
                 try:
                     rows = answer(query.name, "shop-healthy", "", given)
                 except catalogue.QueryError as error:

@@ -40,7 +40,7 @@ def opened(sql: str) -> set[str]:
 @pytest.mark.parametrize("name", sorted(QUERIES))
 def test_only_queries_that_need_records_read_them(name: str) -> None:
     query = QUERIES[name]
-    assert ("_record_rows" in opened(query.sql)) == bool(query.needs)
+    assert bool({"_record_rows", "staged_records"} & {*opened(query.sql)}) == bool(query.needs)
 
 
 @pytest.mark.parametrize(

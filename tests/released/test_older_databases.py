@@ -47,6 +47,8 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
             if table in {"incidents", "impact", "way_out"} and schema < 6:
                 assert not list(old.execute(f"select * from {table}"))
                 continue
+            if table == "staged_records" and schema < 7:
+                continue
             if table in OF_THE_BUILD:
                 sql = f"select count(*) from {table}"
                 assert list(old.execute(sql)) == database_help.rows(stored(schema, name), sql)
@@ -54,6 +56,8 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
             columns = [it for it in item.columns if schema > 2 or it not in NOT_IN_SCHEMA_2]
             if schema < 6 or name == OLDER:  # 0.3.0 missed that its offsets predate the journal
                 columns = [it for it in columns if it != "doubt"]
+            if schema < 7:  # the topics of earlier aborted transactions were not stored
+                columns = [it for it in columns if (table, it) != ("journal_frames", "topics")]
             if table == "snapshot_runs":  # in a converted database, each snapshot is a run
                 columns = ["sum(last_revision - first_revision + 1)", "min(first_committed_at)"]
             sql = f"select {', '.join(columns)} from {table}"

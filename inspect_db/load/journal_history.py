@@ -1,0 +1,148 @@
+"""Find the transactions in the frames of the journal: how each ended, and what it had staged.
+
+The replay keeps only the last state of each transactional ID, so earlier transactions are read from
+the file again. Every frame repeats the records that were staged before it. So the last frame of a
+transaction is usually the only one to decode, and one transaction is in memory at a time.
+
+Source: docs/spec/journal.md, sections 1.3, 1.5 and 3.1.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Final
+
+from cursus.findings import FormatError
+from cursus.formats import transaction_journal as tj
+from cursus.formats.transaction_journal import Envelope, Message, StagedRecord, Transaction
+from cursus.replay.checks.journal_scan import VERSIONS, JournalFrame
+from cursus.replay.interfaces import ByteSource
+
+#: A frame with the same records can be this many bytes shorter, because of its state and times.
+_SLACK: Final = 32
+_OUTCOMES: Final = {
+    **{state: state for state in ("open", "committing", "committed", "aborted")},
+    "prepare_commit": "committing",
+    "prepare_abort": "aborted",
+}
+
+
+@dataclass(slots=True)
+class Attempt:
+    """One transaction with its ``frames``, which can begin with an initialisation.
+
+    ``end`` is the frame that committed or aborted it. That can be the next initialisation.
+    ``records`` has each staged record once, with its last frame and its number in that frame.
+    """
+
+    frames: list[JournalFrame]
+    initialised: bool
+    outcome: str = "undecided"
+    end: JournalFrame | None = None
+    topics: set[str] = field(default_factory=set)
+    records: list[tuple[JournalFrame, int, StagedRecord]] = field(default_factory=list)
+
+
+def read_frame(source: ByteSource, frame: JournalFrame) -> Envelope | None:
+    """Decode a frame again. The result is ``None`` if the journal has changed since its scan."""
+    try:
+        data = source.pread(frame.length - 4, frame.position + 4)
+        payload = data[:-4]
+        if int.from_bytes(data[-4:], "big") != tj.checksum(payload):
+            return None
+        return tj.decode(payload, versions=VERSIONS["B"])
+    except (OSError, FormatError):
+        return None
+
+
+def attempts(source: ByteSource, frames: Sequence[JournalFrame]) -> Iterator[Attempt]:
+    """The transactions of each ID in turn. ``frames`` are in the order of the file."""
+    damage = [b.position for a, b in pairwise(frames) if a.position + a.length != b.position]
+    by_id: dict[str, list[JournalFrame]] = {}
+    for frame in frames:
+        named = _named(source, frame) if frame.salvage and frame.kind == "delta" else frame
+        if named.transactional_id:
+            by_id.setdefault(named.transactional_id, []).append(named)
+    for own in by_id.values():
+        found = _split(source, own)
+        for number, attempt in enumerate(found, 1):
+            _read_contents(source, attempt)
+            _decide(attempt, found[number] if number < len(found) else None, damage)
+            yield attempt
+            attempt.records = []
+
+
+def _state(envelope: Envelope | None) -> Transaction:
+    if envelope is None:
+        return Transaction()
+    return envelope.delta["metadata"] if envelope.delta else envelope.transaction or Transaction()
+
+
+def _named(source: ByteSource, frame: JournalFrame) -> JournalFrame:
+    """A delta after damage, with the values that the scan could not merge."""
+    it = _state(read_frame(source, frame))
+    return replace(
+        frame, transactional_id=it.id, state=it.state, epoch=it.epoch, revision=it.revision
+    )
+
+
+def _split(source: ByteSource, frames: Sequence[JournalFrame]) -> list[Attempt]:
+    """Divide the frames of one ID into transactions."""
+    found: list[Attempt] = []
+    finished = False
+    for frame in frames:
+        initialises = frame.state == "aborted" and _state(read_frame(source, frame)).ready
+        if (
+            initialises
+            or not found
+            or frame.epoch != found[-1].frames[0].epoch
+            or (finished and frame.state not in tj.FINISHED)
+        ):
+            found.append(Attempt([frame], initialises))
+        else:
+            found[-1].frames.append(frame)
+        finished = frame.state in tj.FINISHED and not initialises
+    return found
+
+
+def _read_contents(source: ByteSource, attempt: Attempt) -> None:
+    """Find the records and topics of a transaction, and its own frame that ends it."""
+    seen: set[tuple[str, int, Message]] = set()
+    covered = 0
+    for frame in reversed(attempt.frames[attempt.initialised :]):
+        finished = frame.state in tj.FINISHED
+        if not finished and frame.kind == "snapshot" and frame.length <= covered:
+            continue
+        if (envelope := read_frame(source, frame)) is None:
+            continue
+        if frame.kind == "snapshot":
+            covered = frame.length + _SLACK
+        if finished and not _state(envelope).expired:
+            attempt.end = frame
+        attempt.topics.update(tj.topics_in(envelope))
+        for item, record in enumerate(tj.records_in(envelope)):
+            # A repeated request is staged twice, but a commit appends its record once.
+            identity = (record.topic, record.partition, record.message)
+            if identity not in seen:
+                seen.add(identity)
+                attempt.records.append((frame, item, record))
+
+
+def _decide(attempt: Attempt, following: Attempt | None, damage: Sequence[int]) -> None:
+    """Set the outcome. An initialisation aborts a transaction that is still open."""
+    last = attempt.frames[-1]
+    attempt.outcome = _OUTCOMES.get(last.state, "undecided")
+    if attempt.outcome != "open" or following is None:
+        return
+    first = following.frames[0]
+    # A damaged part between the two frames may have had the commit.
+    adjacent = first.revision == last.revision + 1 or (
+        bisect_right(damage, last.position) == bisect_right(damage, first.position)
+    )
+    if following.initialised and adjacent:
+        attempt.outcome, attempt.end = "aborted", first
+    else:
+        attempt.outcome = "undecided"

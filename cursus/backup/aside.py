@@ -32,6 +32,7 @@ from cursus.evidence.folder import recognise
 from cursus.formats import checksum_list
 from cursus.host.access import Account, advice_for
 from cursus.host.attributes import Attributes, Direct
+from cursus.host.mounts import archive_warning
 from cursus.storage.cut import CutLostError
 from cursus.storage.durable import DIRECTORY_MODE, FILE_MODE
 from cursus.storage.errors import reason
@@ -203,6 +204,8 @@ def _back_up(log_dir: str, hidden: str, target: str, progress: Progress) -> Back
         os.rename(manifest, os.path.join(copy, layout.MANIFEST))
     _finish_top(log_dir, copy, attributes)
     warnings = [reserve.warning if reserve else None]
+    if short_lived := archive_warning(target, log_dir, "copied files"):
+        warnings.append(f"{short_lived}. Copy the backup to a persistent disk now")
     if found := source.mismatch:
         warnings.append(
             f"{log_dir} differs from its checksum list, although no broker has run on it: "

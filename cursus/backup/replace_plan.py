@@ -46,24 +46,24 @@ def steps(found: Replacement) -> Iterator[str]:
         fresh = found.stage == "beginning" and not (archive and archive.whole)
         yield f"WARNING: {short_lived}. {'Choose a persistent disk.' if fresh else _RESCUE}"
     if found.stage != "beginning":
-        yield "An earlier run was interrupted. This one finishes it."
+        yield "An earlier run was interrupted. This one will finish it."
     if archive is not None and archive.whole:
-        rest = "" if found.archive_only else f" Delete them in {paths.log_dir}."
+        rest = "" if found.archive_only else f" The command will delete them in {paths.log_dir}."
         yield f"{paths.archive} already has identical copies of all old files.{rest}"
     elif archive is not None:
         files = counted(len(moving.files_of(archive.unit)), "file")
-        verb = "Copy" if found.archive_only else "Move"
-        yield f"{verb} {files} from {paths.log_dir} to {paths.archive}."
+        verb = "copy" if found.archive_only else "move"
+        yield f"The command will {verb} {files} from {paths.log_dir} to {paths.archive}."
     if found.archive_only:
         return
     if paths.source is None:
-        yield f"Leave {paths.log_dir} empty."
+        yield f"The command will leave {paths.log_dir} empty."
     else:
-        yield f"Copy {paths.source} into {paths.log_dir}."
+        yield f"The command will copy {paths.source} into {paths.log_dir}."
     if found.litter:
-        yield f"Litter stays: {listed(found.litter)}."
+        yield f"It will not touch what is not Cursus data: {listed(found.litter)}."
     if found.left_out:
-        yield f"Not copied, because no broker reads it: {listed(found.left_out)}."
+        yield f"It will not copy what no broker reads: {listed(found.left_out)}."
 
 
 def consequences(found: Replacement, now_ns: int) -> Iterator[str]:
@@ -72,7 +72,8 @@ def consequences(found: Replacement, now_ns: int) -> Iterator[str]:
         yield from _given_up(found.old, found.new)
     if (new := found.new) is not None:
         if new.verdict == "starts_with_damage" or signs_of_loss(new.findings):
-            yield f"Data is missing in the source. See `inspect-db verdict {quote(new.log_dir)}`."
+            verdict = f"inspect-db verdict {quote(new.log_dir)}"
+            yield f"Data is missing in {new.log_dir}. See `{verdict}`."
         yield from _expiring(new, found, now_ns)
 
 
@@ -160,7 +161,7 @@ def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
     ):
         yield f"Groups that lose their committed offsets, or get others: {listed(moved)}."
     if new is not None and before:
-        yield "Whatever was written after the source was made remains only in the archive."
+        yield f"Whatever {new.log_dir} lacks will remain only in the archive."
 
 
 def _settings(old: Plan, new: Plan | None) -> Iterator[str]:

@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
 import click
@@ -39,22 +39,33 @@ def backup(log_dir: str, output: str) -> None:
         cursus backup --log-dir /var/lib/cursus -o /var/backups/cursus/monday
         cursus-storage backup validate --log-dir /var/backups/cursus/monday
     """
+    existed = os.path.lexists(output)
     try:
         with _cleaning_up(), _progress() as progress:
             made = back_up(log_dir, output, progress)
     except BackupError as error:
         say(f"error: no backup was made: {error}")
         sys.exit(_FAILED)
+    except (KeyboardInterrupt, SystemExit):
+        with suppress(OSError):  # after SIGHUP, the terminal is gone
+            if not existed and os.path.lexists(output):
+                say(f"interrupted after the copy was made. {_check(os.path.abspath(output))}")
+            else:
+                say("interrupted: no backup was made, and no data was changed. Repeat the command")
+        raise
     for path in made.left_out:
         say(f"warning: {path} was left out, because it is a link or a special file")
     for warning in made.warnings:
         say(f"warning: {warning}")
     broker = "a running" if made.running else "a stopped"
     click.echo(safe_text(f"Copied {counted(made.files, 'file')} of {broker} broker to {made.path}"))
-    check = f"cursus-storage backup validate --log-dir {quote(made.path)}"
-    click.echo(safe_text(f"Check the copy with: {check}"))
+    click.echo(safe_text(_check(made.path)))
     if made.left_out:
         sys.exit(_LEFT_OUT)
+
+
+def _check(path: str) -> str:
+    return f"Check the copy with: cursus-storage backup validate --log-dir {quote(path)}"
 
 
 @contextmanager

@@ -72,12 +72,12 @@ def ends_before(path: str, log_dir: str) -> Volatile | None:
     return None if volatile(log_dir) in {found, "in memory"} else found
 
 
-def archive_warning(archive: str, log_dir: str) -> str | None:
-    """The warning if an archive ends before its log directory, without a final full stop."""
+def archive_warning(archive: str, log_dir: str, files: str = "archived files") -> str | None:
+    """The warning if an archive or a backup ends before its log directory, without a full stop."""
     where = ends_before(archive, log_dir)
     if where is None:
         return None
     end = (
         "the machine or the container stops" if where == "in memory" else "the container is removed"
     )
-    return f"{archive} is {where}, so the archived files are lost when {end}"
+    return f"{archive} is {where}, so the {files} are lost when {end}"

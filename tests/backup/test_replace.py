@@ -162,7 +162,7 @@ def test_the_plan_names_what_is_given_up_and_changes_nothing():
         "Now: 6 readable records in 2 topics. Afterwards: 3 in 1 topic.",
         "  orders: 5 now, 3 afterwards",
         "  mails: 1 now, the topic is gone afterwards",
-        "Whatever was written after the source was made remains only in the archive.",
+        f"Whatever {os.getcwd()}/backup lacks will remain only in the archive.",
         "RETENTION DELETES 1 record within 5 minutes of the start, with default settings "
         "(see --config):",
         "  orders: 1",
@@ -429,3 +429,15 @@ def test_the_printed_commands_can_be_pasted(name):
     said = replace("--log-dir=log", "--archive=other")[1]
     command = said.partition("Finish it with: ")[2].splitlines()[0]
     assert replace(*words_of(command)[2:-1])[0] == 0
+
+
+@pytest.mark.parametrize("made_copy", [False, True])
+def test_an_interrupted_backup_says_what_is_left(monkeypatch, made_copy):
+    def interrupted(*words):
+        if made_copy:
+            back_up(*words)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("cursus.cli.backup.back_up", interrupted)
+    said = CliRunner().invoke(main, ["backup", "--log-dir", "log", "-o", "copy"]).output
+    assert ("after the copy was made" if made_copy else "no backup was made") in said

@@ -52,6 +52,12 @@ def test_plan_and_result_begin_with_the_warning_for_an_archive_in_memory(memory)
     assert "WARNING" not in replace(f"--log-dir={memory}/log", f"--archive={memory}/other")[1]
 
 
+def test_a_backup_goes_into_memory_only_with_a_warning(memory):
+    (warning,) = back_up("backup", f"{memory}/copy").warnings
+    assert warning.startswith(f"{memory}/copy is in memory, so the copied files are lost when")
+    assert back_up(f"{memory}/copy", f"{memory}/second").warnings == ()
+
+
 @pytest.mark.parametrize("switches", [["--dry-run"], ["--copy"]])
 def test_an_orphan_goes_into_memory_only_with_a_warning(memory, capsys, switches):
     shutil.copytree("log/orders", "log/parcels")

@@ -184,7 +184,7 @@ def about_connecting(settings: Mapping[str, Any]) -> str:
     """What the owner must check or add in a command for the running broker."""
     guess = ""
     if not settings:
-        guess = " The broker's address is a guess, so add --broker if it is not your default."
+        guess = " The broker's address is a guess, so you may have to add --broker."
     elif "broker_port" not in settings:
         guess = " The broker's address is a guess, because --config has no broker_port."
     return guess + about_owner_access(settings)

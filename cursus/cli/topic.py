@@ -19,6 +19,7 @@ from cursus.cli.unread import warn_of_groups
 
 if TYPE_CHECKING:
     from cursus.client import Client, TopicDefinition
+    from cursus.formats.expectations import Expectations
 
 _name = click.argument("name", shell_complete=topic_names)
 
@@ -96,6 +97,19 @@ async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) 
     return await warn_of_groups(client, name, new)
 
 
+async def _warn_of_access(client: Client, wanted: Expectations) -> None:
+    """A file also changes the topics that exist, and it may be outdated."""
+    from cursus.client import NotFound, PermissionDenied
+    from cursus.formats import access
+
+    now = {}
+    for name in wanted.policies:
+        with suppress(NotFound, PermissionDenied):
+            now[name] = (await client.describe(name)).definition.policy
+    for text in access.warnings(access.risks(wanted.policies, {"the broker": now})):
+        say(text)
+
+
 async def _existing(client: Client, name: str) -> TopicDefinition | None:
     """The list of topics does not tell, because it omits those that the client may not read."""
     from cursus.client import NotFound
@@ -139,21 +153,13 @@ def create(
             show(await _define(client, name, given), as_json)
             return
         from cursus.client import PermissionDenied
-        from cursus.formats import access
         from cursus.formats.expectations import decode
 
-        wanted, existing = read_file(str(file), decode), {}
+        wanted, made = read_file(str(file), decode), []
+        await _warn_of_access(client, wanted)
         for item in wanted.topics:
             with suppress(PermissionDenied):  # creating a topic needs no permission to read
                 if old := await _existing(client, item.topic):
-                    existing[item.topic] = old
-        now = {"the broker": access.policies(existing.values())}
-        for text in access.warnings(access.risks(wanted.policies, now)):
-            say(text)
-        made = []
-        for item in wanted.topics:
-            with suppress(PermissionDenied):
-                if old := existing.get(item.topic):
                     await _warn_of_growth(client, item.topic, old.partitions, item.partitions)
             made.append(await _define(client, item.topic, item.definition()))
         show(made, as_json)

@@ -53,7 +53,8 @@ def _topics(
     """The topics that the salvage, a damaged manifest or file names show, in this precedence."""
     stored = {item.topic: item for item in _topics_by_name(evidence)}
     written, has_tail = written_topics(evidence)
-    from_damaged, by_default = [], []
+    from_damaged: list[str] = []
+    by_default: list[str] = []
     for name in dict.fromkeys([*written, *saved, *stored]):
         if name == layout.INTERNAL_TOPIC:
             continue

@@ -33,7 +33,8 @@ def screen(result: Result) -> list[str]:
 def _summary(result: Result) -> Iterator[str]:
     yield from _about_access(result)
     totals = (f" {item.text}." for item in result.missing if item.kind in _OF_RECORDS)
-    warning = " Read the warnings at the top." * bool(result.warnings or result.borrowed)
+    more_above = result.expected or result.warnings or result.borrowed
+    warning = " Read the warnings at the top." * bool(more_above)
     yield f"{_answer(result)}.{''.join(totals)}{warning}"
 
 

@@ -36,6 +36,11 @@ def check(database: str, evidence: str | None) -> None:
         open_directory(sources.kept(evidence).files(), walk=False).close()
 
 
+def has_records(named: Sequence[str]) -> bool:
+    """Is this one source from which records can be read? Raises :class:`Failure`."""
+    return len(named) == 1 and sources.kept(named[0]).kind in {"directory", "topic"}
+
+
 @contextmanager
 def database_of(named: Sequence[str], evidence: str | None) -> Iterator[str]:
     """The path of the named database, or of a temporary one. Raises :class:`Failure`."""

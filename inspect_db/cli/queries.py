@@ -66,8 +66,11 @@ def list_queries() -> None:
 def describe(query: NamedQuery) -> None:
     """Print the question, explanation and parameters of a query."""
     about = query.question or "Deprecated. It remains for programs that use it."
-    options = {"records": "--records all", "payloads": "--payload-bytes"}
-    needs = [f"It needs a database that was built with {options[it]}." for it in query.needs]
+    wanted = {
+        "records": "It needs a database that was built with --records all.",
+        "payloads": "It needs --evidence, or a database that was built with --payload-bytes.",
+    }
+    needs = [wanted[it] for it in query.needs]
     parts = ([f"{query.name}: {about}"], [query.how_to_read, *needs])
     for number, lines in enumerate((*parts, [*map(_parameter, query.parameters)])):
         if any(lines):

@@ -18,7 +18,7 @@ from inspect_db.cli.output import say
     "--evidence",
     metavar="LOG_DIR",
     type=PATH,
-    help="Read records from this directory or archive. By default, no records are read.",
+    help="Read records from this directory or archive.",
 )
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
@@ -41,7 +41,8 @@ def command(
     """Show a database in a browser, with Datasette.
 
     Instead of DATABASE, you can name anything that `inspect-db build` accepts. The command then
-    builds a temporary database.
+    builds a temporary database. A log directory or archive is then also the evidence, unless you
+    serve other machines with `--host` or `--base-url`. Without evidence, no records are read.
 
     This command prints the address on stderr and runs until Ctrl-C. The pages have no login, so
     anyone who can connect to the port can read the database and the records. Listen only on this
@@ -56,6 +57,11 @@ def command(
     from inspect_db import serving
 
     serving.require_datasette()
+    # Payloads reach other machines only if the user has asked for that.
+    local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
+    if evidence is None and local and serving.has_records(database):
+        evidence = database[0]
+        say("the pages show payloads too; to hide them, serve a database from `inspect-db build`")
     with serving.database_of(database, evidence) as path:
         serving.check(path, evidence)
         evidence = os.path.abspath(evidence) if evidence is not None else None

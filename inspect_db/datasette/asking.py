@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import sqlite3
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from typing import Any, Final
 
@@ -20,11 +20,13 @@ from inspect_db.datasette.addresses import QUERY
 from inspect_db.datasette.csv_files import Send
 from inspect_db.schema import Rows
 from inspect_db.schema.coverage import coverage_of, statement_refusal
-from inspect_db.sql import checks, notes
+from inspect_db.sql import checks, functions, notes, searching
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
 from inspect_db.sql.parameters import Adapted, prepared
 
 _CUT: Final = "only the first {:,} rows are included. `inspect-db query` prints all rows."
+#: A search uses this share of the time limit. It needs the rest to end its last step, and to sort.
+_SEARCHING: Final = 0.7
 
 
 @dataclass
@@ -32,29 +34,45 @@ class Remarks:
     """What a response says besides its rows.
 
     ``named`` is true for a named query, and ``lack`` is why the database cannot answer it.
-    ``cut`` is the number of rows in a download that lacks the remaining rows.
+    ``cut`` is the number of rows in a download that lacks the remaining rows. ``asked`` is the
+    named query that has run, with its parameters.
     """
 
     notes: list[str] = field(default_factory=list)
     named: bool = False
     lack: str | None = None
     cut: int | None = None
+    asked: tuple[NamedQuery, dict[str, str]] | None = None
 
 
 def named(
-    rows: Rows, table: str, sql: str, form: Mapping[str, str], remarks: Remarks, *, export: bool
-) -> tuple[Adapted, Mapping[str, Any]] | None:
+    rows: Rows,
+    table: str,
+    sql: str,
+    form: Mapping[str, str],
+    remarks: Remarks,
+    *,
+    export: bool,
+    most: int | None,
+    seconds: float,
+    evidence: bool,
+) -> tuple[Adapted, Mapping[str, Any]] | searching.Found | None:
     """The statement and values for a named query, or ``None`` if ``sql`` is something else.
 
+    For a search, the result is the answer itself, with at ``most`` so many rows, in less than
+    ``seconds``. It reads the files only if the user may view the ``evidence``.
     Raises :class:`QueryError`.
     """
     name = table.removeprefix(QUERY)
     forms = [it for it in (named_queries().get(name), deprecated_queries().get(name)) if it]
     if not table.startswith(QUERY) or not forms:
         return None
+    reader = functions.reader_of(rows) if evidence else None
     if (lack := checks.lack(rows, forms[0])) and sql == metadata.message_sql(lack):
-        remarks.named, remarks.lack = True, lack
-        return Adapted(sql, {}), {}
+        if checks.lack(rows, searching.with_evidence(forms[0], reader)):
+            remarks.named, remarks.lack = True, lack
+            return Adapted(sql, {}), {}
+        sql = metadata.form_sql(forms[0])
     # The configuration of Datasette can give the same name to another query.
     query = next((it for it in forms if sql == metadata.form_sql(it)), None)
     if query is None:
@@ -65,9 +83,31 @@ def named(
     if blank and not export:  # the reader has only opened the form
         remarks.notes.append(f"enter {' and '.join(blank)} to get an answer.")
         return Adapted(f"select * from ({query.sql}\n) limit 0", {}), _nulls(query)
+    remarks.asked = query, given
+    if searching.is_search(query, given):
+        found = searching.answer(
+            rows, reader, query, given, most=most, seconds=seconds * _SEARCHING, escaped=True
+        )
+        remarks.notes += found.notes
+        return found
     query, values, said = checks.checked(rows, query, given, escaped=True)
     remarks.notes += [*said, *notes.on_query(rows, query, values)]
     return Adapted(query.sql, {}), values
+
+
+def on_journal(rows: Rows, remarks: Remarks, seconds: float, evidence: bool) -> tuple[str, ...]:
+    """The notes on what the journal has besides the answer of a named query."""
+    if remarks.asked is None:
+        return ()
+    reader = functions.reader_of(rows) if evidence else None
+    try:
+        return searching.on_journal(
+            rows, reader, *remarks.asked, seconds=seconds * _SEARCHING, escaped=True
+        )
+    except sqlite3.OperationalError as error:
+        if error.args != ("interrupted",):
+            raise
+        return ("there was no time to look in the journal. The query journal_records does so.",)
 
 
 def _nulls(query: NamedQuery) -> dict[str, int | None]:
@@ -94,7 +134,9 @@ def _given(forms: list[NamedQuery], form: Mapping[str, str], remarks: Remarks) -
 def statement(rows: Rows, sql: str, values: Any, *, typed: bool) -> tuple[Adapted, Any]:
     """Any other statement and its values."""
     if isinstance(values, Mapping) and (values or typed):
-        return prepared(rows, sql, dict(values.items()), typed=typed)
+        adapted, values = prepared(rows, sql, dict(values.items()), typed=typed)
+        said = dict.fromkeys((*adapted.notes, *notes.on_escapes(sql, values)))
+        return replace(adapted, notes=tuple(said)), values
     return Adapted(sql, {}), {} if values is None else values
 
 

@@ -20,7 +20,7 @@ import sqlite3
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
@@ -43,6 +43,7 @@ from inspect_db.schema.coverage import lacking
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.checks import with_nearest_columns
 from inspect_db.sql.parameters import Adapted
+from inspect_db.sql.searching import SEARCHES, Found
 from inspect_db.sql.words import column_keys
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
@@ -161,7 +162,7 @@ def counted(cost: Cost) -> Iterator[None]:
 
 
 def _fetch(
-    cursor: sqlite3.Cursor, most: int | None, cost: Cost | None, whole: bool
+    cursor: Iterable[Any], most: int | None, cost: Cost | None, whole: bool
 ) -> tuple[list[Any], bool]:
     """Return the rows of a query, and whether there are more rows.
 
@@ -448,17 +449,41 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                     rows = list(map(_as_text, rows))
                 return _as_written(statement, Results(rows, cut, cursor.description), keyed=keyed)
 
+        def searched(connection: sqlite3.Connection, found: Found) -> Results:
+            # Datasette expects the rows of sqlite3, which take their names from a cursor.
+            names = ", ".join(f'null as "{column}"' for column in found.columns)
+            with closing(connection.execute(f"select {names}")) as cursor:
+                made = (sqlite3.Row(cursor, row) for row in found.rows)
+                rows, cut = _fetch(made, most or None, cost, whole)
+                return Results(rows, cut or found.stopped, cursor.description)
+
         # Only the statement whose rows the client gets is truncated. Others count or sample.
         shown = truncate and cost is not None and cost.lane != "page"
         remarks = asking.Remarks()
+        # A user who may not view the evidence still searches the payloads in the database.
+        evidence = False
+        if shown and cost is not None and cost.table.removeprefix(QUERY) in SEARCHES:
+            with suppress(Forbidden):
+                await permissions.require(self.ds, self.name, {permissions.EVIDENCE})
+                evidence = True
 
         def ask(connection: sqlite3.Connection) -> Results:
             if cost is None or cost.lane == "page":
                 return run(connection, Adapted(sql, {}), {} if params is None else params)
             if shown and isinstance(params, dict):
                 found = asking.named(
-                    connection, cost.table, sql, params, remarks, export=cost.export
+                    connection,
+                    cost.table,
+                    sql,
+                    params,
+                    remarks,
+                    export=cost.export,
+                    most=None if whole else most or None,
+                    seconds=milliseconds / 1000,
+                    evidence=evidence,
                 )
+                if isinstance(found, Found):
+                    return searched(connection, found)
                 if found is not None:
                     return run(connection, *found)
             from_client = cost.lane == "sql" and cost.table in {"", "-"}
@@ -479,9 +504,16 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 # Notes come from tables, so a reader gets them only with permission.
                 cost.remarks.lack = remarks.lack
                 cost.remarks.cut = len(results.rows) if download and results.truncated else None
-                if not remarks.named:
-                    with suppress(Forbidden):
-                        remarks.notes += await self.execute_fn(partial(asking.notes_on, sql=sql))
+                more = partial(asking.notes_on, sql=sql)
+                if remarks.named:
+                    more = partial(
+                        asking.on_journal,
+                        remarks=remarks,
+                        seconds=milliseconds / 1000,
+                        evidence=evidence,
+                    )
+                with suppress(Forbidden):
+                    remarks.notes += await self.execute_fn(more)
                 cost.remarks.notes = remarks.notes
             return results
         except (sqlite3.Error, QueryError) as error:

@@ -4,7 +4,8 @@
 -- how to read: The search is case-sensitive. In a payload that is text, it also finds characters
 --   that JSON has escaped. Consumers receive only records whose `state` is `live`. A record is
 --   `unreachable` if it follows an error in its file. A record is `deleted` if the broker will
---   remove its segment at startup.
+--   remove its segment at startup. With `--evidence`, the search reads the files. A note counts the
+--   records that only the transaction journal has.
 -- needs: payloads
 -- parameter text: Text to search for in the payload. (required)
 select

@@ -123,7 +123,7 @@ class NamedQuery:
         if "payloads" in self.needs and not payload_bytes:
             return (
                 f"The query {self.name} needs payloads. Build the database again with "
-                "--payload-bytes 65535."
+                "--payload-bytes 65535, or add --evidence LOG_DIR to search the files."
             )
         return None
 

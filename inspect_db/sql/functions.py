@@ -19,7 +19,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -39,6 +41,12 @@ FUNCTIONS = ("payload", "record_json", "record_hex")
 #: A callable that registers an SQL function. It takes the name of the SQL function, the Python
 #: function that implements it, and the number of arguments.
 Create = Callable[[str, Callable[..., Any], int], object]
+_readers: WeakKeyDictionary[Rows, EvidenceReader | None] = WeakKeyDictionary()
+
+
+def reader_of(rows: Rows) -> EvidenceReader | None:
+    """The reader with which the functions of this connection were registered."""
+    return _readers.get(rows)
 
 
 def register(rows: Rows, reader: EvidenceReader | None, create: Create) -> None:
@@ -46,6 +54,8 @@ def register(rows: Rows, reader: EvidenceReader | None, create: Create) -> None:
 
     Without a ``reader``, they always fail, and the message names the missing option.
     """
+    with suppress(TypeError):  # one of Datasette's own connections, which never runs a search
+        _readers[rows] = reader
 
     def body(file_id: Any, position: Any) -> bytes | None:
         if reader is None:
@@ -57,13 +67,13 @@ def register(rows: Rows, reader: EvidenceReader | None, create: Create) -> None:
 
     def payload(file_id: Any, position: Any, limit: Any = DEFAULT_LIMIT) -> bytes | None:
         limit = _limit("payload", limit)
-        found = _decoded(body(file_id, position))
+        found = decoded(body(file_id, position))
         return found.payload[:limit] if found else None
 
     def record_json(file_id: Any, position: Any, limit: Any = DEFAULT_LIMIT) -> str | None:
         limit = _limit("record_json", limit)
         data = body(file_id, position)
-        found = _decoded(data)
+        found = decoded(data)
         if data is None or found is None:
             return None
         return as_json(with_counted_offset(rows, file_id, position, data, found), limit)
@@ -84,7 +94,8 @@ def _limit(function: str, limit: Any) -> int:
     return limit
 
 
-def _decoded(data: bytes | None) -> codec.Record | None:
+def decoded(data: bytes | None) -> codec.Record | None:
+    """The record in any format, or ``None`` if the bytes are not a record."""
     if data is None:
         return None
     try:

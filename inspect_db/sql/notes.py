@@ -12,10 +12,10 @@ from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.limited import listed
 from inspect_db.reading import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, Rows
-from inspect_db.schema.coverage import coverage_of
+from inspect_db.schema.coverage import coverage_of, journal_lack
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
-from inspect_db.sql.words import tables_of, words_of
+from inspect_db.sql.words import tables_of, tokens_of, words_of
 from inspect_db.values import SqlValue, from_name
 
 #: The groups that lack commits. The revisions of a group, topic and epoch are consecutive, and so
@@ -58,20 +58,53 @@ MOST_PAYLOAD_BYTES: Final = 1 << 20
 #: A statement can be much cheaper than a count of all records, so its note counts only this many.
 _ENOUGH: Final = 10_000
 _LONGER: Final = """
-select count(*) from (
-    select 1 from "{0}".segments as s cross join "{0}"._record_rows as r using (file_id)
-    where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes > :size
-    limit :most
-)
+select 1 from "{0}".segments as s cross join "{0}"._record_rows as r using (file_id)
+where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes > :size
 """
+_STAGED: Final = "staged_records"
+_LONGER_STAGED: Final = 'select 1 from "{0}".staged_records where payload_bytes > :size'
+_WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
+#: Words that end a comparison.
+_ENDS: Final = frozenset(("and", "or", "from", "where", "then", "group", "order", "limit"))
+_OF_FRAMES: Final = frozenset(("timeline", "transaction_history"))
+_OLDER_FRAMES: Final = (
+    "an earlier release built this database. It cannot always tell an initialisation from an "
+    "abort, and lacks the topics of aborted transactions. Build it again from the log directory."
+)
 
 
 def on_query(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> tuple[str, ...]:
     """The notes on the answer of a named query. Its other databases must be attached."""
     commits = missing_commits(rows, query, values)
     others = [item.name for item in query.databases]
-    cut = _on_payloads(rows, "main", "records", "searched", -1) if reads_payloads(query) else None
-    return (*filter(None, [commits, cut]), *_on_evidence(rows, others))
+    older = _OLDER_FRAMES if query.name in _OF_FRAMES and _has_older_frames(rows) else None
+    return (*filter(None, [commits, older]), *_on_evidence(rows, others))
+
+
+def _has_older_frames(rows: Rows) -> bool:
+    return coverage_of(rows) is None and journal_lack(rows) is not None
+
+
+def on_search(rows: Rows, table: str, only: str) -> str | None:
+    """The note on a search without evidence, in the rows that meet the condition ``only``."""
+    return _on_payloads(rows, "main", table, "searched", -1, only)
+
+
+def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
+    """The note on a statement that looks in payloads for letters which JSON can escape."""
+    words, tokens = words_of(sql), [token[0] for token in tokens_of(sql)]
+    if not any(table in _WITH_PAYLOADS for _, table in tables_of(words)):
+        return ()
+    for at in (at for at, word in enumerate(words) if word == "payload"):
+        # The column can be inside a function, and the pattern can consist of several parts.
+        after = list(takewhile(lambda it: it.lower() not in _ENDS, tokens[at + 1 : at + 16]))
+        if "instr" in words[max(at - 6, 0) : at] or {"like", "glob"} & {*map(str.lower, after)}:
+            texts = (values.get(it[1:]) if it[0] in ":@$" else it for it in after)
+            if any(isinstance(text, str) and not text.isascii() for text in texts):
+                return (
+                    "JSON can store such letters as escapes. The query payload_search finds both.",
+                )
+    return ()
 
 
 def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
@@ -109,11 +142,11 @@ def _on_evidence(rows: Rows, others: list[str]) -> Iterator[str]:
 
 
 def reads_payloads(question: NamedQuery | Table | str) -> bool:
-    """Does the answer depend on the payloads in the database?"""
+    """Does the answer depend on the payloads in the database, even with evidence?"""
     if isinstance(question, NamedQuery):
-        return "payloads" in question.needs
+        return False
     words = words_of(question.sql(()) if isinstance(question, Table) else question)
-    views = any(table in RECORD_VIEWS for _, table in tables_of(words))
+    views = any(table in _WITH_PAYLOADS for _, table in tables_of(words))
     return views and (_names_payload(words) or _has_star(words))
 
 
@@ -131,7 +164,7 @@ def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[st
         if schema != "main" and schema not in attached:
             continue
         note = None
-        if table in RECORD_VIEWS:
+        if table in _WITH_PAYLOADS:
             note = _on_view(rows, schema, table, words)
         elif table == "consumer_records" and _names_payload(words):
             note = (
@@ -141,7 +174,7 @@ def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[st
         if note:
             yield note if schema == "main" else f"{schema}: {note}"
     if _reads_with_default_limit(words) and (
-        longer := _longer(rows, "main", DEFAULT_LIMIT, None, _ENOUGH)
+        longer := _longer(rows, _LONGER.format("main"), DEFAULT_LIMIT, None, _ENOUGH)
     ):
         yield (
             f"the log directory has {longer} of more than {DEFAULT_LIMIT:,} bytes. payload() and "
@@ -170,14 +203,23 @@ def _on_view(rows: Rows, schema: str, view: str, words: Sequence[str]) -> str | 
     return None
 
 
-def _on_payloads(rows: Rows, schema: str, view: str, verb: str, most: int) -> str | None:
+def _on_payloads(
+    rows: Rows, schema: str, view: str, verb: str, most: int, only: str = "true"
+) -> str | None:
     ((stored,),) = rows.execute(f'select payload_bytes from "{schema}".build').fetchall()
     whole_or_null = view == "committed_records"
-    longer = _longer(rows, schema, stored, INTERNAL_TOPIC if whole_or_null else None, most)
+    sql = f"{_LONGER_STAGED if view == _STAGED else _LONGER} and {only}"
+    longer = _longer(
+        rows, sql.format(schema), stored, INTERNAL_TOPIC if whole_or_null else None, most
+    )
     if not longer:
         return None
-    if stored < MOST_PAYLOAD_BYTES:
+    if verb == "searched":
+        advice = "To search the files instead, add --evidence LOG_DIR."
+    elif stored < MOST_PAYLOAD_BYTES:
         advice = f"Build it again with --payload-bytes {MOST_PAYLOAD_BYTES}."
+    elif view == _STAGED:
+        advice = "`inspect-db dump` prints the whole journal."
     else:
         advice = f"With --evidence, use payload(file_id, position, {MAX_RECORD_BYTES})."
     size = counted(stored, "byte")
@@ -194,8 +236,8 @@ def _on_payloads(rows: Rows, schema: str, view: str, verb: str, most: int) -> st
     )
 
 
-def _longer(rows: Rows, schema: str, size: int, omitted: str | None, most: int) -> str:
+def _longer(rows: Rows, sql: str, size: int, omitted: str | None, most: int) -> str:
     """The number of payloads above ``size`` in words, or an empty text if there are none."""
     values = {"size": size, "omitted": omitted, "most": most}
-    ((count,),) = rows.execute(_LONGER.format(schema), values).fetchall()
+    ((count,),) = rows.execute(f"select count(*) from ({sql} limit :most)", values).fetchall()
     return "at least " * (count == most) + counted(count, "payload") if count else ""

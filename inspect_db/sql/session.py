@@ -26,7 +26,7 @@ from inspect_db.database import (
 from inspect_db.reading import EvidenceReader, open_directory
 from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import lacking, statement_refusal
-from inspect_db.sql import checks, functions, notes, parameters
+from inspect_db.sql import checks, functions, notes, parameters, searching
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
 from inspect_db.sql.words import statements, tables_of, words_of
 from inspect_db.values import SqlName, SqlValue, from_name
@@ -125,9 +125,7 @@ def ask_each(
     """Like :func:`ask`, but yield an answer for each statement that has one, and at least one."""
     try:
         if isinstance(question, NamedQuery):
-            query, values, said = _prepared(connection, question, given)
-            found = (*said, *notes.on_query(connection, query, values))
-            yield Reply(*execute(connection, query.sql, values), found, query.answer)
+            yield _named(connection, question, given)
             return
         if isinstance(question, Table):
             yield _table(connection, question, given)
@@ -152,6 +150,19 @@ def ask_each(
         raise _failed(error) from None
 
 
+def _named(connection: apsw.Connection, query: NamedQuery, given: Mapping[str, Any]) -> Reply:
+    reader = functions.reader_of(connection)
+    if searching.is_search(query, given):
+        found = searching.answer(connection, reader, query, given)
+        reply = Reply(found.columns, _rows(found.rows), found.notes, query.answer)
+    else:
+        query, values, said = _prepared(connection, query, given)
+        said += notes.on_query(connection, query, values)
+        reply = Reply(*execute(connection, query.sql, values), tuple(said), query.answer)
+    besides = searching.on_journal(connection, reader, query, given)
+    return replace(reply, notes=(*reply.notes, *besides))
+
+
 def _statement(
     connection: apsw.Connection, sql: str, given: Mapping[str, Any], typed: bool
 ) -> Reply:
@@ -159,10 +170,10 @@ def _statement(
         raise QueryError(refusal)
     adapted, values = parameters.prepared(connection, sql, given, typed=typed)
     columns, rows = execute(connection, adapted.sql, values)
-    found = (*adapted.notes, *notes.on_statement(connection, sql))
+    said = (*adapted.notes, *notes.on_escapes(sql, values), *notes.on_statement(connection, sql))
     namesakes = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
     answer = tuple(column for query in namesakes if query for column in query.answer)
-    return Reply(adapted.named(columns), rows, found, answer)
+    return Reply(adapted.named(columns), rows, tuple(dict.fromkeys(said)), answer)
 
 
 def _table(connection: apsw.Connection, table: Table, given: Mapping[str, Any]) -> Reply:

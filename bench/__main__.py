@@ -27,6 +27,7 @@ from cursus.evidence.collector import collect_rarely
 GROUPS: Final = (
     "scan",
     "index",
+    "search",
     "storage",
     "pages",
     "crowd",

@@ -32,6 +32,13 @@ nav:
       - docs/getting-started.md
       - Tutorial: docs/tutorial.md
       - docs/glossary.md
+  - Investigate:
+      - docs/questions.md
+      - docs/database.md
+      - docs/browsing.md
+      - docs/evidence.md
+      - docs/regression-cases.md
+      - docs/fleet.md
   - Operate:
       - docs/running-a-broker.md
       - docs/configuration.md
@@ -40,19 +47,13 @@ nav:
       - docs/durability.md
       - docs/backup.md
       - docs/upgrading.md
+      - docs/older-databases.md
   - Recover:
       - Runbook: docs/runbook.md
       - docs/salvage.md
       - docs/recovery-contract.md
       - docs/older-releases.md
       - docs/later-releases.md
-  - Investigate:
-      - docs/database.md
-      - docs/browsing.md
-      - docs/evidence.md
-      - docs/regression-cases.md
-      - docs/fleet.md
-      - docs/older-databases.md
   - Program:
       - docs/client.md
       - docs/shell.md

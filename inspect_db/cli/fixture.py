@@ -46,7 +46,8 @@ def command() -> None:
 @click.option(
     "--reduce",
     is_flag=True,
-    help="Keep as little as possible that has the same verdict and first cause, and no new error.",
+    help="Keep as little as possible that has the same verdict, first cause and a fault of each "
+    "incident, and no new error.",
 )
 @click.option(
     "--time-limit",

@@ -17,7 +17,7 @@ from inspect_db.values import SqlName, SqlValue
 _NO_COLUMN: Final = re.compile(r'no such column: "?([\w.]{1,100})')
 #: Parameters whose value must exist in the database. Each has a noun for messages, and SQL that
 #: returns all valid values.
-_NAMED: Final[Mapping[str, tuple[str, str]]] = {
+_NAMED: Final[dict[str, tuple[str, str]]] = {
     "group": (
         "group",
         "select group_name from group_lives union select group_name from _histories "
@@ -36,6 +36,10 @@ _NAMED: Final[Mapping[str, tuple[str, str]]] = {
         "union select transactional_id from journal_frames",
     ),
 }
+_NAMED["who"] = (
+    "group or transactional id",
+    f"{_NAMED['group'][1]} union {_NAMED['transaction'][1]}",
+)
 
 
 def checked(
@@ -63,7 +67,10 @@ def checked(
     # If the query also reads another database, a name might be only in that database.
     # A deprecated query answers with no rows, as it did when it was released.
     if not query.databases and query.name in named_queries():
-        _check_names(rows, {key: values[key] for key in given if key in _NAMED})
+        names = {key: values[key] for key in given if key in _NAMED}
+        if "topic" in names and _is_in_journal(rows, query, names["topic"]):
+            del names["topic"]
+        _check_names(rows, names)
     return query, values, notes
 
 
@@ -71,7 +78,16 @@ def _lookups(rows: Rows, query: NamedQuery, parameter: str) -> list[str]:
     if parameter in _NAMED:
         return [f"{_known(rows, parameter)} where name = ?"]
     column = {"key": ["key"], "text": ["payload"]}.get(parameter)
-    return readings.lookups_in(["from", "records", *column] if column else words_of(query.sql))
+    table = "staged_records" if query.name == "journal_records" else "records"
+    return readings.lookups_in(["from", table, *column] if column else words_of(query.sql))
+
+
+def _is_in_journal(rows: Rows, query: NamedQuery, topic: SqlValue) -> bool:
+    """Does the query ask the journal about a topic that may have no other trace?"""
+    if query.name not in {"timeline", "journal_records"}:
+        return False
+    sql = "select 1 from journal_frames where instr(',' || topics || ',', ',' || ? || ',') limit 1"
+    return coverage_of(rows) is None and bool(rows.execute(sql, (topic,)).fetchall())
 
 
 def _known(rows: Rows, parameter: str) -> str:

@@ -171,3 +171,12 @@ def test_an_answer_is_short_and_keeps_text_as_text(shop):
 def test_a_missing_column_gets_the_nearest_ones(shop, sql, hint):
     with inspect_db.open(shop) as database, pytest.raises(Failure, match=hint):
         database.sql(sql)
+
+
+def test_the_timeline_refuses_a_name_that_does_not_exist():
+    with inspect_db.open(str(database_help.built("small-healthy"))) as database:
+        assert {row["who"] for row in database.query("timeline", who="batch-1").dicts()} == {
+            "batch-1"
+        }
+        with pytest.raises(Failure, match="no group or transactional id 'mailr'; did you mean"):
+            database.query("timeline", who="mailr")

@@ -7,7 +7,9 @@ directory, and ``laws`` compares the salvage with the ledger, the files and a br
 
 For the verdict's advice, ``days`` runs the ``application``, ``mishaps`` damages its directory, and
 ``traces`` tells whether the files show it. ``recovery`` runs the printed commands with a real
-broker (``service``), and ``advice_laws`` and ``copy_laws`` compare the result with the ledger::
+broker (``service``), and the modules ``*_laws`` compare the result with the ledger. ``pairs`` adds
+further accidents, and compares only the verdicts::
 
     cd tests && python -m incidents.advice --first 0 --count 500
+    cd tests && python -m incidents.pairs --first 0 --count 300
 """

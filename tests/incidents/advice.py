@@ -6,44 +6,53 @@ import subprocess
 import tempfile
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
-from functools import partial
+from functools import lru_cache, partial
 from itertools import groupby
 from multiprocessing import get_context
 from pathlib import Path
 
+from incidents import access_laws, copy_laws, figure_laws
 from incidents import advice_laws as laws
-from incidents import copy_laws
 from incidents.days import live
-from incidents.mishaps import WEIGHTS, Mishap
-from incidents.recovery import Operator, carry_on
+from incidents.mishaps import AFTER_A_RECOVERY, PER_HISTORY, WEIGHTS, Mishap, is_at
+from incidents.recovery import Operator, carry_on, recover_and_live_on
 
-PER_HISTORY = 25
 RECORDS = ("lost", "recoverable", "missing_versions")
 GROUPS = ("read_again", "never_read")
 MACHINE = ("permissions", "space")
 
 
+@lru_cache(maxsize=2)
+def history(number, recovered=False):
+    with tempfile.TemporaryDirectory() as name:
+        if recovered:
+            return recover_and_live_on(number, history(number, False), Path(name))
+        return live(number, Path(name) / "logs")
+
+
+def mishap_of(seed, only=WEIGHTS):
+    return Mishap(seed, history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only)), only)
+
+
 def run(seeds, show=False, only=WEIGHTS) -> tuple[Counter, list[str]]:
     """Count the outcomes, and describe each incident that breaks a law."""
     counts, broken = Counter(), []
-    for number, group in groupby(seeds, lambda seed: seed // PER_HISTORY):
+    for seed in seeds:
+        mishap = mishap_of(seed, only)
+        story = f"seed {seed}, {mishap.story}"
         with tempfile.TemporaryDirectory() as name:
-            days = live(number, Path(name) / "logs")
-        for seed in group:
-            mishap = Mishap(seed, days, only)
-            story = f"seed {seed}, " + "; ".join(accident.story for accident in mishap.accidents)
-            with tempfile.TemporaryDirectory() as name:
-                operator = Operator(Path(name), mishap)
-                if show:
-                    print(story, operator.verdict(""), sep="\n")
-                try:
-                    violations = list(dict.fromkeys(_check(mishap, operator, counts, story)))
-                except Exception as error:
-                    violations = [f"{error!r:.900}"]
-            counts["incidents"] += 1
-            if violations:
-                broken.append("\n    ".join([story, *violations]))
-                print(broken[-1], flush=True)
+            operator = Operator(Path(name), mishap)
+            if show:
+                print(story, operator.verdict(""), sep="\n")
+            violations = []
+            try:
+                violations += _check(mishap, operator, counts, story)
+            except Exception as error:
+                violations.append(f"{error!r:.900}")
+        counts.update({"incidents": 1, "after a recovery": bool(mishap.earlier)})
+        if violations:
+            broken.append("\n    ".join([story, *dict.fromkeys(violations)]))
+            print(broken[-1], flush=True)
     return counts, broken
 
 
@@ -51,6 +60,7 @@ def _check(mishap, operator, counts, story):
     verdict = json.loads(operator.verdict())
     yield from copy_laws.the_verdict_is_about_the_files(verdict, operator)
     yield from copy_laws.a_salvage_knows_what_it_lacks(mishap, operator)
+    yield from access_laws.a_plan_has_its_doubts(mishap, operator)
     if mishap.full or mishap.forbidden:
         yield from copy_laws.the_machine_is_corrected_first(mishap, verdict, operator)
     impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
@@ -73,7 +83,13 @@ def _check(mishap, operator, counts, story):
     counts.update(f"figures: {row['precision']}" for row in impact)
     if not excused:
         yield from laws.no_figure_is_needlessly_unknown(mishap, impact)
+    if mishap.expects and any(" recover " in (it["command"] or "") for it in verdict["way_out"]):
+        counts[f"expectations: {mishap.expects}"] += 1
+        yield from access_laws.expectations_open_nothing_silently(mishap, operator)
     results = operator.follow(verdict["way_out"])
+    if operator.recovered:
+        counts["recoveries"] += 1
+        yield from access_laws.a_result_names_what_it_opens(mishap, operator.recovered)
     counts.update(filter(None, [operator.killed]))
     offers = [item for item in verdict["offers"] if item["kind"] not in MACHINE]
     counts.update(f"offers: {item['kind']}" for item in verdict["offers"])
@@ -82,8 +98,9 @@ def _check(mishap, operator, counts, story):
         results[True] = operator.work / "unasked"
         subprocess.run(["cp", "-a", operator.logs, results[True]], check=True)
     gains = operator.accept(offers)
-    for with_owner, logs in results.items():
-        outcome = carry_on(logs, mishap.ledger)
+    outcomes = {with_owner: carry_on(logs, mishap.ledger) for with_owner, logs in results.items()}
+    yield from figure_laws.the_commands_agree(mishap, verdict, operator, outcomes)
+    for with_owner, outcome in outcomes.items():
         found = [
             *laws.nothing_is_invented(mishap, outcome),
             *laws.snapshots_survive(mishap, outcome),
@@ -108,10 +125,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--count", type=int, default=500)
+    parser.add_argument("seeds", type=int, nargs="*", help="instead of --first and --count")
     parser.add_argument("--show", action="store_true", help="print each accident and its verdict")
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
     options = parser.parse_args()
-    seeds = range(options.first, options.first + options.count)
+    seeds = options.seeds or range(options.first, options.first + options.count)
     parts = [list(part) for _, part in groupby(seeds, lambda seed: seed // PER_HISTORY)]
     counts, broken = Counter(), []
     with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:

@@ -103,7 +103,7 @@ def _intact(mishap, files):
     return {entry for entry in mishap.ledger.records if frames[entry.value] in logs[entry.topic]}
 
 
-def _bounds(row):
+def bounds(row):
     count = row["records"]
     return {
         "exact": (count, count),
@@ -130,7 +130,7 @@ def the_impact_is_true(mishap, outcome, impact, measures):
             if row["measure"] in (LOST if measure == "lost" else [measure]):
                 every = measure in {"read_again", "never_read"} and row["group"] is None
                 for who in GROUPS if every else [row["group"] or row["aggregate"]]:
-                    scope, (low, high) = (who, row["topic"], row["partition"]), _bounds(row)
+                    scope, (low, high) = (who, row["topic"], row["partition"]), bounds(row)
                     announced[scope] = (announced[scope][0] + low, announced[scope][1] + high)
         for scope, (low, high) in announced.items():
             if measure in {"read_again", "never_read"} and scope[0] not in GROUPS:
@@ -158,13 +158,13 @@ def the_cost_without_the_owner_is_true(mishap, outcome, impact, step):
     found, rows = facts(mishap, outcome), [row for row in impact if row["measure"] == "read_again"]
     bound = re.search(r"up to ([\d,]+) (more )?record", step["without"])
     if bound:
-        most = int(bound[1].replace(",", "")) + sum(_bounds(row)[1] for row in rows if bound[2])
+        most = int(bound[1].replace(",", "")) + sum(bounds(row)[1] for row in rows if bound[2])
         if (again := sum(found["read_again"].values())) > most:
             yield f"without the owner's step, {again} records are read again, not up to {most}"
     elif "from the beginning" not in step["without"]:
         yield f"the owner's step does not say what it prevents: {step['without']}"
     never = [row for row in impact if row["measure"] == "never_read"]
-    if (skipped := sum(found["never_read"].values())) > sum(_bounds(row)[1] for row in never):
+    if (skipped := sum(found["never_read"].values())) > sum(bounds(row)[1] for row in never):
         yield f"without the owner's step, groups never get {skipped} records"
 
 

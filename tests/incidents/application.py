@@ -1,12 +1,13 @@
 """A taxi company on the real engine, and its own ledger of what the engine has acknowledged.
 
 ``billing`` turns each ride into a payment, exactly once. The other groups commit after they have
-read. ``trips`` has aggregates. The same code runs before an accident and after the recovery.
+read. ``trips`` has aggregates. The office protects some of its topics, and compacts one. The same
+code runs before an accident and after the recovery.
 """
 
 import random
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from cursus.broker.coordinator import Owner, Published
@@ -14,12 +15,14 @@ from cursus.broker.event_streams import partition_of
 from cursus.formats.record import Record
 from incidents.laws import consumed
 
+OFFICE = ("drivers", "tariffs", "wages")
 TOPICS = {
     "rides": {"partitions": 2},
     "payments": {"partitions": 2},
     "trips": {"partitions": 1, "event_sourcing": True},
     "offers": {"partitions": 1, "partitioner": "round_robin"},
     "clicks": {"partitions": 1, "retention_bytes": 1500, "auth_policy": "acl", "read_acl": ["ads"]},
+    **{name: {"partitions": 1} for name in OFFICE},
 }
 GROUPS = {"billing": "rides", "notify": "rides", "audit": "payments", "mail": "offers"}
 AGGREGATES = [f"trip-{number}" for number in range(5)]
@@ -45,6 +48,8 @@ class Ledger:
     processed: frozenset[tuple[str, Entry]] = frozenset()
     #: The version and the state of the last snapshot of each aggregate.
     snapshots: dict[str, tuple[int, str]] = field(default_factory=dict)
+    #: The settings that the application has given to each topic.
+    settings: dict[str, dict] = field(default_factory=dict)
 
     def version(self, key):
         return max((entry.version for entry in self.records if entry.key == key), default=0)
@@ -62,10 +67,30 @@ class Application:
         """Create what does not exist, as the application does at each start."""
         for name, definition in TOPICS.items():
             if name not in self.storage.topics:
-                self.storage.create_topic(name, definition)
+                self.ledger = self._without_settings(name)
+                self.configure(name, **definition)
         for group, topic in GROUPS.items():
             if group not in self.storage.groups:
                 self.storage.register_group(group, topic, TOPICS[topic]["partitions"])
+
+    def configure(self, topic, **changes):
+        """Create a topic, or change its settings."""
+        settings = self.ledger.settings.get(topic, {}) | changes
+        self.storage.create_topic(topic, settings)
+        self.ledger = replace(self.ledger, settings=self.ledger.settings | {topic: settings})
+
+    def delete(self, topic):
+        self.storage.delete_topic(topic)
+        self.ledger = self._without_settings(topic)
+        self.remove(topic)
+
+    def truncate(self, topic):
+        self.storage.truncate_topic(topic, self.storage.topics[topic].revision)
+        self.remove(topic)
+
+    def _without_settings(self, topic):
+        rest = {name: given for name, given in self.ledger.settings.items() if name != topic}
+        return replace(self.ledger, settings=rest)
 
     def note(self, records=(), processed=(), snapshots=(), removed=()):
         old, removed = self.ledger, frozenset(removed)
@@ -75,6 +100,7 @@ class Application:
             old.removed | removed,
             old.processed | frozenset(processed),
             old.snapshots | dict(snapshots),
+            old.settings,
         )
 
     def value(self, what):
@@ -91,11 +117,11 @@ class Application:
                 found.append((entry, record.offset))
         return found
 
-    def publish(self, topic="rides", partition=None, count=None):
+    def publish(self, topic="rides", partition=None, count=None, key="customer"):
         if partition is None:
             partition = self.rng.randrange(self.storage.topics[topic].partitions)
         entries = [
-            Entry(topic, partition, "customer", self.value(topic))
+            Entry(topic, partition, key, self.value(topic))
             for _ in range(count or self.rng.randint(2, 6))
         ]
         records = [Record(key=item.key.encode(), payload=item.value.encode()) for item in entries]

@@ -30,7 +30,9 @@ def a_salvage_knows_what_it_lacks(mishap, operator):
             report = salvage_with_report(str(operator.logs), f"{folder}/saved", fill_from=copies)
             saved = b"".join(path.read_bytes() for path in Path(folder).glob("saved/*.jsonl"))
         lacks = any(entry.value.encode() not in saved for entry in _records(mishap))
-        if name == "on purpose" and not report.complete:
+        # A backup from before a recovery is another log, whose records cannot be compared.
+        certain = not (mishap.accidents[0].ambiguous or mishap.earlier)
+        if name == "on purpose" and certain and not report.complete:
             yield "a deliberate removal makes the salvage incomplete"
         if name != "on purpose" and lacks and report.complete:
             yield "the salvage is complete, although it lacks records of a copy"
@@ -65,11 +67,15 @@ def _settings(definition):
 
 
 def _lost_settings(mishap, definitions):
+    """The topics that have neither the settings of a copy, nor those of the last day."""
     kept = list(map(_settings, definitions))
+    last = definitions_in(mishap.days.stops[-1].files[MANIFEST][0])
+    needless = {"trial", *mishap.emptied, *(it["name"] for it in last if _settings(it) in kept)}
     for files in mishap.backups:
-        for item in definitions_in(files[MANIFEST][0]):
-            if item["name"] not in {"trial", *mishap.emptied} and _settings(item) not in kept:
-                yield item["name"]
+        items = definitions_in(files[MANIFEST][0])
+        yield from (
+            it["name"] for it in items if it["name"] not in needless and _settings(it) not in kept
+        )
 
 
 def _lost_groups(mishap, groups):
@@ -94,9 +100,9 @@ def nothing_in_a_copy_is_lost(mishap, outcome, gains):
 
 
 def offers_cost_nothing(mishap, unasked, accepted):
-    """An offer loses no record of the application, and lets no group skip one."""
-    if lost := mishap.ledger.records.keys() & set(unasked.served) - set(accepted.served):
-        yield f"the offers lose {len(lost)} records"
+    """After the offers, the broker serves all that it served before, and no group skips more."""
+    if lost := sorted(set(unasked.served) - set(accepted.served)):
+        yield f"the offers take {len(lost)} records out of service, such as {lost[0]}"
     if set(unasked.served) == set(accepted.served):
         before, after = (advice_laws.facts(mishap, it)["never_read"] for it in (unasked, accepted))
         # The ledger does not have what groups have read in another directory.

@@ -1,9 +1,10 @@
-"""Three days of the application, with a backup after each of the first two."""
+"""Three days of the application, with a backup after each. Three more can follow a recovery."""
 
 import random
 import tempfile
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from cursus.broker.machine import this_machine
 from cursus.broker.settings import Settings
 from cursus.storage.durable import Durable
 from cursus.storage.log_settings import LogSettings
-from incidents.application import AGGREGATES, Application, Ledger
+from incidents.application import AGGREGATES, OFFICE, Application, Ledger
 from incidents.history import Files, copy_of, put
 
 OFFSETS, JOURNAL = "__consumer_offsets", "__transaction_state.journal"
@@ -34,10 +35,14 @@ class Moment(NamedTuple):
 
 @dataclass
 class Days:
-    """``stops`` has the end of each day. ``moments`` has every change of a file on the last day."""
+    """``stops`` has the end of each day. ``moments`` has every change of a file on the last day.
+
+    If a recovery came before the first day, ``earlier`` has the stops before that recovery.
+    """
 
     stops: list[Moment] = field(default_factory=list)
     moments: list[Moment] = field(default_factory=list)
+    earlier: list[Moment] = field(default_factory=list)
 
 
 class Recorder:
@@ -65,14 +70,17 @@ class Recorder:
                 ledger, in_commit = application.ledger, in_commit or write[0] == JOURNAL
 
 
-def live(seed: int, root: Path) -> Days:
-    rng, days, recorder = random.Random(f"days {seed}"), Days(), Recorder(root)
+def live(seed: int, root: Path, earlier=(), ledger=None) -> Days:
+    """With ``earlier`` days, ``root`` is their recovery, and holds the records of ``ledger``."""
+    rng = random.Random(f"days {seed}" + " again" * bool(earlier))
+    days, recorder = Days(earlier=list(earlier)), Recorder(root)
     machine = this_machine(Durable(recorder.observe))
-    app = Application(None, rng, Ledger())
+    app = Application(None, rng, ledger or Ledger(), serial=1_000 * bool(earlier))
     for day in range(3):
         with BlockingRuntime.start(str(root), SETTINGS, machine) as runtime:
             app.storage = runtime.storage
             app.set_up()
+            _open_the_office(app, len(earlier) + day)
             [_first_morning, _second_morning, _third_morning][day](app)
             for step in _work(app):
                 if day == 2:
@@ -115,8 +123,38 @@ def _work(app):
         yield app.storage.checkpoint
 
 
+def _open_the_office(app, day):
+    """Access only narrows, so an older source of settings opens a topic.
+
+    The revisions are high before a recovery, which begins them anew. The office has its own random
+    numbers and works before the day begins, so that it does not change the story of a seed.
+    """
+    office = Application(app.storage, random.Random(day), app.ledger, app.serial)
+    if day == 0:
+        for topic, hours in product(("drivers", "wages"), (360, 720)):
+            office.configure(topic, retention_hours=hours)
+    elif day == 1:
+        office.configure("wages", auth_policy="acl", read_acl=["hr", "temp"], write_acl=["hr"])
+        office.configure("tariffs", cleanup_policy="compact")
+    elif day == 4:
+        office.configure("wages", read_acl=["hr"])
+        office.configure("drivers", auth_policy="acl", read_acl=["hr"], write_acl=["hr"])
+    office.publish("drivers", count=1)
+    office.publish("wages")
+    for key in ("night", f"zone-{day}"):
+        office.publish("tariffs", count=1, key=key)
+    if day % 3 == 2:
+        app.storage.partition("tariffs", 0).roll()
+        app.storage.compact("tariffs", 0)
+        office.note(removed=[it for it in office.ledger.records if it.key == "night"][:-1])
+        office.publish("tariffs", count=1, key=f"airport-{day}")
+    if day:
+        app.storage.checkpoint()
+    app.ledger = office.ledger
+
+
 def _first_morning(app):
-    app.storage.create_topic("trial", {"partitions": 1})
+    app.configure("trial", partitions=1)
     app.publish("trial")
     for key in AGGREGATES[:3]:
         app.append(key)
@@ -124,14 +162,11 @@ def _first_morning(app):
 
 def _second_morning(app):
     """What a backup must not undo: a deletion, a truncation, and in some histories a growth."""
-    storage = app.storage
-    storage.delete_topic("trial")
-    storage.truncate_topic("offers", storage.topics["offers"].revision)
-    app.remove("trial")
-    app.remove("offers")
+    app.delete("trial")
+    app.truncate("offers")
     app.set_up()
     if app.rng.random() < 0.7:
-        storage.create_topic("trips", {"partitions": 3, "event_sourcing": True})
+        app.configure("trips", partitions=3)
     _roll(app)
 
 
@@ -150,5 +185,5 @@ def _third_morning(app):
 
 def _roll(app):
     for (topic, _), log in app.storage.partitions.items():
-        if topic == "clicks" or app.rng.random() < 0.5:
+        if topic == "clicks" or (topic not in OFFICE and app.rng.random() < 0.5):
             log.roll()

@@ -1,5 +1,6 @@
 """One or two accidents to the directory of the application, and the backups that its owner has."""
 
+import copy
 import gzip
 import os
 import random
@@ -8,22 +9,20 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from incidents import traces
-from incidents.application import Ledger
+from incidents.application import OFFICE, Application, Ledger
 from incidents.days import JOURNAL, OFFSETS, Days, another_day, continued
 from incidents.laws import MANIFEST
 
 #: The accidents of the first seeds, so that few seeds cover the common ones.
 FIRST = [
-    "old_offsets",
-    "rename_folder",
-    "zero_backed_up",
-    "lose_offsets",
-    "kill_in_commit",
-    "zero_events",
-    "delete_topic",
-    "copy_while_running",
-    "leave_orphan",
-    "conflict_copies",
+    ["old_offsets"],
+    ["kill_in_commit", "rename_folder"],
+    ["zero_backed_up"],
+    ["lose_offsets"],
+    ["leave_orphan", "conflict_copies"],
+    ["flip_manifest", "zero_events"],
+    ["delete_topic"],
+    ["copy_while_running"],
 ]
 #: In the order in which they can follow each other, with their weights.
 WEIGHTS = {
@@ -32,6 +31,7 @@ WEIGHTS = {
     "copy_while_running": 3,
     "empty_disk": 1,
     "older_directory": 2,
+    "yesterdays_directory": 0,
     "diverge": 2,
     "delete_topic": 2,
     "truncate_topic": 2,
@@ -40,7 +40,9 @@ WEIGHTS = {
     "leave_orphan": 1,
     "lose": 3,
     "lose_topic": 3,
+    "lose_wages": 0,
     "lose_manifest": 2,
+    "flip_manifest": 0,
     "mark_manifest": 1,
     "lose_offsets": 2,
     "copytruncate": 2,
@@ -55,6 +57,17 @@ WEIGHTS = {
     "conflict_copies": 2,
     "forbid_writing": 1,
     "fill_disk": 1,
+}
+PER_HISTORY = 25
+#: Tests name seeds, which must keep their stories. So only the seeds at these places of a history
+#: are a second incident, and only those at the places in ``LATER`` have the later weights.
+AFTER_A_RECOVERY = {2, 3, 11, 14, 16}
+LATER = {0, 4, 9, *AFTER_A_RECOVERY}
+LATER_WEIGHTS = WEIGHTS | {
+    "yesterdays_directory": 5,
+    "lose_wages": 3,
+    "lose_manifest": 12,
+    "flip_manifest": 8,
 }
 #: Each of these decides which directory the other accidents happen to.
 ENDINGS = {*list(WEIGHTS)[: list(WEIGHTS).index("old_offsets")]}
@@ -73,7 +86,8 @@ class Accident(NamedTuple):
 
     ``trace`` tells from the files after all accidents whether they show this one. A ``harmless``
     accident must cost nothing. If it happens alone, the way out itself brings back what the copies
-    have of the topics in ``restores``, and there is an offer of the kind ``offer``.
+    have of the topics in ``restores``, and there is an offer of the kind ``offer``. After an
+    ``ambiguous`` one, the files also fit a history in which records are lost.
     """
 
     story: str
@@ -82,6 +96,7 @@ class Accident(NamedTuple):
     harmless: bool = False
     restores: tuple[str, ...] = ()
     offer: str | None = None
+    ambiguous: bool = False
 
     @property
     def bounded(self):
@@ -100,6 +115,11 @@ def interruption(rng):
     return victim, rng.random() < 0.5, seconds * rng.random() ** 2
 
 
+def is_at(places, seed, only=WEIGHTS):
+    """Does a seed of the whole campaign have one of these places in its history?"""
+    return only is WEIGHTS and seed >= len(FIRST) and seed % PER_HISTORY in places
+
+
 class NoFileError(Exception):
     """The first accident has left no file for the second."""
 
@@ -107,13 +127,16 @@ class NoFileError(Exception):
 class Mishap:
     """``files`` is the directory afterwards, and ``ledger`` is what it should hold.
 
-    ``copies`` are the backups that the operator names. ``only`` limits the accidents.
+    The operator names ``copies``, and the backups from before a recovery in ``earlier``. ``only``
+    limits the accidents, and ``chosen`` sets them.
     """
 
-    def __init__(self, seed: int, days: Days, only=WEIGHTS):
+    def __init__(self, seed: int, days: Days, only=WEIGHTS, chosen=None):
         self.rng = rng = random.Random(f"mishap {seed}")
         self.days, self.accidents = days, []
-        weights = {name: weight for name, weight in WEIGHTS.items() if name in only}
+        later = is_at(LATER, seed, only)
+        weights = LATER_WEIGHTS if later else WEIGHTS
+        weights = {name: weight for name, weight in weights.items() if name in only}
         while not self.accidents:
             self.touched, self.moves, self.conflicts = set(), [], None
             #: The file that the broker cannot write, and whether its disk is full.
@@ -123,10 +146,31 @@ class Mishap:
             self.ledger, self.files = days.stops[-1].ledger, dict(days.stops[-1].files)
             self.copies = [days.stops[n] for n in rng.choice([[], [], [0], [1], [1, 0]])]
             self.frames = traces.frames_by_value(self.files)
-            chosen = [FIRST[seed]] if seed < len(FIRST) else self.choose(weights)
+            #: The manifest as the broker has left it.
+            self.last_manifest = self.files[MANIFEST][0]
+            names = chosen or (FIRST[seed] if seed < len(FIRST) else self.choose(weights))
             with suppress(NoFileError):
-                self.accidents = [self.happen(name) for name in chosen]
+                self.accidents = [self.happen(name) for name in names]
         self.interruption = interruption(random.Random(f"interruption {seed}"))
+        other = random.Random(f"operator {seed}")
+        self.earlier = other.sample(days.earlier, other.randint(1, 2)) if days.earlier else []
+        self.named = self.copies + self.earlier
+        if self.earlier:
+            other.shuffle(self.named)
+        #: The file of expectations with which the operator tries another recovery.
+        self.expects = other.choice([None, "outdated", "contradictory"]) if later else None
+        self._finish()
+
+    def followed_by(self, name):
+        """The mishap with one more accident and the same copies. Raises :class:`NoFileError`."""
+        more = copy.copy(self)
+        more.files, more.touched, more.moves = dict(self.unmoved), {*self.touched}, [*self.moves]
+        more.accidents = [*self.accidents, more.happen(name)]
+        more.copies = self.copies
+        more._finish()
+        return more
+
+    def _finish(self):
         self.traces = traces.Traces(self.files, self.ledger)
         self.unmoved = dict(self.files)
         for old, new in self.moves:
@@ -135,14 +179,21 @@ class Mishap:
             self.duplicate(*self.conflicts)
 
     @property
+    def story(self):
+        story = "; ".join(accident.story for accident in self.accidents)
+        return "after a recovery, " * bool(self.earlier) + story
+
+    @property
     def backups(self):
-        return [copy.files for copy in self.copies]
+        return [backup.files for backup in self.copies]
 
     def happen(self, name):
         """A later accident can remove a trace of this one, but it cannot add one."""
         if not self.files and name != "fill_disk":
             raise NoFileError
         accident = getattr(self, name)()
+        if name in ENDINGS:
+            self.last_manifest = self.files.get(MANIFEST, [None])[0]
         if accident.trace(traces.Traces(self.files, self.ledger)):
             return accident
         return accident._replace(trace=lambda _: False)
@@ -199,11 +250,12 @@ class Mishap:
         span = self.rng.choice([20, 60, 120])
         first = self.rng.randrange(len(self.days.moments) - span)
         moments = self.days.moments[first : first + span]
-        names = self.rng.sample(sorted(moments[0].files), len(moments[0].files))
+        busy = sorted(name for name in moments[0].files if not name.startswith(OFFICE))
+        names = self.rng.sample(busy, len(busy))
         folders = sorted({name.partition("/")[0] for name in names})
         self.rng.shuffle(folders)
         names.sort(key=lambda name: folders.index(name.partition("/")[0]))
-        self.files = {}
+        self.files = {name: file for name, file in moments[0].files.items() if name not in busy}
         for number, name in enumerate(names):
             moment = moments[number * span // len(names)]
             if name in moment.files:
@@ -226,6 +278,24 @@ class Mishap:
         self.copies = [self.days.stops[self.rng.randint(day + 1, 2)]]
         return unseen(f"went back to backup {day} beside a newer copy", "another directory")
 
+    def yesterdays_directory(self):
+        """On the other disk, the broker has continued, and retention may have deleted records."""
+        expires = self.rng.random() < 0.6
+
+        def work(app):
+            another_day(app)
+            if expires:
+                app.storage.partition("clicks", 0).roll()
+                app.publish("clicks", count=16)
+                app.storage.retain("clicks", 0)
+                app.remove("clicks", below=app.storage.partition("clicks", 0).log_start)
+
+        newer = continued(self.days.stops[2], self.rng, work)
+        self.older, self.ledger, self.copies = self.ledger, newer.ledger, [newer]
+        self.frames |= traces.frames_by_value(newer.files)
+        story = "went back one day beside the newer disk" + ", where records expired" * expires
+        return unseen(story, "another directory")
+
     def diverge(self):
         """A backup was put into service, and then the old disk turned up."""
         self.go_on(self.days.stops[1], another_day)
@@ -233,21 +303,17 @@ class Mishap:
         return unseen("continued backup 1 beside the old disk", "another history", harmless=True)
 
     def delete_topic(self):
-        return self.remove("deleted", lambda storage, topic: storage.delete_topic(topic))
+        return self.remove("deleted", Application.delete)
 
     def truncate_topic(self):
-        def truncate(storage, topic):
-            storage.truncate_topic(topic, storage.topics[topic].revision)
-
-        return self.remove("truncated", truncate)
+        return self.remove("truncated", Application.truncate)
 
     def remove(self, verb, request):
         """A mistake that the broker carries out. The application may start again afterwards."""
         topic, again = self.rng.choice(["rides", "trips", "offers"]), self.rng.random() < 0.5
 
         def work(app):
-            request(app.storage, topic)
-            app.remove(topic)
+            request(app, topic)
             if topic == "trips":
                 app.ledger.snapshots.clear()
             if again:
@@ -257,7 +323,9 @@ class Mishap:
         self.go_on(self.days.stops[2], work)
         self.copies, self.emptied = [self.days.stops[self.rng.randint(1, 2)]], {topic}
         story = f"{verb} {topic}" + " and used it again" * again
-        return unseen(story, "on purpose", harmless=True)
+        # The new topic begins with the epoch that the old one had before its truncation.
+        ambiguous = (verb, topic, again) == ("deleted", "offers", True)
+        return unseen(story, "on purpose", harmless=True, ambiguous=ambiguous)
 
     def go_on(self, start, work):
         self.files, self.ledger, *_ = continued(start, self.rng, work)
@@ -313,6 +381,23 @@ class Mishap:
         topic = self.drop(self.pick(folders))[:-1]
         return Accident(f"removed the folder {topic}", ("missing",), restores=(topic,))
 
+    def lose_wages(self):
+        self.have_a_copy()
+        self.drop(self.pick(["wages/"]))
+        return Accident("removed the folder wages", ("missing",), restores=("wages",))
+
+    def flip_manifest(self):
+        """The name of a setting changes, so that a lenient reader takes its default."""
+        data, size = self.files[self.pick([MANIFEST])]
+        topic, setting = self.rng.choice(
+            [("wages", "auth_policy"), ("clicks", "auth_policy"), ("tariffs", "cleanup_policy")]
+        )
+        at = data.index(setting.encode(), data.index(f'"{topic}"'.encode()))
+        self.files[MANIFEST] = (data[:at] + bytes([data[at] ^ 2]) + data[at + 1 :], size)
+        story = f"flipped a bit in the name {setting} of {topic}"
+        # The manifest is still JSON, so a person or another release could have written it.
+        return Accident(story, ("unknown", "damaged_bytes"), harmless=True)
+
     def lose_manifest(self):
         self.have_a_copy()
         self.drop(self.pick([MANIFEST]))
@@ -355,7 +440,9 @@ class Mishap:
             hit[start : start + 512] = bytes(len(data[start : start + 512]))
         self.files[name] = (bytes(hit), size)
         stop = traces.end_of_frame(data, starts[-1] + 512) if name.endswith(".log") else size
-        covered = any(copy.get(name, [b""])[0][:stop] == data[:stop] for copy in self.backups)
+        # If a copy differs later in the file, nothing shows that it had the destroyed bytes.
+        copies = (backup.get(name, [b""])[0] for backup in self.backups)
+        covered = any(len(it) >= stop and it[: len(data)] == data[: len(it)] for it in copies)
         story = f"zeroed {name} at {starts}" + ", which a backup covers" * covered
         return Accident(story, ("damaged_bytes",), harmless=covered)
 
@@ -420,8 +507,9 @@ class Mishap:
 
     def duplicate(self, mark, count):
         """Each log was seen at two moments, and either version can have kept the name."""
-        logs = self.logs("")
-        others = [name for name in self.files if name.endswith((".hwm", MANIFEST, JOURNAL))]
+        busy = [name for name in self.files if not name.startswith(OFFICE)]
+        logs = [name for name in self.logs("") if name in busy]
+        others = [name for name in busy if name.endswith((".hwm", MANIFEST, JOURNAL))]
         for name in (*self.rng.sample(logs, count), *self.rng.sample(others, count - 1)):
             versions = [self.files[name]] * 2
             if name in logs:

@@ -3,15 +3,17 @@
 import json
 import os
 import random
+import shlex
 import shutil
 import signal
 import subprocess
 import sys
 import tarfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import count
 from pathlib import Path
 
 from server.running import free_port
@@ -19,12 +21,13 @@ from support.warm_commands import warm_commands
 
 from cursus.broker.blocking import BlockingRuntime
 from incidents.application import AGGREGATES, GROUPS, Application, Entry
-from incidents.days import OFFSETS, SETTINGS
+from incidents.days import OFFSETS, SETTINGS, Days, live
 from incidents.history import copy_of, put
 from incidents.laws import MANIFEST
+from incidents.mishaps import Mishap
 from incidents.service import systemctl
 
-#: More records than any partition had, so that a group that is too far ahead skips all it can.
+#: More records than any partition gets in three days.
 NEW_RECORDS = 70
 #: If root runs the campaign, the broker's directory can belong to this account.
 NOBODY = 65534
@@ -38,8 +41,10 @@ class Operator:
         #: The command that is still to be killed, and how the operator reacts.
         self.victim, self.asks_again, self.delay = mishap.interruption
         self.killed = None
+        #: What `recover` and `replace` have said in the way out, if it has them.
+        self.recovered, self.plan_of_replace = None, ""
         put(mishap.files, self.logs)
-        self.backups = [self._backup(*item) for item in enumerate(mishap.backups)]
+        self.backups = [self._backup(at, it.files) for at, it in enumerate(mishap.named)]
         self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
         settings = {f"{name}_port": port for name, port in self.ports.items()}
         settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
@@ -94,10 +99,22 @@ class Operator:
         assert done.returncode in allowed, f"{command[:40]} exits with {done.returncode}: {said}"
         return done.stdout
 
+    @property
+    def evidence(self):
+        """The arguments that name the directory, the configuration and the backups."""
+        copies = "".join(f" --fill-from '{path.name}'" for path in self.backups)
+        return f"logs --config cursus.json{copies}"
+
+    def recovery(self, command, screen) -> "Recovery":
+        """The result of a command that has recovered a directory, and printed ``screen``."""
+        words = shlex.split(command)
+        new_dir = self.work / words[words.index("-o") + 1]
+        report = json.loads(Path(f"{new_dir}-report.json").read_text())
+        return Recovery(report, screen, definitions_in((new_dir / MANIFEST).read_bytes()))
+
     def verdict(self, options="--json"):
         before = copy_of(self.logs)
-        options += "".join(f" --fill-from '{path.name}'" for path in self.backups)
-        text = self.run(f"inspect-db verdict logs --config cursus.json {options}", (0, 3, 4, 5))
+        text = self.run(f"inspect-db verdict {self.evidence} {options}", (0, 3, 4, 5))
         assert copy_of(self.logs) == before, "the verdict has changed the directory"
         return text
 
@@ -120,10 +137,17 @@ class Operator:
                 if self.victim and step["command"].startswith(self.victim):
                     steps = self._interrupt(step, steps)
                 else:
-                    self.run(step["command"])
+                    self._take(step["command"])
         finally:
             self.run("systemctl stop cursus")
         return results
+
+    def _take(self, command):
+        printed = self.run(command)
+        if command.startswith("inspect-db recover"):
+            self.recovered = self.recovery(command, printed)
+        elif command.startswith("cursus replace"):
+            self.plan_of_replace = printed
 
     def accept(self, offers) -> "Gains":
         """Run the offered commands, after the way out."""
@@ -182,6 +206,15 @@ class Operator:
 
 
 @dataclass
+class Recovery:
+    """The JSON and the text of a result, and the topics in the manifest of the new directory."""
+
+    report: dict
+    screen: str
+    definitions: list[dict]
+
+
+@dataclass
 class Gains:
     """The values of records, the definitions of topics and the groups that offers have saved."""
 
@@ -210,6 +243,19 @@ def definitions_in(manifest: bytes) -> list[dict]:
     return [item for item in json.loads(manifest)["topics"] if item["name"] != OFFSETS]
 
 
+def recover_and_live_on(seed: int, days: Days, work: Path) -> Days:
+    """Three more days, after a recovery that follows the steps of its own result."""
+    mishap = Mishap(seed, days, chosen=["mark_manifest"])
+    mishap.interruption, mishap.named = (None, False, 0), []
+    operator = Operator(work, mishap)
+    result = operator.run(f"inspect-db recover {operator.evidence} -o new --allow-missing --json")
+    operator.follow(json.loads(result)["steps"])
+    # The new log has neither markers nor gaps.
+    offsets = defaultdict(count)
+    records = {entry: next(offsets[entry[:2]]) for entry in mishap.ledger.records}
+    return live(seed, operator.logs, days.stops, replace(mishap.ledger, records=records))
+
+
 def carry_on(logs: Path, ledger) -> Outcome:
     with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
         assert runtime.storage, f"the broker refuses after the way out: {runtime.diagnostics}"
@@ -224,11 +270,13 @@ def carry_on(logs: Path, ledger) -> Outcome:
                 snapshots[key] = (found[0], found[1].decode())
             app.append(key)
         for where in (("rides", 0), ("rides", 1), ("offers", 0)):
-            app.publish(*where, NEW_RECORDS)
+            # A group that is too far ahead must be able to skip all that it would.
+            had = sum(entry[:2] == where for entry in ledger.records)
+            app.publish(*where, max(NEW_RECORDS, had + 1))
         app.bill()
         for group in GROUPS.keys() - {"billing"}:
             app.read(group)
     paid = Counter(entry.key for entry in app.ledger.records if entry.topic == "payments")
-    twice = sum(count > 1 for count in paid.values())
+    twice = sum(times > 1 for times in paid.values())
     published = set(app.ledger.records)
     return Outcome(served, snapshots, published, app.received, twice, definitions, groups)

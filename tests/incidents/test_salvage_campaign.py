@@ -2,7 +2,7 @@
 
 import pytest
 
-from incidents import advice, campaign, mishaps
+from incidents import advice, campaign, mishaps, pairs
 from incidents.recovery import Operator
 
 #: The seeds below were found with these accidents, and mean something else with more of them.
@@ -26,11 +26,20 @@ def test_a_compacted_neighbour_does_not_hide_an_emptied_segment():
 
 
 @pytest.mark.slow
-def test_the_way_out_costs_what_the_verdict_announces():
-    counts, broken = advice.run(range(len(mishaps.FIRST)))
+def test_the_way_out_costs_what_the_verdict_announces(size):
+    seeds = range(size(len(mishaps.FIRST) - 1, len(mishaps.FIRST)))
+    counts, broken = advice.run(seeds)
     assert broken == []
-    assert counts["named correctly"] == counts["with a trace"] == len(mishaps.FIRST) - 1
+    assert counts["named correctly"] == counts["with a trace"] == len(seeds) - 1
     assert counts["figures: exact"]
+    assert counts["recoveries"] >= 3
+
+
+@pytest.mark.slow
+def test_a_further_accident_keeps_the_warning_about_a_copy_of_a_running_broker():
+    counts, broken = pairs.run([0], further=["lose_offsets", "lose_manifest", "rename_folder"])
+    assert broken == []
+    assert counts["pairs"]
 
 
 @pytest.mark.full_size

@@ -7,6 +7,7 @@ from incidents.application import TOPICS
 from incidents.days import JOURNAL, OFFSETS
 from incidents.laws import MANIFEST
 
+_VALUE = rb"(rides|pay|leg|offers|clicks|drivers|tariffs|wages)-\d+/v+"
 _STAGED = rb'"Group":"billing",[^}]*"Partition":(\d+),"Offset":(\d+)'
 _COMMIT = rb'"offset_snapshot","group":"(\w+)","topic":"(\w+)"[^[]*\[([^]]*)\]'
 
@@ -24,7 +25,7 @@ def frames_by_value(files):
     found = {}
     for name, (data, _) in files.items():
         for start, end in frames(data) if name.endswith(".log") else ():
-            if value := re.search(rb"(rides|pay|leg|offers|clicks)-\d+/v+", data[start:end]):
+            if value := re.search(_VALUE, data[start:end]):
                 found[value[0].decode()] = data[start:end]
     return found
 
@@ -57,7 +58,9 @@ class Traces:
         return f'"{topic}"'.encode() in self.files.get(MANIFEST, b"")
 
     def has_manifest(self):
-        return b"\0" not in self.files.get(MANIFEST, b"\0")
+        """Is it there, without zeros, and without a changed name of a setting?"""
+        data = self.files.get(MANIFEST, b"\0")
+        return b"\0" not in data and data.count(b"auth_policy") == data.count(b"cleanup_policy")
 
     def unfinished(self):
         """Is the last commit decided, but not finished?"""
@@ -73,11 +76,14 @@ class Traces:
 
     def shows_loss(self, topic, partition=None):
         """Does another file mention a record that the log does not have?"""
-        return any(
-            self._mentioned(entry, self.ledger.records[entry])
-            for entry in self.absent()
-            if entry.topic == topic and partition in {None, entry.partition}
+        return bool(self.mentioned(topic, partition))
+
+    def mentioned(self, topic, partition=None):
+        """The records that the log does not have, and another file mentions."""
+        absent = (
+            it for it in self.absent() if it.topic == topic and partition in {None, it.partition}
         )
+        return {entry for entry in absent if self._mentioned(entry, self.ledger.records[entry])}
 
     def _mentioned(self, entry, offset):
         stem = f"{entry.topic}/partition_{entry.partition}"
@@ -99,7 +105,9 @@ class Traces:
         return [(int(partition), int(offset)) for partition, offset in found]
 
     def offsets_behind_journal(self):
-        return any(self.positions["billing", "rides", at] < end for at, end in self._billed())
+        """If the log of the group is gone, that loss explains the difference, whatever its age."""
+        behind = any(self.positions["billing", "rides", at] < end for at, end in self._billed())
+        return behind and b'"group":"billing"' in self.log(OFFSETS)
 
     def journal_behind_logs(self):
         """Is the newest payment in a log later than every payment in the journal?"""

@@ -22,6 +22,8 @@ TOMBSTONE: Final = "group_tombstone"
 #: Minimum number of partitions of ``__consumer_offsets`` (docs/spec/consumer-metadata.md, section
 #: 1).
 INTERNAL_PARTITIONS: Final = 4
+#: A broker registers this group by itself, and uses it for a request that names no group.
+DEFAULT_GROUP: Final = "default-group"
 
 GROUP_KEY_PREFIX: Final = "cursus.consumer.group.v1."
 OFFSET_KEY_PREFIX: Final = "cursus.consumer.offset.v1."

@@ -29,6 +29,11 @@ def topic_matches(pattern: str, topic: str) -> bool:
     return len(patterns) == len(lines) and all(map(_matches_line, patterns, lines))
 
 
+def group_reads(patterns: str, topic: str) -> bool:
+    """Does a group consume ``topic``? A later release registers several patterns, with commas."""
+    return any(topic_matches(pattern, topic) for pattern in patterns.split(","))
+
+
 def _matches_line(pattern: str, line: str) -> bool:
     first, *pieces = pattern.split("*")
     if not pieces:

@@ -13,6 +13,7 @@ from decimal import Decimal
 from types import MappingProxyType
 from typing import Any, Final
 
+from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.settings.document import NULL, Node
 from cursus.settings.keys import refuse_misplaced
 from cursus.settings.table import (
@@ -212,7 +213,7 @@ def _group(node: Node) -> StaticGroup:
                 if (count := _whole_number(item.text() or "0")) > 0:
                     counts[topic] = count
     return StaticGroup(
-        group if group.strip() else "default-group",
+        group if group.strip() else DEFAULT_GROUP,
         topics or ("default-topic",),
         MappingProxyType(counts),
     )

@@ -19,12 +19,12 @@ from cursus.broker.fetch import Fetched, fetch
 from cursus.broker.membership import MAX_MEMBER_ID
 from cursus.broker.partition import Partition
 from cursus.findings import FormatError
+from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.formats.record import decode
 from cursus.formats.record_frames import RecordFrames
 from cursus.formats.topic_pattern import topic_matches
 from cursus.server.answers import refuse
 from cursus.server.calls import Call
-from cursus.server.commands.topics import DEFAULT_GROUP
 from cursus.server.security import may_use
 from cursus.server.services import Services, require_access
 from cursus.server.session import CursorKey, Session

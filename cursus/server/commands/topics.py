@@ -14,6 +14,7 @@ from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import canonical_json
 from cursus.formats import topic_manifest as tm
+from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.formats.json_members import written
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.server.answers import RefusalError, ok, refuse
@@ -22,7 +23,6 @@ from cursus.server.security import may_use
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import signed, unsigned
 
-DEFAULT_GROUP: Final = "default-group"
 _EXPECTED: Final = {
     "CREATE": "CREATE topic=<name> [partitions=<N>]",
     "DELETE": "DELETE topic=<name>",

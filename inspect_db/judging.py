@@ -56,6 +56,8 @@ class Judgement:
     built_at: str | None = None
     assessment: Assessment | None = None
     offers: tuple[Offer, ...] = ()
+    #: A named copy has something that the directory lacks, and no deliberate removal explains it.
+    behind_copy: bool = False
 
     @classmethod
     def of(cls, plan: Plan) -> Judgement:
@@ -86,7 +88,7 @@ class Judgement:
     @property
     def data_may_be_missing(self) -> bool:
         """Do the files point to data that a broker would not serve?"""
-        if self.assessment is not None and self.assessment.impact:
+        if self.behind_copy or (self.assessment is not None and self.assessment.impact):
             return True
         return self.verdict == "starts_with_damage" or bool(signs_of_loss(self.findings))
 
@@ -225,7 +227,7 @@ def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
     codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
     findings = list(_stored_findings(rows, f"code in ({codes})"))
     impact = _is_assessed(rows) and rows.execute("select 1 from impact limit 1").fetchall()
-    return verdict_text.headline(verdict, findings, has_impact=bool(impact))
+    return verdict_text.headline(verdict, findings, may_lack=bool(impact))
 
 
 def _is_assessed(rows: Rows) -> bool:

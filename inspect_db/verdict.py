@@ -78,10 +78,12 @@ def assessed(
     with examined(source.log_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
-        found, offers = _explained(evidence, plan, config, settings or {}, fill_from, config_file)
+        found, offers, behind = _explained(
+            evidence, plan, config, settings or {}, fill_from, config_file
+        )
         if not evidence.location.is_copy:
             offers = (*machine.offers(evidence, plan, settings or {}), *offers)
-        return replace(Judgement.of(plan), assessment=found, offers=offers)
+        return replace(Judgement.of(plan), assessment=found, offers=offers, behind_copy=behind)
 
 
 def assessment(evidence: LogDirectory, plan: Plan, config: StartupConfig | None) -> Assessment:
@@ -96,12 +98,12 @@ def _explained(
     settings: Mapping[str, Any],
     fill_from: Sequence[str],
     config_file: str | None,
-) -> tuple[Assessment, tuple[Offer, ...]]:
+) -> tuple[Assessment, tuple[Offer, ...], bool]:
     try:
         if not (
             fill_from or causes.incidents_of(plan, ()) or conflicts.named_like_copies(evidence)
         ):
-            return Assessment(), ()
+            return Assessment(), (), False
         from inspect_db.incident.assess import assess
         from inspect_db.incident.way_out import CommandContext
 
@@ -117,7 +119,8 @@ def _explained(
         warnings.warn(f"{UNEXPLAINED}: {error!r:.200}", RuntimeWarning, stacklevel=1)
         said = f"A bug has prevented the incident, the impact and the way out: {error!r:.200}"
         unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
-        return Assessment((Incident("unknown", f"{said}. Please report it."),), (unknown,)), ()
+        incident = Incident("unknown", f"{said}. Please report it.")
+        return Assessment((incident,), (unknown,)), (), False
 
 
 # -- JSON ----------------------------------------------------------------------------
@@ -234,7 +237,7 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
     yield from lines
     if not fits_one_screen(lines):
         yield ""
-        yield verdict_text.answer(judged, has_impact=bool(found and found.impact))
+        yield verdict_text.answer(judged, may_lack=judged.data_may_be_missing)
         if found and (cost := text.answer(found)):
             yield cost
         if reminder := text.reminder(judged.offers):
@@ -248,7 +251,7 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
         yield "The directory may be different now."
         yield ""
     found = judged.assessment
-    yield from verdict_text.opening(judged, has_impact=bool(found and found.impact))
+    yield from verdict_text.opening(judged, may_lack=judged.data_may_be_missing)
     if found is None:
         yield from verdict_text.details(judged, everything=everything)
         if judged.built_at is not None and judged.verdict != "starts_clean":

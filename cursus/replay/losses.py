@@ -27,6 +27,7 @@ _SIGNS: Final = frozenset(
         "partition_log_missing",
         "segment_ends_early",
         "snapshot_file_damaged",
+        "snapshot_zeroed",
         "topic_entry_symlink",
         "transactional_id_epoch_behind_log",
         "txn_marker_decision_conflict",
@@ -43,8 +44,11 @@ _SIGNS_AT_REST: Final = frozenset(
     }
 )
 _RUNNING: Final = "storage_in_use"
+#: A backup that has changed may have lost anything, but the finding does not say what. So it is a
+#: sign of loss, and no incident or route follows from it.
+_CHANGED: Final = "backup_checksum_mismatch"
 #: The codes of all findings that :func:`signs_of_loss` looks at.
-SIGN_CODES: Final = _SIGNS | _SIGNS_AT_REST | {_RUNNING}
+SIGN_CODES: Final = _SIGNS | _SIGNS_AT_REST | {_RUNNING, _CHANGED}
 
 
 def keeps_head(definition: TopicDefinition | None, *, internal: bool) -> bool:
@@ -62,12 +66,14 @@ def signs_of_loss(findings: Sequence[Finding]) -> list[Finding]:
     """Return the findings that can mean missing data, even if a broker starts."""
     running = any(item.code == _RUNNING for item in findings)
     codes = _SIGNS if running else _SIGNS | _SIGNS_AT_REST
-    return [item for item in findings if item.code in codes and not _is_explained(item)]
+    signs = [item for item in findings if item.code in codes and not _is_explained(item)]
+    # The detail is absent if a broker has run on the backup, which explains the change.
+    return signs + [item for item in findings if item.code == _CHANGED and "changed" in item.detail]
 
 
 def weighty(findings: Sequence[Finding]) -> list[Finding]:
     """Return the findings that stop a broker, make it repair a file, or can mean a loss."""
-    signs = set(map(id, signs_of_loss(findings)))
+    signs = {id(item) for item in signs_of_loss(findings) if item.code != _CHANGED}
     return [
         item
         for item in findings
@@ -82,7 +88,7 @@ def is_grave(item: Finding) -> bool:
     """
     if {item.effect, FINDINGS[item.code].effect} & _GRAVE:
         return True
-    return item.code in SIGN_CODES and item.code != _RUNNING and not _is_explained(item)
+    return (item.code in _SIGNS or item.code in _SIGNS_AT_REST) and not _is_explained(item)
 
 
 def _is_explained(item: Finding) -> bool:

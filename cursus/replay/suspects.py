@@ -31,10 +31,14 @@ _SHORT_LOG: Final = frozenset(
         "internal_metadata_tail_lost",
     }
 )
+#: Damage in a file of snapshots says nothing about the log of its partition.
+_OF_SNAPSHOTS: Final = frozenset(
+    {"snapshot_file_damaged", "snapshot_record_torn", "snapshot_zeroed"}
+)
 
 
 class Part(NamedTuple):
-    """A topic, one of its partitions, or a file at the top level. ``Part("")`` is the directory."""
+    """A topic, one of its partitions, or another file. ``Part("")`` is the directory."""
 
     name: str
     partition: int | None = None
@@ -49,6 +53,8 @@ def suspects(finding: Finding, plan: Plan) -> set[Part]:
         return {Part(*key) for key in state.partitions()}
     if finding.code == "committed_offset_out_of_range":
         return {Part(str(finding.detail["topic"]), int(str(finding.detail["partition"])))}
+    if finding.code in _OF_SNAPSHOTS:
+        return {Part(finding.path)}
     return {_witness(finding)}
 
 

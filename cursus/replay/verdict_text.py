@@ -95,15 +95,16 @@ class Judged(Protocol):
 
 
 def headline(
-    verdict: str, findings: Sequence[Finding], *, has_impact: bool = False
+    verdict: str, findings: Sequence[Finding], *, may_lack: bool = False
 ) -> tuple[str, str]:
     """Return the verdict in capitals, and the sentence that explains it.
 
-    A database of 0.3.0 can have an impact without a finding that shows it.
+    ``may_lack`` means that data may be missing, even if no finding shows it. A copy can prove that,
+    and so can the impact in a database of 0.3.0.
     """
     if any(item.code in _OF_PARTS for item in findings):
         return PARTIAL
-    doubtful = verdict == "starts_clean" and (has_impact or signs_of_loss(findings))
+    doubtful = verdict == "starts_clean" and (may_lack or signs_of_loss(findings))
     return DOUBTFUL if doubtful else HEADLINES[verdict]
 
 
@@ -143,21 +144,21 @@ def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     yield from details(judged, everything=everything)
 
 
-def opening(judged: Judged, *, has_impact: bool = False) -> Iterator[str]:
+def opening(judged: Judged, *, may_lack: bool = False) -> Iterator[str]:
     """Return the headline and the directory."""
     if notice := Release.of(judged.findings).notice:
         yield safe_text(notice)
         yield ""
-    yield answer(judged, has_impact=has_impact)
+    yield answer(judged, may_lack=may_lack)
     yield ""
     yield f"  {safe_text(judged.log_dir)}"
     second = judged.as_of - judged.as_of % timestamps.SECOND
     yield f"  judged as of {timestamps.canonical(second)}; {_use(judged.in_use)}"
 
 
-def answer(judged: Judged, *, has_impact: bool = False) -> str:
+def answer(judged: Judged, *, may_lack: bool = False) -> str:
     """Return the headline with its sentence."""
-    word, sentence = headline(judged.verdict, judged.findings, has_impact=has_impact)
+    word, sentence = headline(judged.verdict, judged.findings, may_lack=may_lack)
     if judged.verdict == "starts_clean" and judged.holds_nothing and word != DOUBTFUL[0]:
         word, sentence = EMPTY
     if Release.of(judged.findings).notice:
@@ -173,7 +174,7 @@ def briefly(judged: Judged) -> Iterator[str]:
     # Nothing else can show that a payload in a backup has changed.
     noted = "backup_checksum_mismatch"
     items = [item for item in judged.findings if item.severity != "info" or item.code == noted]
-    items += [item for item in signs if item.severity == "info"]
+    items += [item for item in signs if item.severity == "info" and item.code != noted]
     if release.age == "older":
         items = [
             item for item in items if "older_release" in item.detail and not is_of_format(item)
@@ -227,7 +228,7 @@ def _use(in_use: bool | None) -> str:
     if in_use:
         return "A BROKER IS USING IT: what is being written can look unfinished"
     if in_use is None:
-        return "whether a broker is using it cannot be known here"
+        return "its locks cannot be seen from here, so check that no broker is using it"
     return "no broker is using it"
 
 

@@ -102,10 +102,11 @@ def examine(task: Task) -> Line:
 def _line(task: Task, judged: Judgement, built_at: str | None, done: Exported | None) -> Line:
     cause = judged.first_cause
     doubts = []
-    if cause is None and judged.data_may_be_missing:
-        first = [f": {it.code} in {it.path}" for it in signs_of_loss(judged.findings)[:1]]
+    changed, signs = changed_backup(judged.findings), signs_of_loss(judged.findings)
+    if cause is None and judged.data_may_be_missing and signs != [changed]:
+        first = [f": {it.code} in {it.path}" for it in signs if it is not changed][:1]
         doubts.append("data may be missing" + "".join(first).removesuffix(" in "))
-    if changed := changed_backup(judged.findings):
+    if changed:
         doubts.append(f"the backup has changed: {changed.code} in {changed.path}")
     if cause is None and judged.holds_nothing:
         doubts.append("empty: no manifest and no topics")

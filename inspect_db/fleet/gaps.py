@@ -59,6 +59,7 @@ _LOSSES: Final = {
     "committed_offset_behind_journal": _GROUPS,
     "journal_frame_truncated": _JOURNAL,
     "snapshot_file_damaged": _set("aggregate_snapshots"),
+    "snapshot_zeroed": _set("aggregate_snapshots"),
 }
 
 
@@ -110,6 +111,8 @@ def _losses(findings: Sequence[Finding]) -> Iterator[Gap]:
     for item in findings:
         older = "older_format" in item.detail  # the inspector reads all of these
         if older or item.code in _LOSE_NOTHING or item.code == "file_unreadable":
+            continue
+        if item is changed:
             continue
         if item.code in _LOSSES:
             tables = _LOSSES[item.code] | _groups_of(item.path)

@@ -10,9 +10,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus import layout
+from cursus.findings import Finding
+from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.formats.salvage_report import SavedGroup
 from cursus.replay import release, startup
 from cursus.replay.changes.storage_state import PartitionKey
@@ -60,23 +62,29 @@ _OWN_ADVICE: Final = frozenset(
 )
 _AHEAD: Final = "committed_offset_out_of_range"
 _HIDE_NOTHING: Final = frozenset({"checkpoint_not_regular", "topic_capacity_exceeded"})
-#: The original broker registers this group by itself.
-_DEFAULT_GROUP: Final = "default-group"
 _Offsets = dict[str, dict[PartitionKey, int]]
+
+
+class Result(NamedTuple):
+    """``behind_copy`` means that a named copy has, or may have, data that the way out lacks."""
+
+    assessment: Assessment
+    offers: tuple[Offer, ...] = ()
+    behind_copy: bool = False
 
 
 def assess(
     evidence: Evidence, plan: Plan, config: StartupConfig | None, at: CommandContext
-) -> tuple[Assessment, tuple[Offer, ...]]:
+) -> Result:
     """Assess a directory, and compare it with the named copies."""
     if found := next((item for item in plan.findings if item.code == guard.CODE), None):
         # All other findings are about a half-moved directory, and say nothing about the data.
         incident = Incident("unfinished_replace", f"{found.message}.")
-        return Assessment((incident,), (), tuple(way_out.finish_replace(at, found))), ()
+        return Result(Assessment((incident,), (), tuple(way_out.finish_replace(at, found))))
     if plan.release.age == "later":
         damage = filter(release.is_proven, plan.findings)
         item = next(chain(damage, filter(release.later_format, plan.findings)))
-        return Assessment(causes.incidents_of(plan, ()), (), (Step(item.action),)), ()
+        return Result(Assessment(causes.incidents_of(plan, ()), (), (Step(item.action),)))
     if conflicts.named_like_copies(evidence):
         with undone(evidence, plan, config) as (_, _, renamed):
             copies = conflicts.compared(evidence, {item.found for item in renamed})
@@ -91,11 +99,12 @@ def _without_conflicts(
     config: StartupConfig | None,
     at: CommandContext,
     copies: Sequence[conflicts.Conflict],
-) -> tuple[Assessment, tuple[Offer, ...]]:
+) -> Result:
     """Conflict copies leave first, and the rest of the route is that of the directory after it."""
     longer = [Rename(it.path, it.original) for it in copies if it.relation == "longer"]
     view = without(evidence, conflicts.leaving(copies), longer)
-    rest, offered = _assess(view, startup.plan(view, config, plan.as_of), config, at)
+    result = _assess(view, startup.plan(view, config, plan.as_of), config, at)
+    rest = result.assessment
     steps = [step for step in rest.way_out if step != STOP]
     if at.archived:
         steps = [conflicts.step(copies, at.log_dir, None), *steps]
@@ -107,12 +116,13 @@ def _without_conflicts(
         except places.NoPlace as error:
             steps = list(way_out.without_place(error))
     incidents = (conflicts.incident(copies), *rest.incidents)
-    return Assessment(incidents, (*conflicts.impact(copies), *rest.impact), tuple(steps)), offered
+    rows = (*conflicts.impact(copies), *rest.impact)
+    return result._replace(assessment=Assessment(incidents, rows, tuple(steps)))
 
 
 def _assess(
     evidence: Evidence, plan: Plan, config: StartupConfig | None, at: CommandContext
-) -> tuple[Assessment, tuple[Offer, ...]]:
+) -> Result:
     with (
         undone(evidence, plan, config) as (view, after, renamed),
         opened_copies(at.fill_from, view, after) as copies,
@@ -125,18 +135,20 @@ def _assess(
         mixed = any(item.kind == "different_times" for item in incidents)
         try:
             salvage = Directory(view, after, copies, settings=at.settings)
-            if not incidents:
-                return Assessment(), tuple(offers(salvage, at, restored=False))
-            case = _Case(evidence, plan, salvage, renamed, at, mixed=mixed)
-            assessment = Assessment(incidents, *case.outcome())
-            return assessment, tuple(offers(salvage, at, restored=case.restored))
+            incidents += tuple(causes.removed_heads(salvage.removed_heads))
+            assessment, restored = Assessment(), False
+            if incidents:
+                case = _Case(evidence, plan, salvage, renamed, at, mixed=mixed)
+                assessment, restored = Assessment(incidents, *case.outcome()), case.restored
+            offered = tuple(offers(salvage, at, restored=restored))
+            return Result(assessment, offered, salvage.is_behind_a_copy(filled=restored))
         except (Failure, OSError) as error:  # a file has changed, or cannot be read any more
             if not incidents:
-                return Assessment(), (
-                    Offer("unknown", f"A copy cannot be compared: {error}.", None),
-                )
+                offer = Offer("unknown", f"A copy cannot be compared: {error}.", None)
+                return Result(Assessment(), (offer,), behind_copy=True)
             steps = (Step(f"The loss cannot be counted: {error}."), way_out.REPEAT)
-            return Assessment(incidents, tuple(impact.row("possibly_missing", UNKNOWN)), steps), ()
+            rows = tuple(impact.row("possibly_missing", UNKNOWN))
+            return Result(Assessment(incidents, rows, steps))
 
 
 class _Case:
@@ -207,12 +219,29 @@ class _Case:
             for item in self.found.get("different_times", ())
             if item.code not in OLDER_PART and item.code != "undeclared_persisted_topic"
         ]
-        return names(in_doubt(signs, self.plan))
+        return names(in_doubt(signs, self.plan)) | names(self._shorter_than_commits())
+
+    def _shorter_than_commits(self) -> Iterator[Part]:
+        """The intact logs that end before an offset in the journal.
+
+        The startup check only compares logs with the offsets of groups, and those may be lost.
+        """
+        plan = self.plan
+        for name, commits in plan.journal.commits.items() if self._metadata_has_loss() else ():
+            group = plan.consumers.groups.get(name)
+            deleted = plan.consumers.deleted.get(name, -1) >= commits.epoch
+            if deleted or (group is not None and group.epoch > (commits.epoch or 1)):
+                continue
+            for key, offset in commits.offsets.items():
+                found, part = plan.partitions.get(key), Part(*key)
+                if found and offset > found.log.next_offset and not overlap([part], self.in_doubt):
+                    yield part
 
     @cached_property
     def losses(self) -> dict[PartitionKey, Loss]:
         """The partitions that a grave finding concerns."""
         troubled = involved(self.grave, self.plan) | set(map(Part, self.stale))
+        troubled.update(Part(*key) for key in self.salvage.removed_heads)
         if not self.plan.manifest.definitions and self.plan.release.age == "current":
             # The startup check has not compared the logs with the definitions that a salvage finds.
             undefined = set(self.salvage.undefined)
@@ -265,7 +294,7 @@ class _Case:
             yield from impact.of_partition(loss, restored=restored)
         unsure = bool(self.salvage.positions.missing) if restored else self._metadata_is_behind()
         for reader in readers:
-            if reader.name != _DEFAULT_GROUP or reader.name in self._ever_committed:
+            if reader.name != DEFAULT_GROUP or reader.name in self._ever_committed:
                 yield from impact.of_group(reader, plan, self.keys, losses, restored=restored)
         if unsure:
             total = sum(impact.unread(plan, key, 0, losses.get(key)) for key in self.keys)
@@ -294,8 +323,7 @@ class _Case:
             if found is None:
                 continue
             scans = [it for it in found.log.segments if f"{it.segment.path}/".startswith(prefixes)]
-            paths = {item.segment.path for item in scans}
-            markers = sum(item.path in paths for item in found.transactions.markers.values())
+            markers = sum(found.markers.get(item.segment.path, 0) for item in scans)
             count = sum(item.record_count for item in scans) - markers
             whole = all(item.end != "damaged" for item in scans)
             subject = {"topic": key[0], "partition": key[1]}
@@ -418,6 +446,7 @@ class _Case:
         else:
             repairs = [way_out.undo(at, self.renamed)] if self.renamed else []
             repairs += [way_out.remove_empty(at, self.unborn)] if self.unborn else []
+            repairs += map(self._without_zeros, causes.zeroed(self.plan))
             for topic in orphans:
                 size = places.size_of(self.evidence, topic)
                 repairs += way_out.archive(at, topic, self._records(topic), size)
@@ -430,6 +459,15 @@ class _Case:
             if self.moves:
                 new = [name for name in self.moves if name not in self.stored]
                 yield way_out.move_groups(at, self.moves, new, self._skipped())
+
+    def _without_zeros(self, item: Finding) -> Step:
+        """A broker never removes zeros from a file of snapshots, and appends after them."""
+        if not item.detail["only_zeros_follow"]:
+            return way_out.own_advice(item)  # a person must decide about the later snapshots
+        return Step(
+            "Remove the damaged snapshots. Applications read the events instead.",
+            f"truncate -c -s '<{item.position}' {self.at.path(item.path)}",
+        )
 
     def _recovery(self, readers: Sequence[GroupPosition]) -> Iterator[Step]:
         at, salvage = self.at, self.salvage

@@ -7,6 +7,7 @@ shortened log also disagrees with its checkpoints, its groups and the journal.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
 from cursus import layout
@@ -14,6 +15,7 @@ from cursus.findings import Finding
 from cursus.formats.consumer_keys import INTERNAL_PARTITIONS
 from cursus.formats.terminal import counted
 from cursus.replay import release
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.limited import listed
 from cursus.replay.losses import weighty
@@ -42,7 +44,8 @@ _CODES: Final[Mapping[Kind, str]] = {
         manifest_trailing_content producer_checkpoint_invalid record_checksum_mismatch
         record_epoch_out_of_range record_field_truncated record_key_mismatch record_length_corrupt
         record_length_invalid record_partition_out_of_range record_trailing_bytes
-        snapshot_file_damaged stream_keys_hash_mismatch unsupported_record_format""",
+        snapshot_file_damaged snapshot_zeroed stream_keys_hash_mismatch
+        unsupported_record_format""",
     "missing": """declared_topic_partition_missing declared_topic_storage_missing
         hwm_checkpoint_ahead_of_log index_without_log internal_metadata_tail_lost
         journal_missing_with_markers lifecycle_reset_pending log_head_missing
@@ -217,6 +220,17 @@ def absent_topics(plan: Plan, declared: Iterable[str] | None) -> Iterator[Incide
         yield Incident("missing", f"{_OPENINGS['missing']}. {text}.")
 
 
+def removed_heads(heads: Mapping[PartitionKey, str]) -> Iterator[Incident]:
+    """``heads`` has the name of a copy for each log. Without it, the records would look expired."""
+    for (topic, partition), copy in islice(heads.items(), 1):
+        text = (
+            f"{topic}/{partition} begins later than in {copy}, although retention is off for this "
+            "topic"
+        )
+        more = f" (and {counted(len(heads) - 1, 'more partition')} like it)" * (len(heads) > 1)
+        yield Incident("missing", f"{_OPENINGS['missing']}. {text}{more}.")
+
+
 def manifest_is_older(found: Mapping[Kind, Sequence[Finding]]) -> bool:
     """Does a topic folder show a change that the manifest lacks?"""
     parts = (OLDER_PART.get(item.code) for item in found.get("different_times", ()))
@@ -226,6 +240,11 @@ def manifest_is_older(found: Mapping[Kind, Sequence[Finding]]) -> bool:
 def archived(plan: Plan) -> Finding | None:
     """The finding that proves that an archive was made while a broker was writing."""
     return next((item for item in plan.findings if item.code == _ARCHIVED), None)
+
+
+def zeroed(plan: Plan) -> list[Finding]:
+    """The findings about zeros in files of snapshots."""
+    return [item for item in plan.findings if item.code == "snapshot_zeroed"]
 
 
 def was_running(plan: Plan) -> bool:
@@ -244,6 +263,8 @@ def _kind(item: Finding, plan: Plan) -> Kind:
         # A power cut can keep the entry of a record that it has torn, so the record decides.
         log = _log_of(item, plan)
         return "unknown" if log and log.cut else "missing"
+    if item.code == "snapshot_record_torn" and any(it.path == item.path for it in zeroed(plan)):
+        return "damaged_bytes"  # the last zeros are too few to read as a snapshot
     if item.code in _TORN:
         return "missing" if _was_longer(item, plan) else "crash"
     if item.code == "declared_topic_partition_out_of_range":

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from cursus.formats import control_marker, record
+from cursus.formats.event_order import EventOrder
 from cursus.formats.record import Record
 from cursus.formats.salvage_report import Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
@@ -94,6 +95,7 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     # Without a definition, a recovery takes a topic with the files of aggregates for one of events.
     shown = log.definition or (checked and checked.aggregates)
     events = bool(shown and shown.event_sourcing) and not log.older
+    order = EventOrder()
 
     def see(folder: str, item: Record, offset: int | None) -> None:
         if folder:
@@ -104,7 +106,7 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
             count, highest = loss.versions.get(item.key, (0, 0))
             if item.aggregate_version > highest:
                 loss.versions[item.key] = count + 1, item.aggregate_version
-            if item.aggregate_version > count + 1:
+            if not order.admit(item.key, item.aggregate_version):
                 loss.held_back.append(offset)
 
     found = directory.preview(log, see)

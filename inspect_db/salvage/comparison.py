@@ -3,7 +3,7 @@
 A name and an offset do not identify a record: a topic can be truncated, deleted and created again,
 or restored and continued differently. So two logs are the same only if they have the same lifecycle
 epoch, and if the last records that both have are equal. If a topic has lost all its records, its
-definition and its groups have to decide.
+definition and its groups have to decide, and the copy must not be ahead of the directory.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ class Comparison:
     def __init__(self, evidence: Evidence, plan: Plan, copy: Copy) -> None:
         self._evidence, self._plan, self.copy = evidence, plan, copy
         self._relations: dict[str, Relation] = {}
+        self._partitions: dict[str, set[Relation]] = {}
         #: The partitions of the copy, by topic.
         self.keys: dict[str, list[PartitionKey]] = {}
         for key in copy.plan.partitions:
@@ -73,23 +74,32 @@ class Comparison:
 
         Otherwise the directory is older than the copy, or has another history.
         """
-        for topic, keys in self.keys.items():
-            if topic not in self._plan.topics.topics:
-                continue  # a deleted topic has no epoch that the copy could exceed
-            relation = self.relation(topic)
-            if relation in {"newer", "diverged"}:
-                return False
-            if relation == "same" and any(map(self._is_longer, keys)):
-                return False
+        # A deleted topic has no epoch that the copy could exceed.
+        topics = (topic for topic in self.keys if topic in self._plan.topics.topics)
+        if self.has_gone_on or any(self.relation(it) in {"newer", "diverged"} for it in topics):
+            return False
         foreign = self.relation(layout.INTERNAL_TOPIC) in {"other", "unproven"}
         if foreign and layout.INTERNAL_TOPIC not in self._damaged:
             return False
         return not self._plan.holds_nothing
 
     @cached_property
+    def has_gone_on(self) -> bool:
+        """Does one of the same logs continue in the copy, after its end in the directory?"""
+        return any(
+            any(map(self._is_longer, keys)) and self.relation(topic) == "same"
+            for topic, keys in self.keys.items()
+        )
+
+    @cached_property
     def has_diverged(self) -> bool:
         """Did both continue from a common state? Then any log can have another end."""
-        return any(self.relation(topic) == "diverged" for topic in self.keys)
+        found = {self.relation(topic) for topic in self.keys if topic != layout.INTERNAL_TOPIC}
+        if "diverged" in {*found, self.relation(layout.INTERNAL_TOPIC)}:
+            return True
+        # Retention can remove the common beginning. A deletion also explains another log, but not
+        # why the copy is ahead elsewhere.
+        return "other" in found and self.has_gone_on
 
     def has_all_of_the_directory(self) -> bool:
         """Would no record be lost if the copy replaced the directory?"""
@@ -99,9 +109,26 @@ class Comparison:
                 continue
             if theirs is None or ours.log.damaged or self.relation(key[0]) != "same":
                 return False
-            if theirs.log.log_end < ours.log.log_end:
+            if not self._covers(key):
                 return False
         return True
+
+    def shares_records(self, topic: str) -> bool:
+        """Do records show that the topic is the same, and not only its definition?"""
+        return "same" in self._of_partitions(topic)
+
+    def _covers(self, key: PartitionKey) -> bool:
+        """Has the copy every offset of the log? It may have been retained or compacted since."""
+        ours, theirs = self._plan.partitions[key].log, self.copy.plan.partitions[key].log
+        if theirs.log_end < ours.log_end or theirs.log_start > ours.log_start:
+            return False
+        if theirs.record_count == theirs.log_end - theirs.log_start:
+            return True
+        shared = stretches.common(self._log(key).good, self.copy.log(key).good)
+        return sum(stop - start for start, stop in shared) >= ours.record_count
+
+    def _log(self, key: PartitionKey) -> Log:
+        return Log(self._evidence, self._plan, key, self._plan.manifest.by_name.get(key[0]))
 
     def _is_longer(self, key: PartitionKey) -> bool:
         """A log that has lost its end is shorter than any copy, which proves nothing."""
@@ -123,8 +150,7 @@ class Comparison:
         ours, theirs = self.epochs(topic)
         if ours != theirs:
             return "truncated" if ours > theirs else "newer"
-        keys = self.keys.get(topic, [])
-        found = {self._by_records(key) for key in keys if key in self._plan.partitions}
+        keys, found = self.keys.get(topic, []), self._of_partitions(topic)
         for relation in ("diverged", "other"):
             if relation in found:
                 # One partition with the same records shows a common beginning.
@@ -133,14 +159,19 @@ class Comparison:
         empty = not any(log.record_count or log.damaged for log in logs)
         return "same" if "same" in found or empty or self._by_definition(topic) else "unproven"
 
+    def _of_partitions(self, topic: str) -> set[Relation]:
+        if topic not in self._partitions:
+            keys = (key for key in self.keys.get(topic, []) if key in self._plan.partitions)
+            self._partitions[topic] = set(map(self._by_records, keys))
+        return self._partitions[topic]
+
     def _by_records(self, key: PartitionKey) -> Relation:
         ours, theirs = self._plan.partitions[key].log, self.copy.plan.partitions[key].log
         if not any(it.segment.size for it in ours.segments) or not theirs.segments:
             return "unproven"
         if self._end_with_the_same_bytes(ours, theirs):
             return "same"
-        one = Log(self._evidence, self._plan, key, self._plan.manifest.by_name.get(key[0]))
-        two = self.copy.log(key)
+        one, two = self._log(key), self.copy.log(key)
         shared = stretches.common(one.good, two.good)
         if not shared or one.good["estimated"].any() or two.good["estimated"].any():
             return "unproven"

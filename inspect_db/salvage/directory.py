@@ -21,9 +21,8 @@ from cursus.formats.salvage_report import (
     SavedGroup,
     SavedTopic,
 )
-from cursus.formats.shell import quote
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.formats.topic_pattern import topic_matches
+from cursus.formats.topic_pattern import group_reads
 from cursus.layout import FileKind
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
@@ -38,8 +37,8 @@ from inspect_db.renames import undone
 from inspect_db.salvage import definitions, later, leftovers, policies
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Copy, opened_copies, require_whole
-from inspect_db.salvage.expiry import expiry
-from inspect_db.salvage.filling import fill, may_add
+from inspect_db.salvage.expiry import Expiry, expiry
+from inspect_db.salvage.filling import fill, has_lost_head, may_add
 from inspect_db.salvage.from_copies import dated_positions, newer_definitions, unknown_groups
 from inspect_db.salvage.leftovers import Leftover
 from inspect_db.salvage.log import Log
@@ -102,8 +101,8 @@ def salvage_with_report(
                 + (log_dir if isinstance(log_dir, str) else source.name)
                 + (f"; {cause.path}: {cause.message}" if cause else "")
                 + "".join(
-                    f"; but {item}. `inspect-db verdict {quote(source.name)} --fill-from "
-                    f"{quote(item.copy.name)}` prints the command that gets it"
+                    f"; but {item}. `inspect-db verdict` with the same --fill-from prints the "
+                    "command that gets it"
                     for item in directory.leftovers(filled=True)[:1]
                 )
             )
@@ -238,19 +237,8 @@ class Directory:
                 return 0
             if key not in self._unused:
                 if ours is not None and ours.log.segments and not weighty(ours.log.findings):
-                    start, size = (
-                        ours.log.log_start,
-                        sum(it.segment.size for it in ours.log.segments),
-                    )
-                    limits = expiry(
-                        copy,
-                        key,
-                        self._declared.get(key[0]),
-                        self._settings,
-                        start=start,
-                        size=size,
-                    )
-                    if not may_add(copy.plan.partitions[key].log, limits, start, ours.log.log_end):
+                    theirs, limits = copy.plan.partitions[key].log, self._expiry(copy, key)
+                    if not may_add(theirs, limits, ours.log.log_start, ours.log.log_end):
                         return 0
                 self.log(key)
             taken, left = self._unused[key]
@@ -275,6 +263,30 @@ class Directory:
             own = self._own_positions.groups if filled else definitions.replayed_groups(self.plan)
             found += [leftovers.of_group(*item) for item in self._unknown_groups(own)]
         return found
+
+    def is_behind_a_copy(self, *, filled: bool) -> bool:
+        """Is there one of the :meth:`leftovers` that no deletion, truncation or expiry explains?"""
+        ahead = {each.copy.name for each in self.named if not each.is_past}
+        found = self.leftovers(filled=filled)
+        return any(not item.deliberate or item.copy.name in ahead for item in found)
+
+    @cached_property
+    def removed_heads(self) -> dict[PartitionKey, str]:
+        """The logs that have lost their oldest segments, each with a copy that shows this."""
+        found: dict[PartitionKey, str] = {}
+        for each in self.named:
+            for key in self.wanted:
+                if key in self.plan.partitions and key in each.copy.plan.partitions:
+                    limits = self._expiry(each.copy, key)
+                    if has_lost_head(self.plan, key, each, limits):
+                        found.setdefault(key, each.copy.label)
+        return found
+
+    def _expiry(self, copy: Copy, key: PartitionKey) -> Expiry:
+        ours = self.plan.partitions[key].log
+        size = sum(item.segment.size for item in ours.segments)
+        definition = self._declared.get(key[0])
+        return expiry(copy, key, definition, self._settings, start=ours.log_start, size=size)
 
     def save_all(self, target: Path, progress: Progress) -> list[Salvaged]:
         """Write the files of all wanted partitions."""
@@ -325,7 +337,9 @@ class Directory:
             ]
         added = plan.manifest.later.topics if plan.manifest.later else {}
         doubt = definitions.doubt_about_offsets(plan)
-        groups = [item for item in self.positions.groups if not only or _reads(item, only)]
+        groups = [
+            item for item in self.positions.groups if not only or group_reads(item.topic, only)
+        ]
         exact = tuple(item.group for item in groups if not item.doubt)
         about_groups = []
         if doubt and not exact:
@@ -404,10 +418,6 @@ class Directory:
         notes += later.reservations(plan)
         notes += self.about_borrowed()
         return notes
-
-
-def _reads(group: SavedGroup, topic: str) -> bool:
-    return any(topic_matches(pattern, topic) for pattern in group.topic.split(","))
 
 
 def _implied_counts(present: set[PartitionKey], plan: Plan) -> dict[str, int]:

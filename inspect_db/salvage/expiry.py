@@ -9,7 +9,7 @@ Source: docs/spec/segments.md, section 12.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from cursus import layout
@@ -25,11 +25,24 @@ _HOUR_NS: Final = 3600 * 1_000_000_000
 class Expiry(NamedTuple):
     """The offsets below ``expired`` have expired, and those from ``kept`` on have not.
 
-    The files cannot decide those in between.
+    The files cannot decide those in between. ``off`` means that the topic and the broker are known
+    to have no limit of age or size.
     """
 
     expired: int
     kept: int
+    off: bool = False
+
+
+class _Limits(NamedTuple):
+    """The strictest limits since the copy was made. 0 means none.
+
+    They are not ``known`` if they rest on the defaults, because the broker may have had others.
+    """
+
+    hours: int
+    size: int
+    known: bool
 
 
 def expiry(
@@ -50,33 +63,48 @@ def expiry(
     theirs = copy.plan.partitions[key].log
     stop = layout.MAX_OFFSET if start is None else start
     expired = min(theirs.log_start, stop)
-    earlier = copy.plan.manifest.by_name.get(key[0])
-    # After two changes, nobody knows the policy in between.
-    if definition is None or earlier is None or abs(definition.revision - earlier.revision) > 1:
+    limits = _limits(copy.plan.manifest.by_name.get(key[0]), definition, settings)
+    if limits is None:
         return Expiry(expired, stop)
-    policies = [it.policy for it in (earlier, definition) if "delete" in it.policy.cleanup_policy]
-    given = settings or {}
-    hours, most = (
-        min(
-            (limit for limit in (getattr(it, name) or default for it in policies) if limit > 0),
-            default=0,
-        )
-        for name in ("retention_hours", "retention_bytes")
-        for default in [given.get(f"log_{name}", getattr(DEFAULTS, f"log_{name}"))]
-    )
-    # A later segment shows that retention may have run, with limits that only the broker knows.
-    stated = all(item.retention_hours and item.retention_bytes for item in policies)
-    kept = stop if most or (start is not None and settings is None and not stated) else 0
-    before = [item for item in theirs.segments if item.segment.base < stop]
-    total = size + sum(item.segment.size for item in before)
-    for scan in before:
-        segment, entry = scan.segment, copy.evidence.get(scan.segment.path)
+    # Retention never removes the active segment, so only a later one shows that it may have run.
+    may_have_run = start is not None
+    kept = stop if limits.size or (may_have_run and not limits.known) else 0
+    before = [item.segment for item in theirs.segments if item.segment.base < stop]
+    total = size + sum(segment.size for segment in before)
+    for segment in before:
         end = min(segment.following or stop, stop)
-        old = bool(hours and entry and time.time_ns() - entry.mtime_ns > hours * _HOUR_NS)
+        old = _is_older(copy, segment.path, limits.hours)
         if old:
             kept = max(kept, end)
         # The broker may have appended to the copy's active segment, so its age proves nothing.
-        if start is not None and ((old and not segment.active) or 0 < most < total):
+        if may_have_run and ((old and not segment.active) or 0 < limits.size < total):
             expired = end
         total -= segment.size
-    return Expiry(expired, max(kept, expired))
+    return Expiry(expired, max(kept, expired), off=limits == _Limits(0, 0, known=True))
+
+
+def _limits(
+    earlier: TopicDefinition | None, now: TopicDefinition | None, settings: Mapping[str, Any] | None
+) -> _Limits | None:
+    """The result is ``None`` if the topic may have had a policy that nobody knows any more."""
+    if earlier is None or now is None or abs(now.revision - earlier.revision) > 1:
+        return None
+    policies = [it.policy for it in (earlier, now) if "delete" in it.policy.cleanup_policy]
+    given = settings or {}
+    hours = given.get("log_retention_hours", DEFAULTS.log_retention_hours)
+    size = given.get("log_retention_bytes", DEFAULTS.log_retention_bytes)
+    stated = all(item.retention_hours and item.retention_bytes for item in policies)
+    return _Limits(
+        _strictest(item.retention_hours or hours for item in policies),
+        _strictest(item.retention_bytes or size for item in policies),
+        known=stated or settings is not None,
+    )
+
+
+def _strictest(limits: Iterable[int]) -> int:
+    return min((limit for limit in limits if limit > 0), default=0)
+
+
+def _is_older(copy: Copy, path: str, hours: int) -> bool:
+    entry = copy.evidence.get(path)
+    return bool(hours and entry and time.time_ns() - entry.mtime_ns > hours * _HOUR_NS)

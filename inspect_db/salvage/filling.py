@@ -20,7 +20,9 @@ from cursus.evidence.checksums import has_changed
 from cursus.formats.record import Record
 from cursus.formats.salvage_report import Filled, Gap
 from cursus.formats.terminal import spanned
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.plan import Plan
 from inspect_db.salvage import stretches
 from inspect_db.salvage.comparison import Comparison, first_difference, near
 from inspect_db.salvage.expiry import Expiry, expiry
@@ -51,6 +53,8 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
             limits = expiry(
                 comparison.copy, log.key, log.definition, settings, start=start, size=size
             )
+            if has_lost_head(log.plan, log.key, comparison, limits):
+                log.rule_out_expiry(theirs.log.log_start)
             if _lost(log) or may_add(theirs.log, limits, start or 0, log.end):
                 fillings.append(_Filling(log, comparison, limits))
                 refusals += fillings[-1].run()
@@ -62,6 +66,19 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
     log.unfilled += [
         text for start, stop, text in refusals if any(a < stop and start < b for a, b in left)
     ]
+
+
+def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, limits: Expiry) -> bool:
+    """Does a copy show that the log once began earlier, although retention is off?
+
+    A limit of age is not enough, because a copy that has not kept its times looks too young.
+    """
+    ours, theirs = plan.partitions.get(key), comparison.copy.plan.partitions[key].log
+    # A ``.deleted`` segment shows that retention has run, whatever the configuration says today.
+    if ours is None or ours.log.deleted or not limits.off:
+        return False
+    earlier = theirs.log_start < min(ours.log.log_start, theirs.log_end)
+    return earlier and comparison.relation(key[0]) in {"same", "unproven"}
 
 
 def may_add(theirs: CheckedLog, limits: Expiry, start: int, end: int) -> bool:
@@ -179,9 +196,14 @@ class _Filling:
             return None
         if self._comparison.has_diverged:
             return "its history has continued differently"
-        if offsets or (relation := self._comparison.relation(topic)) == "same":
+        if offsets:
             return None
-        if relation == "unproven":
+        relation = self._comparison.relation(topic)
+        # A definition does not show whether a copy that has gone on has received other records.
+        proven = self._comparison.shares_records(topic) or not self._comparison.has_gone_on
+        if relation == "same" and proven:
+            return None
+        if relation in {"same", "unproven"}:
             return "no record that both have shows that it is the same log"
         return "another partition has other records"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -10,7 +10,7 @@ from cursus import layout
 from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.terminal import counted
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.plan import Plan
+from cursus.replay.readable import readable_records
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Copy
 
@@ -43,16 +43,6 @@ class Leftover:
         return f"{self.copy.label} has {self.text}"
 
 
-def records_of(plan: Plan, keys: Collection[PartitionKey]) -> int:
-    """The readable records of these partitions, without markers."""
-    return sum(
-        found.log.record_count
-        + sum(run.records for scan in found.log.segments for run in scan.unreachable)
-        - len(found.transactions.markers)
-        for found in map(plan.partitions.__getitem__, keys)
-    )
-
-
 def of_topic(
     comparison: Comparison, topic: str, unused: Callable[[PartitionKey], int] | None
 ) -> Iterator[Leftover]:
@@ -62,12 +52,12 @@ def of_topic(
     if topic == layout.INTERNAL_TOPIC or (storage and storage.state != "live"):
         return
     if unused is None:
-        count = records_of(copy.plan, keys)
+        count = readable_records(copy.plan, keys)
         text = f'the topic "{topic}" with {counted(count, "record")}, which the directory lacks'
         yield Leftover("absent", copy, topic, text, comparison.is_past, count)
         return
     relation = comparison.relation(topic)
-    count = sum(map(unused, keys)) if relation == "same" else records_of(copy.plan, keys)
+    count = sum(map(unused, keys)) if relation == "same" else readable_records(copy.plan, keys)
     if count:
         text = f'{counted(count, "record")} of "{topic}", {_REASONS[relation]}'
         # A longer copy is a problem of its partition, and an undecided expiry only a note.

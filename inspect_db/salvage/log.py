@@ -70,6 +70,7 @@ class Log:
             partial=is_incremental(plan),
         )
         self._compacted: list[Gap] = []
+        self._unexpired = layout.MAX_OFFSET + 1
         self.unread_bytes = sum(item.unread_bytes for item in self.own)
         self._account()
 
@@ -113,6 +114,12 @@ class Log:
         self.segments += copy.segments
         self.good = self._in_order(np.concatenate([self.good, rows]))
         self._compacted += compacted
+        # Retention removes the oldest records first, and it has not removed these.
+        self.rule_out_expiry(int(rows["offset"].min(initial=layout.MAX_OFFSET)))
+
+    def rule_out_expiry(self, start: int) -> None:
+        """Count the offsets without a record as missing from ``start`` on, and not as expired."""
+        self._unexpired = min(self._unexpired, start)
         self._account()
 
     def forget_repaired_damage(self) -> None:
@@ -149,8 +156,16 @@ class Log:
             removed["size"] = [gap.last - gap.first + 1 for gap in self._compacted]
             rows = np.concatenate([rows, removed])
             rows = rows[np.argsort(rows["offset"], kind="stable")]
-        gaps = (*self.reasons.among(rows, self.end), *self._compacted)
+        gaps = [*self._compacted]
+        for gap in self.reasons.among(rows, self.end):
+            gaps += self._without_expiry(gap) if gap.reason == "expired" else [gap]
         self.gaps = tuple(sorted(gaps, key=lambda gap: gap.first))
+
+    def _without_expiry(self, gap: Gap) -> Iterator[Gap]:
+        if gap.first < self._unexpired:
+            yield Gap(gap.first, min(gap.last, self._unexpired - 1), "expired")
+        if gap.last >= self._unexpired:
+            yield Gap(max(gap.first, self._unexpired), gap.last, "missing")
 
     def _stretches(self, *, deleted: bool) -> Stretches:
         """The stretches of the live or of the deleted segments, in the order of the files."""

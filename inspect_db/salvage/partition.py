@@ -250,19 +250,15 @@ class PartitionSalvage:
         entry = self._evidence.get(path)
         if entry is None:
             return
-        # Zeros read as snapshots without a key or a version, and can begin in the snapshot before.
-        size = sum(row.length for row in rows)
-        sound = next((row.position for row in rows if not (row.key and row.version)), size)
+        sound = sum(row.length for row in rows if row.sound)
         if sound != entry.size:
             self._problem(f"the snapshots in {path} cannot be read from byte {sound} on")
-        if not size:
+        if not rows:
             return
         with self._evidence.open(path) as source:
             for row in (row for row in rows if row.key):
-                end = row.position + row.length
-                payload = source.pread(row.payload_bytes, end - row.payload_bytes)
-                zeroed = end > sound or (end == sound != entry.size and not any(payload[-1:]))
-                yield self._snapshot(row, payload, sound=not zeroed)
+                payload = source.pread(row.payload_bytes, row.payload_position)
+                yield self._snapshot(row, payload, sound=row.sound)
 
     def _snapshot(self, row: SnapshotRow, payload: bytes, *, sound: bool) -> _Line:
         # The first releases with aggregates stored neither the key nor the version of an event.

@@ -43,6 +43,8 @@ _ACCOUNTED: Final = frozenset(
         "committed_transaction_missing_in_log",
         "segment_offsets_overlap",
         "txn_record_unresolved",
+        # The snapshots are counted as doubtful.
+        "snapshot_zeroed",
         # All records are saved. The groups get a doubt, and the topic gets a note.
         "committed_offset_behind_journal",
         "undeclared_persisted_topic",

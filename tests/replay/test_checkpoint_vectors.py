@@ -330,7 +330,10 @@ def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
         found = AggregateIndex("t", 0).finish(evidence, log_of(0), openable=True)
     decoded, end = af.decode_snapshots(data)
     told = [(item.code, item.position) for item in found.findings]
-    assert told == ([("snapshot_record_torn", end)] if end < len(data) else [])
+    # The vectors also store an empty key, version and payload, which no request can cause. These
+    # are 14 zero bytes, and a broker still loads them.
+    zeros = [("snapshot_zeroed", item.at) for item in decoded if not item.key]
+    assert told == ([("snapshot_record_torn", end)] if end < len(data) else []) + zeros
     if vector["outcome"] == "refused":
         # An accident of the reference (docs/spec/journal.md, section 7.3): ours cuts there too.
         assert end == 106

@@ -27,7 +27,7 @@ from inspect_db.judging import examined
 OFFSETS = layout.INTERNAL_TOPIC
 CONVERTED = (
     *("incident/causes.py", "incident/assess.py", "renames.py"),
-    *("salvage/problems.py", "salvage/comparison.py"),
+    *("salvage/problems.py", "salvage/comparison.py", "salvage/definitions.py"),
 )
 
 
@@ -76,6 +76,16 @@ def test_lost_offsets_do_not_explain_an_old_journal_away(logs, history):  # noqa
     assert figures(assessed(logs))[None, "possibly_missing"] == ("unknown", None)
     shutil.rmtree(logs / OFFSETS)
     assert figures(assessed(logs))[None, "possibly_missing"] == ("unknown", None)
+
+
+def test_lost_offsets_do_not_hide_an_old_log_that_the_journal_shows(logs):  # noqa: F811
+    for base in (10, 20):  # billing has committed offset 15
+        for path in (logs / "rides").glob(f"{layout.segment_log(0, base)[:-3]}*"):
+            path.unlink()
+    (logs / "rides" / layout.hwm(0)).write_text("10")
+    assert figures(assessed(logs))["rides", "possibly_missing"] == ("unknown", None)
+    shutil.rmtree(logs / OFFSETS)
+    assert figures(assessed(logs))["rides", "possibly_missing"] == ("unknown", None)
 
 
 def test_a_lost_partition_of_the_offsets_is_missing_and_not_older(logs):  # noqa: F811

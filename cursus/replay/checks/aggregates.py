@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, cast
 
 import numpy as np
@@ -63,6 +63,8 @@ class SnapshotRow:
     length: int
     current: bool
     later_path: str | None = None
+    #: False from the snapshot on in which zeros may begin.
+    sound: bool = True
 
     @property
     def payload_position(self) -> int:
@@ -204,7 +206,7 @@ class AggregateIndex:
                     found.extend(self._compare(file, hashes, log, openable=openable, live=live))
             with _opened(evidence, self._path(FileKind.AGGREGATE_SNAPSHOTS), found) as file:
                 if file is not None:
-                    rows = _snapshots(file, found)
+                    rows = _with_zeros_marked(file, _snapshots(file, found), found)
                     if self.event_sourcing and openable and not evidence.in_use:
                         found.extend(self._ahead_of_log(file.path, rows))
         for path in layout.later_snapshot_paths(self.topic, self.partition):
@@ -228,7 +230,7 @@ class AggregateIndex:
     def _ahead_of_log(self, path: str, rows: Iterable[SnapshotRow]) -> Iterable[Finding]:
         """Report snapshots with a higher version than the last event of the same key in the log."""
         known = self._versions
-        current = (row for row in rows if row.current and row.key)  # no event has an empty key
+        current = (row for row in rows if row.current and row.sound)
         ahead = [row for row in current if row.version > known.get(row.key, 0)]
         for row in ahead[:MAX_GAPS]:
             last = known.get(row.key, 0)
@@ -423,6 +425,38 @@ def _snapshots(file: _File, found: list[Finding]) -> list[SnapshotRow]:
             )
         )
     return rows
+
+
+def _with_zeros_marked(
+    file: _File, rows: list[SnapshotRow], found: list[Finding]
+) -> list[SnapshotRow]:
+    """Report zeros in the place of snapshots, and mark the snapshots that they put in doubt.
+
+    The file has no checksum, so 14 zero bytes read as a snapshot. But a real one has a key, and
+    also a payload if its version is 0.
+    """
+    real = list(takewhile(lambda row: row.key and (row.version or row.payload_bytes), rows))
+    end = sum(row.length for row in real)
+    if end == file.size:
+        return rows
+    zeroed = len(real) < len(rows) or file.get(end, 2) == bytes(2)
+    zeros_from = end + rows[len(real)].length if len(real) < len(rows) else end
+    if real and file.get(end - 1, 1) == b"\0":
+        end = real.pop().position  # the zeros may begin in its payload
+    if zeroed:
+        rest = (file.get(at, _CHUNK) for at in range(zeros_from, file.size, _CHUNK))
+        found.append(
+            finding(
+                "snapshot_zeroed",
+                file.path,
+                position=end,
+                length=file.size - end,
+                message="zeros have replaced snapshots, so the last "
+                f"{counted(file.size - end, 'byte')} of the file cannot be trusted",
+                only_zeros_follow=not any(data.strip(b"\0") for data in rest),
+            )
+        )
+    return [*real, *(replace(row, sound=False) for row in rows[len(real) :])]
 
 
 def _later_snapshots(file: _File, found: list[Finding]) -> Iterator[SnapshotRow]:

@@ -41,7 +41,7 @@ def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
     ledger, saved = truth(name), saved_lines(output)
     report = salvage_report.decode((output / "salvage.json").read_bytes())
 
-    assert said.startswith("an older release wrote this storage")
+    assert any(it.startswith("an older release wrote this storage") for it in said.splitlines()[:2])
     assert status == (0 if name in WITH_MANIFEST else 3)
     assert said.splitlines()[-1].startswith("complete" if not status else "no sign of loss")
     assert ("cannot be known" in said) == bool(status)

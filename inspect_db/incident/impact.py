@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from cursus import layout
-from cursus.formats.topic_pattern import is_pattern, topic_matches
+from cursus.formats.topic_pattern import group_reads, is_pattern
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
+from cursus.replay.readable import in_oldest_segments
 from inspect_db.incident.losses import UNKNOWN, Count, Loss
 from inspect_db.incident.result import Impact, Measure
 
@@ -26,7 +27,7 @@ class GroupPosition:
 
     def reads(self, topic: str) -> bool:
         """Does the group consume this topic?"""
-        return any(topic_matches(pattern, topic) for pattern in self.topic.split(","))
+        return group_reads(self.topic, topic)
 
 
 def row(measure: Measure, count: Count, **subject: Any) -> Iterator[Impact]:
@@ -133,5 +134,5 @@ def unread(plan: Plan, key: PartitionKey, start: int, loss: Loss | None) -> int:
         return min(loss.saved, max(0, loss.end - start - later - loss.offsets(start)) + due)
     if found is None:
         return due
-    log = found.log
-    return max(0, min(log.record_count - len(markers), log.next_offset - start - later)) + due
+    readable = in_oldest_segments(found, len(found.log.segments))
+    return max(0, min(readable, found.log.next_offset - start - later)) + due

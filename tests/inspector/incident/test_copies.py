@@ -78,7 +78,7 @@ def test_a_removed_topic_comes_back_unless_it_may_have_expired(logs, backup, day
 @pytest.mark.parametrize(
     ("days", "settings", "first", "offers"),
     [
-        (0, KEEP_ALL, 0, 10),
+        (0, KEEP_ALL, 0, 0),
         (0, None, 10, 10),
         (30, None, 10, 0),
         (0, {"log_retention_bytes": 100}, 10, 0),

@@ -88,3 +88,11 @@ def test_the_printed_commands_can_be_pasted_and_pass_the_configuration_on(
     assert words.splitlines()[-3:] == ["--config", str(folder / "broker.yaml"), "--execute"]
     follow({"way_out": [{"command": recover}, {"command": replace}]})
     assert assessed(logs)["verdict"] == "starts_clean"
+
+
+def test_the_markers_of_an_orphan_are_not_counted_as_its_records(logs, history):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.delete_topic("payments")
+    copy(history / "new" / "payments", logs / "payments")
+    texts = [step["text"] for step in assessed(logs)["way_out"]]
+    assert any(text.startswith('Save the 15 records of "payments"') for text in texts), texts

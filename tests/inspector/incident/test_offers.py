@@ -4,12 +4,10 @@ import os
 import time
 
 import pytest
-from support.rides import assessed, copy, follow, work
+from support.rides import FIRST, assessed, copy, follow, work
 
 from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.settings import Settings
 from cursus.formats.record import Record
-from cursus.storage.log_settings import LogSettings
 from inspect_db import sources, verdict
 from inspect_db.cli.program import run
 
@@ -32,8 +30,8 @@ def shorten_retention(logs):
 
 
 def lose_head(logs):
-    with BlockingRuntime.start(str(logs), Settings(log=LogSettings(log_retention_bytes=100))) as it:
-        it.storage.retain("rides", 0)
+    for path in (logs / FIRST, (logs / FIRST).with_suffix(".index")):
+        path.unlink()
 
 
 @pytest.mark.parametrize("change", [make_old, shorten_retention, lose_head])

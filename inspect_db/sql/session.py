@@ -156,7 +156,7 @@ def _named(connection: apsw.Connection, query: NamedQuery, given: Mapping[str, A
         found = searching.answer(connection, reader, query, given)
         reply = Reply(found.columns, _rows(found.rows), found.notes, query.answer)
     else:
-        query, values, said = _prepared(connection, query, given)
+        query, values, said = _prepared(connection, searching.with_evidence(query, reader), given)
         said += notes.on_query(connection, query, values)
         reply = Reply(*execute(connection, query.sql, values), tuple(said), query.answer)
     besides = searching.on_journal(connection, reader, query, given)

@@ -222,6 +222,8 @@ def test_payloads_of_the_journal_are_never_silently_left_out(shop, tmp_path):
     assert (rows, "--evidence" in notes) == (0, True)
     with pytest.raises(Failure, match="--evidence"):
         ask("python", shop / "bare.db", None, "payload_search", text="other")
+    with pytest.raises(Failure, match="needs -p text"):
+        ask("python", shop / "bare.db", shop / "log", "payload_search")
     with inspect_db.open(shop / "bare.db") as database:
         assert "payloads are null" in database.sql("select payload from staged_records").notes[0]
     log_dir = shutil.copytree(shop / "log", tmp_path / "log")

@@ -9,12 +9,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import dataclass
-from functools import lru_cache
 from threading import Event
 from typing import Final, Protocol
 
 from cursus import layout
 from cursus.backup.channel import OpenFile
+from cursus.evidence.hashing import digest_of_hole, zeros
 from cursus.findings import Finding
 from cursus.formats.offset_index import without_entries_from
 from cursus.host.attributes import Attributes, no_wider
@@ -23,7 +23,6 @@ from cursus.storage.durable import FILE_MODE, FileStatus, ReadableFile
 from cursus.storage.errors import reason
 
 _PIECE: Final = 1 << 20
-_ZEROS: Final = memoryview(bytes(_PIECE))
 #: Some threads compute checksums while others wait for an fsync.
 _THREADS: Final = 4
 
@@ -111,19 +110,6 @@ def _data_ranges(descriptor: int, size: int) -> Iterator[tuple[int, int]]:
         yield start, end
 
 
-def _zeros(count: int) -> Iterator[memoryview]:
-    return (_ZEROS[: count - start] for start in range(0, count, _PIECE))
-
-
-@lru_cache(maxsize=8)
-def _digest_of_hole(size: int) -> bytes:
-    """Most indexes of a quiet broker are one hole of the same size."""
-    digest = hashlib.sha256()
-    for zeros in _zeros(size):
-        digest.update(zeros)
-    return digest.digest()
-
-
 def finish(
     descriptor: int, original: int | str, mode: int, mtime_ns: int, attributes: Attributes[int]
 ) -> None:
@@ -201,8 +187,8 @@ class Copier:
 
         with open(self._place(taken.path), "xb", opener=_private) as copy:
             for start, end in _data_ranges(taken.file.descriptor, size):
-                for zeros in _zeros(start - position):
-                    count(zeros)
+                for piece in zeros(start - position):
+                    count(piece)
                 for at, data in pieces(taken.file, start, end, taken.log_bytes):
                     count(data)
                     self._before_write()
@@ -215,9 +201,9 @@ class Copier:
             os.fsync(copy.fileno())
         if not position:
             self._done[number] += size
-            return _digest_of_hole(size)
-        for zeros in _zeros(size - position):
-            count(zeros)
+            return digest_of_hole(size)
+        for piece in zeros(size - position):
+            count(piece)
         return digest.digest()
 
 

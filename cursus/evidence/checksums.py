@@ -6,14 +6,15 @@ does not read it.
 
 from __future__ import annotations
 
-import hashlib
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from itertools import islice
 from typing import Final, cast
 
 from cursus import layout
+from cursus.evidence.hashing import digests
 from cursus.findings import Finding, finding
 from cursus.formats import checksum_list
 from cursus.layout import FileClass
@@ -35,7 +36,11 @@ def first_mismatch(evidence: Evidence) -> Finding | None:
     """
     if evidence.get(layout.CHECKSUM_LIST) is None:
         return None
-    found = _mismatches(evidence)
+    with closing(_mismatches(evidence)) as found:
+        return _summary(evidence, found)
+
+
+def _summary(evidence: Evidence, found: Iterator[Finding]) -> Finding | None:
     first = next(found, None)
     # A backup has no lock files, and every broker creates some.
     if first is None or any(
@@ -59,7 +64,7 @@ def has_changed(findings: Iterable[Finding], path: str) -> bool:
     return paths is None or any(f"{it}/".startswith(f"{path}/") for it in paths)
 
 
-def _mismatches(evidence: Evidence) -> Iterator[Finding]:
+def _mismatches(evidence: Evidence) -> Generator[Finding]:
     listed: dict[str, tuple[Entry, bytes]] = {}
     try:
         for number, line in enumerate(_lines(evidence), 1):
@@ -84,16 +89,13 @@ def _mismatches(evidence: Evidence) -> Iterator[Finding]:
         with_data = entry.type != "directory" and layout.file_class(entry.kind) not in _WITHOUT_DATA
         if with_data and entry.path not in listed:
             yield _mismatch(entry.path, "this file is not in the checksum list")
-    for entry, expected in sorted(listed.values(), key=lambda item: -item[0].mtime_ns):
-        digest = hashlib.sha256()
-        try:
-            for piece in _pieces(evidence, entry.path):
-                digest.update(piece)
-        except (OSError, UnreadableError) as error:
-            yield _unreadable(entry.path, error)
-        else:
-            if digest.digest() != expected:
-                yield _mismatch(entry.path, "the content differs from the checksum list")
+    newest_first = sorted(listed, key=lambda path: -listed[path][0].mtime_ns)
+    with closing(digests(evidence, newest_first)) as found:
+        for path, digest in found:
+            if isinstance(digest, Exception):
+                yield _unreadable(path, digest)
+            elif digest != listed[path][1]:
+                yield _mismatch(path, "the content differs from the checksum list")
 
 
 def _below(evidence: Evidence, name: str) -> str:

@@ -5,15 +5,19 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterator
+from contextlib import closing
+from typing import BinaryIO, Final
 
 from cursus import layout, restore
 from cursus.evidence.backup import validate_backup
+from cursus.evidence.hashing import digests
 from cursus.evidence.inventory import InventoryError
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import checksum_list
+from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.host.access import owner_of
 from cursus.host.attributes import Attributes, Direct
-from cursus.layout import FileClass
+from cursus.layout import FileClass, FileKind
 from cursus.replay import startup
 from cursus.replay.plan import Plan
 from cursus.restore.topics import settings_of
@@ -22,10 +26,11 @@ from inspect_db.failure import Failure
 from inspect_db.recovery.result import Group, Topic
 from inspect_db.recovery.workshop import write
 
+_INDEX_PIECE: Final = 1 << 16
+
 
 def seal(log_dir: str) -> None:
     """Remove the locks, which no backup has, and write the checksum list. All is durable then."""
-    lines = []
     with LogDirectory.at(log_dir) as evidence:
         entries = evidence.entries
     for entry in entries:
@@ -33,14 +38,35 @@ def seal(log_dir: str) -> None:
         if layout.file_class(entry.kind) is FileClass.LOCK:
             os.unlink(path)
         elif entry.type == "file":
-            with open(path, "rb") as file:
-                digest = hashlib.file_digest(file, "sha256").digest()
+            with open(path, "r+b") as file:
+                if entry.kind is FileKind.SEGMENT_INDEX:
+                    file.truncate(_used_by_index(file))
                 os.fsync(file.fileno())
-            lines.append(checksum_list.encode_line(entry.path, digest))
     for entry in entries:
         if entry.type == "directory":
             sync_folder(os.path.join(log_dir, entry.path))
-    write(os.path.join(log_dir, layout.CHECKSUM_LIST), b"".join(lines))
+    write(os.path.join(log_dir, layout.CHECKSUM_LIST), b"".join(_checksum_lines(log_dir)))
+
+
+def _used_by_index(file: BinaryIO) -> int:
+    """The size of an index without the room for later entries, which a broker adds again.
+
+    That room is 10 MiB of zeros for each segment, and every check of the list would hash it.
+    """
+    used = 0
+    while size := len(file.read(_INDEX_PIECE).rstrip(b"\0")):
+        used = (file.tell() - 1) // _INDEX_PIECE * _INDEX_PIECE + size
+    return -(-used // ENTRY_BYTES) * ENTRY_BYTES
+
+
+def _checksum_lines(log_dir: str) -> Iterator[bytes]:
+    with LogDirectory.at(log_dir, held=True) as evidence:
+        files = [entry.path for entry in evidence.entries if entry.type == "file"]
+        with closing(digests(evidence, files)) as found:
+            for path, digest in found:
+                if isinstance(digest, Exception):
+                    raise Failure(f"the new directory is not valid: {path}: {digest}")
+                yield checksum_list.encode_line(path, digest)
 
 
 def list_digest(log_dir: str) -> str:
@@ -68,7 +94,8 @@ def _problem(evidence: LogDirectory) -> str | None:
 
 def counted_in(log_dir: str, sent: restore.Plan) -> tuple[tuple[Topic, ...], tuple[Group, ...]]:
     """Read the directory as a broker will. Raises :class:`Failure` unless it is as planned."""
-    with LogDirectory.at(log_dir) as evidence:
+    # The checksums were just computed from these files, and ``held`` skips their comparison.
+    with LogDirectory.at(log_dir, held=True) as evidence:
         problem = _problem(evidence)
         found = startup.plan(evidence)
     if problem := problem or next(_differences(found, sent), None):

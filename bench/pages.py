@@ -216,6 +216,9 @@ PAGES: Final = {
     "transaction": "transaction/checkout-01",
     "aggregates": "topic/big/aggregates",
     "aggregate": "topic/big/3/aggregate/key-0000007",
+    "timeline": "timeline",
+    "timeline_of_group": "timeline?who=group-000040&files=on",
+    "search": "search?q=key-0000007",
     "queries": "queries",
     "place": "at/nowhere",
     "datasette_records": "/index/records",
@@ -269,7 +272,7 @@ async def _measure(index: Path, log_dir: Path, runs: int) -> Figures:
 
 
 def benchmarks() -> list[Benchmark]:
-    """The benchmark of this module. It has no goals for Datasette's own pages."""
-    own = (name for name in PAGES if not name.startswith("datasette"))
+    """The benchmark of this module. It has no goals for the search and for Datasette's pages."""
+    own = (name for name in PAGES if not name.startswith(("datasette", "search")))
     goals = [Goal(f"{name}_ms", at_most=GOAL_MS) for name in own]
     return [Benchmark("pages", measure, goals)]

@@ -169,9 +169,18 @@ class Addresses:
         """The URL of the page of a transactional ID."""
         return self.page("transaction", encode(value))
 
+    def timeline(self, who: SqlName) -> str | None:
+        """The URL of the events of a group or transactional ID, unless it would be too long."""
+        text = _typed(who)
+        return (
+            f"{self.page('timeline')}?{urlencode({'who': text})}"
+            if len(text) <= MAX_TYPED
+            else None
+        )
+
     def sections(self) -> list[tuple[str, str]]:
         """The title and URL of each entry of the navigation bar."""
-        own = ("Findings", "Inventory", "Topics", "Groups", "Transactions", "Queries")
+        own = ("Findings", "Inventory", "Topics", "Groups", "Transactions", "Timeline", "Queries")
         pages = [(title, self.page(title.lower())) for title in own]
         return [("Overview", self.home), *pages, ("SQL", self.tables())]
 

@@ -14,12 +14,13 @@ from __future__ import annotations
 import logging
 import sqlite3
 from collections.abc import Callable, Iterable
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from functools import cache
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
 
 import msgspec
+from datasette import Forbidden
 from datasette.utils import tilde_decode
 from datasette.utils.asgi import Response
 from jinja2 import Environment, PackageLoader, StrictUndefined, UndefinedError
@@ -84,6 +85,9 @@ def environment() -> Environment:
 class Page:
     """A request for a page of one database, with a connection to it."""
 
+    #: May the user view records? Only a page that can do without them has asked.
+    shows_records = False
+
     def __init__(
         self, datasette: Any, database: Any, request: Any, rows: Rows, reader: EvidenceReader | None
     ) -> None:
@@ -145,17 +149,18 @@ class Page:
         path = str(self.datasette.urls.path(self.request_path))
         return f"{path}?{urlencode(query, errors='surrogateescape')}" if query else path
 
-    def answer(self, template: str, document: Object | None, **more: Any) -> Any:
+    def answer(self, template: str, document: Object | None, status: int = 200, **more: Any) -> Any:
         """Return the document as an HTML page or as JSON."""
         if document is None:
             raise Absent("nothing in the database has this URL")
         document |= partial_note(self.rows)
         if self.json:
             add_old_keys(self.rows, template.removesuffix(".html"), document)
-            return json_answer(document)
+            return json_answer(document, status)
         return html_answer(
             self.datasette,
             template,
+            status,
             at=self.addresses,
             doc=document,
             twin=self._twin(),
@@ -230,26 +235,33 @@ _IMPOSSIBLE: Final = (
 )
 
 
-def on_database(view: View, *, evidence: bool = False) -> Callable[..., Any]:
+def on_database(view: View, *, evidence: bool = False, records: bool = False) -> Callable[..., Any]:
     """Create the request handler for a view of one database.
 
     The handler finds the database, and calls the view with a connection that has a time limit.
-    With ``evidence``, the view also gets a reader for the log directory.
+    With ``evidence``, the view also gets a reader for the log directory. With ``records``, it
+    learns whether it may show staged records.
     """
 
     async def handle(datasette: Any, request: Any) -> Any:
-        at = None
+        at, shows_records = None, False
 
         def show(connection: Rows) -> Any:
             reader = databases.reader_of(datasette, database.name) if evidence else None
             with nullcontext() if reader is None else closing(reader):
-                return view(Page(datasette, database, request, connection, reader))
+                page = Page(datasette, database, request, connection, reader)
+                page.shows_records = shows_records
+                return view(page)
 
         try:
             database = _database(datasette, tilde_decode(request.url_vars["database"]))
             unchecked = not isinstance(database, EvidenceDatabase)
             if unchecked or (evidence and databases.evidence_of(datasette, database.name)):
                 await permissions.require(datasette, database.name, [permissions.EVIDENCE])
+            if records:
+                with suppress(Forbidden):
+                    await permissions.require(datasette, database.name, ["staged_records"])
+                    shows_records = True
             at = addresses_in(datasette, database)
             return await database.execute_fn(show)
         except Absent as absent:

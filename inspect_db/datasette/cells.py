@@ -28,6 +28,8 @@ _BYTES: Final = {
 _DIGESTS: Final = {"content", "sha256"}
 #: Columns with binary data that is not a name. In a query, Datasette offers it for download.
 _BLOBS: Final = {"payload", "inventory"}
+#: The journal stores an initialisation as an abort.
+_ABORTS: Final = (("state", "aborted"), ("event", "transaction_aborted"))
 #: The number of bytes of a binary payload that a table shows.
 _FIRST_BYTES: Final = 16
 
@@ -40,6 +42,8 @@ def render(
         return _labelled(column, value, addresses)
     if value is None or value == "":
         return None
+    if (column, value) in _ABORTS and _Row(row)["initialisation"] == 1:
+        return Markup("{} (initialisation)").format(value)
     link = _LINKS.get(column)
     address = link(_Row(row), value, addresses) if link else None
     if address is not None:

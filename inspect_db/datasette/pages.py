@@ -14,7 +14,7 @@ from datasette.utils.asgi import Response
 from cursus.formats.display import safe_text
 from inspect_db import verdict
 from inspect_db.datasette import chart, databases, drawing, permissions
-from inspect_db.datasette.addresses import addresses_in
+from inspect_db.datasette.addresses import addresses_in, typed_name
 from inspect_db.datasette.answers import (
     Absent,
     Page,
@@ -27,6 +27,7 @@ from inspect_db.datasette.answers import (
 )
 from inspect_db.documents import (
     aggregates,
+    events,
     findings,
     groups,
     if_known,
@@ -37,6 +38,7 @@ from inspect_db.documents import (
     record_list,
     records,
     recovered,
+    search,
     topics,
     transactions,
 )
@@ -44,7 +46,8 @@ from inspect_db.documents.listing import one_of
 from inspect_db.failure import Failure
 from inspect_db.inventory import reference_inventory
 from inspect_db.judging import stored_judgement
-from inspect_db.sql import readings
+from inspect_db.sql import checks, readings
+from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
 
 
@@ -86,6 +89,27 @@ def _verdict(page: Page) -> Any:
 
 def _queries(page: Page) -> Any:
     return page.answer("queries.html", {"queries": overview.queries(page.rows)})
+
+
+def _search(page: Page) -> Any:
+    # The hits are looked up afterwards, within the same time limit.
+    seconds = 0.7 * page.datasette.setting("sql_time_limit_ms") / 1000
+    text = page.query.get("q", "")
+    found = search.search(page.rows, page.reader, text, seconds)
+    return page.answer("search.html", found, wanted=typed_name(text), searched=text)
+
+
+def _timeline(page: Page) -> Any:
+    if lack := checks.lack(page.rows, named_queries()["timeline"]):
+        raise Absent(lack)
+    given = {field: page.query[field] for field in events.FIELDS if field in page.query}
+    files, skip = "files" in page.query, min(page.asked_number("skip") or 0, SIGNED_MAX // 2)
+    try:
+        found = events.timeline(page.rows, given, files=files, skip=skip)
+    except QueryError as error:  # the form stays, so that the reader can correct it
+        mistake = {"ok": False, "error": str(error), "files": files}
+        return page.answer("timeline.html", mistake, status=400)
+    return page.answer("timeline.html", found)
 
 
 # -- findings ----------------------------------------------------------------------------------
@@ -183,7 +207,9 @@ def _transactions(page: Page) -> Any:
 
 def _transaction(page: Page) -> Any:
     name = page.name("transaction", "transaction")
-    found = transactions.transaction(page.rows, page.reader, name, page.choice.page)
+    found = transactions.transaction(
+        page.rows, page.reader, name, page.choice.page, records=page.shows_records
+    )
     if found is None:
         raise page.unknown("transaction", name, page.addresses.transaction)
     return page.answer("transaction.html", found, form=_form(page))
@@ -281,7 +307,8 @@ def _offset(page: Page) -> Any:
 
 def _record(page: Page) -> Any:
     try:
-        found = records.record(page.rows, page.reader, page.number("file"), page.number("position"))
+        place = page.number("file"), page.number("position")
+        found = records.record(page.rows, page.reader, *place, page.asked_number("item") or 0)
     except OverflowError:
         found = None
     gap = None
@@ -340,9 +367,9 @@ _TOPIC: Final = r"topic/(?P<topic>[^/.]+)"
 _PARTITION: Final = rf"{_TOPIC}/(?P<partition>[0-9]+)"
 
 
-def _page(path: str, view: View, *, evidence: bool = False) -> tuple[str, Callable[..., Any]]:
+def _page(path: str, view: View, **needs: bool) -> tuple[str, Callable[..., Any]]:
     """The route of a page, and of its JSON document."""
-    return rf"{_BASE}/{path}(?P<json>\.json)?$", on_database(view, evidence=evidence)
+    return rf"{_BASE}/{path}(?P<json>\.json)?$", on_database(view, **needs)
 
 
 ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
@@ -362,7 +389,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _page("groups", _groups),
     _page(r"group/(?P<group>[^/.]+)", _group),
     _page("transactions", _transactions),
-    _page(r"transaction/(?P<transaction>[^/.]+)", _transaction, evidence=True),
+    _page(r"transaction/(?P<transaction>[^/.]+)", _transaction, evidence=True, records=True),
     _page("topics", _topics),
     _page(_TOPIC, _topic),
     _page(f"{_TOPIC}/aggregates", _aggregates),
@@ -373,6 +400,8 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _page(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _record, evidence=True),
     (rf"{_BASE}/at/(?P<path>[^/.]+)$", on_database(_place)),
     (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", on_database(_place)),
+    _page("search", _search, evidence=True),
+    _page("timeline", _timeline),
     _page("queries", _queries),
     (rf"{_BASE}/(?P<rest>.+)$", on_database(_misspelt)),
     (r"^/-/cursus/", _unknown),

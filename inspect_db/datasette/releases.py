@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from inspect_db.datasette import metadata, permissions
+from inspect_db.datasette import databases, metadata, permissions
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.datasette.connections import current_cost
 from inspect_db.schema.coverage import coverage_of
@@ -28,6 +28,8 @@ async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
         )
         coverage = await datasette.get_database(database).execute_fn(coverage_of)
     records, payload_bytes, version = found.first()
+    if databases.evidence_of(datasette, database):
+        payload_bytes = payload_bytes or 1  # a search then reads the files
     more = _deprecated(datasette)
     return metadata.queries(records, payload_bytes, version=version, more=more, coverage=coverage)
 

@@ -46,6 +46,7 @@ class Place:
     given: tuple[tuple[str, str], ...]
     database: str | None = None
     row: bool = False
+    search: bool = False
 
     @property
     def sql(self) -> bool:
@@ -55,6 +56,8 @@ class Place:
     def cost(self) -> Cost:
         """The threads that may handle the request, and the limits that apply to it."""
         lane: Lane = "page" if self.page else "sql" if self.sql else "table"
+        if self.search:  # it can take as long as SQL, and must not delay the other pages
+            lane = "sql"
         query = self.sql or self.table.startswith(QUERY)
         export = self.format in _FORMATS
         cost = Cost(lane, query, self.format == "csv", self.table, export, self.database, self.row)
@@ -150,7 +153,8 @@ def _place(datasette: Any, scope: Any) -> Place | None:
     first, _, rest = text.partition("/")
     if first == "-":
         ours = rest.startswith("cursus")
-        return Place(True, "", "", tuple(given)) if ours else None
+        page = rest.split("/", 2)[-1].removesuffix(".json") if rest.count("/") == 2 else ""
+        return Place(True, "", "", tuple(given), search=page == "search") if ours else None
     last, dot, ending = text.rpartition(".")
     if dot and ending in _FORMATS:
         first, _, rest = last.partition("/")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
+from itertools import groupby
 from typing import Any, Final
 
 import msgspec
@@ -16,6 +18,7 @@ from cursus.formats.terminal import counted
 from cursus.replay import verdict_text
 from inspect_db.datasette.addresses import as_typed
 from inspect_db.datasette.cells import moment
+from inspect_db.values import SqlName, from_name
 
 #: Default for the maximum length of a name or message, in characters.
 TEXT: Final = 400
@@ -23,6 +26,8 @@ TEXT: Final = 400
 _FIELD_BYTES: Final = 512
 #: Maximum number of characters that are shown from a payload.
 _PAYLOAD: Final = 16_384
+#: Number of characters that are shown on each side of a text that was searched for.
+_AROUND: Final = 60
 _LINE: Final = 16
 _HIGH_BYTES: Final = "".join(map(chr, range(0xDC80, 0xDD00)))
 
@@ -97,7 +102,7 @@ def sentence(text: Any) -> Any:
         return text
     # The first word can be a name, whose spelling must not change.
     plain = re.match(r"[a-z]+ ", text)
-    return (text[0].upper() if plain else text[0]) + text[1:] + ("" if text[-1] in ".…" else ".")
+    return (text[0].upper() if plain else text[0]) + text[1:] + ("" if text[-1] in ".…?" else ".")
 
 
 def prose(text: Any) -> Markup:
@@ -122,8 +127,11 @@ def command(text: str) -> Markup:
 def payload(item: Mapping[str, Any], form: str) -> Markup:
     """The beginning of a payload as ``text``, indented ``json`` or ``hex``.
 
-    With any other form, only a payload that is not UTF-8 is shown in hexadecimal.
+    With any other form, only a payload that is not UTF-8 is shown in hexadecimal. ``brief``
+    shows less of it.
     """
+    if form == "brief":
+        item = {**item, "payload": item["payload"][: 2 * _AROUND]}
     text = item["payload"]
     data = text.encode("utf-8", "surrogateescape")
     left = item["payload_bytes"] - len(data)
@@ -137,6 +145,43 @@ def payload(item: Mapping[str, Any], form: str) -> Markup:
         shown = escape(safe_text(text))
     more = Markup(' <span class="quiet">… {} more</span>').format(size(left)) if left > 0 else ""
     return Markup('<span class="payload">{}</span>{}').format(shown, more)
+
+
+def around(item: Mapping[str, Any], wanted: SqlName) -> Markup:
+    """The part of a payload around a text, which is marked."""
+    text = from_name(wanted)
+    for form in (text, json.dumps(text)[1:-1]):
+        before, found, after = item["payload"].partition(form)
+        if found:
+            whole = len(item["payload"].encode("utf-8", "surrogateescape")) == item["payload_bytes"]
+            return Markup('<span class="payload">{}<mark>{}</mark>{}</span>').format(
+                "…" * (len(before) > _AROUND) + _inner(before[-_AROUND:]),
+                _inner(found),
+                _inner(after[:_AROUND]) + "…" * (len(after) > _AROUND or not whole),
+            )
+    return payload(item, "brief")
+
+
+def _inner(text: str) -> str:
+    """Escape a part of a text. A space at its edge is not at the edge of the whole text."""
+    return safe_text(f".{text}.")[1:-1]
+
+
+def asked(text: str) -> Markup:
+    """What the reader has typed into a form, to be sent again."""
+    return escape("".join(it if it.isprintable() else as_typed(it) for it in text))
+
+
+def folded(events: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Join adjacent frames of an open transaction into the oldest. The events are newest first."""
+
+    def run(event: dict[str, Any]) -> object:
+        is_open = event["event"] == "transaction_open"
+        return (event["who"], event["epoch"]) if is_open else id(event)
+
+    for _, group in groupby(events, run):
+        same = list(group)
+        yield same[-1] | {"topics": same[0]["topics"], "last_revision": same[0]["revision"]}
 
 
 def short(value: Any, limit: int = TEXT) -> Any:
@@ -212,6 +257,10 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "payload": payload,
     # What a form shows is escaped already, and must not be escaped a second time.
     "typed": lambda value: escape(as_typed(value or "")),
+    "asked": asked,
+    "stored": from_name,
+    "around": around,
+    "folded": folded,
     "short": short,
     "words": words,
     "change": change,

@@ -12,7 +12,7 @@ from cursus.findings import FormatError
 from cursus.formats import record as codec
 from cursus.formats.later_records import LAYOUTS
 from cursus.formats.record_generations import decode_any
-from inspect_db.documents import Object, findings_where, first, if_known, objects, transactions
+from inspect_db.documents import Object, findings_where, first, if_known, objects, staged
 from inspect_db.documents.record_fields import Field, fields_of
 from inspect_db.reading import (
     DEFAULT_LIMIT,
@@ -33,11 +33,13 @@ MAX_RAW_BYTES: Final = 4096
 _FIELD_BYTES: Final = DEFAULT_LIMIT
 
 
-def record(rows: Rows, reader: EvidenceReader | None, file_id: int, position: int) -> Object | None:
+def record(
+    rows: Rows, reader: EvidenceReader | None, file_id: int, position: int, item: int = 0
+) -> Object | None:
     """The JSON document that describes what is at a position in a file.
 
     The result is ``None`` if the database does not contain the file, or if the position is after
-    the end of the file.
+    the end of the file. The records of a journal frame are listed from the index ``item`` on.
     """
     file = first(
         rows,
@@ -56,12 +58,12 @@ def record(rows: Rows, reader: EvidenceReader | None, file_id: int, position: in
         frame = first(
             rows,
             "select transactional_id, kind, state, producer_epoch, revision, updated_at, "
-            "after_damage, length, file_id, position "
+            "after_damage, initialisation, outcome, length, file_id, position "
             "from journal_frames where file_id = ? and position = ?",
             address,
         )
     if frame is not None:
-        frame["content"] = transactions.content(rows, reader, frame)
+        frame["content"] = staged.content(rows, reader, frame, start=item)
     return {
         "file": file,
         "position": position,

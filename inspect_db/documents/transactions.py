@@ -5,22 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from cursus.findings import FormatError
-from cursus.formats import transaction_journal as journal
-from cursus.replay.checks.journal_scan import VERSIONS
-from inspect_db.documents import LINES, Object, findings_where, first, objects, payloads, total
+from inspect_db.documents import LINES, Object, findings_where, first, objects, staged, total
 from inspect_db.documents.listing import Choice, Listing, paged
-from inspect_db.reading import DEFAULT_LIMIT, EvidenceReader, ReadRefused, Rows, read
+from inspect_db.reading import EvidenceReader, Rows
 from inspect_db.values import SqlName, SqlNumber, from_name, name, number
 
-#: Maximum number of bytes of the journal that are decoded for one page.
-DECODED: Final = 4 << 20
 #: Consumers that read only committed records stop at the first record with such an outcome.
 _BLOCKS: Final = "outcome in ('undecided', 'committing')"
 _UNFINISHED: Final = "state not in ('committed', 'aborted')"
+#: What the last frame has decided. An initialisation is stored as an abort, but is seldom one.
+_OUTCOME: Final = "(select outcome from journal_frames where position = transactions.position)"
 _STATE: Final = (
     "transactional_id, producer, producer_epoch, revision, state, expired, began_at, changed_at, "
-    "after_damage, staged_records, staged_offsets"
+    f"after_damage, staged_records, staged_offsets, initialisation, {_OUTCOME} as outcome"
 )
 _LIST: Final = Listing(
     _STATE,
@@ -33,8 +30,12 @@ _LIST: Final = Listing(
         "-changed": "changed_at",
         "-records": "staged_records",
     },
-    filters={"unfinished": _UNFINISHED}
-    | {state: f"state = '{state}'" for state in ("committed", "aborted")},
+    filters={
+        "unfinished": _UNFINISHED,
+        "committed": "state = 'committed'",
+        "aborted": f"state = 'aborted' and (initialisation is not 1 or {_OUTCOME} is not null)",
+        "initialised": "initialisation = 1",
+    },
 )
 
 
@@ -59,9 +60,12 @@ def blocking(rows: Rows, where: str = "1", values: Iterable[SqlName | SqlNumber]
 
 
 def transaction(
-    rows: Rows, reader: EvidenceReader | None, which: SqlName, page: int
+    rows: Rows, reader: EvidenceReader | None, which: SqlName, page: int, *, records: bool = True
 ) -> Object | None:
-    """The history of a transactional ID, or ``None`` if neither the journal nor a log has it."""
+    """The history of a transactional ID, or ``None`` if neither the journal nor a log has it.
+
+    For a reader who may not view ``records``, ``staged`` is null.
+    """
     key = (which,)
     frames, written = (
         total(rows, f"select count(*) from {table} where transactional_id = ?", key)
@@ -73,19 +77,20 @@ def transaction(
     history = objects(
         rows,
         "select file_id, position, length, kind, state, producer_epoch, revision, updated_at, "
-        "after_damage from journal_frames where transactional_id = ? "
+        "after_damage, initialisation, outcome from journal_frames where transactional_id = ? "
         f"order by position desc limit {LINES} offset {position['skipped']}",
         key,
     )
-    left = DECODED
+    left = staged.DECODED
     for item in history:
-        item["content"] = content(rows, reader, item, most=left)
+        item["content"] = staged.content(rows, reader, item, most=left)
         left -= item["length"] if "records" in item["content"] else 0
         item["content"].pop("json", None)
     held = blocking(rows, "transactional_id = ?", key)
     return {
         "transactional_id": from_name(which),
         "last": first(rows, f"select {_STATE} from transactions where transactional_id = ?", key),
+        "staged": staged.of_transaction(rows, reader, which) if records else None,
         "frames": history,
         "frames_total": frames,
         **position,
@@ -123,54 +128,3 @@ def _waiting(rows: Rows, blocked: Object) -> Object:
         (*address, number(blocked["first_offset"])),
     )
     return (end or {"log_end": None}) | {"groups": groups[:5], "more_groups": len(groups) > 5}
-
-
-def content(
-    rows: Rows, reader: EvidenceReader | None, frame: Object, most: int = DECODED
-) -> Object:
-    """What a journal frame has staged, or the ``reason`` why this is not shown."""
-    if reader is None:
-        return {"reason": "the server has no log directory"}
-    if frame["length"] > most:
-        return {"reason": "the frame is too large for this page; `inspect-db dump` prints it"}
-    try:
-        found = read(rows, reader, frame["file_id"], frame["position"], frame["length"])
-        data = found.data if found else b""
-        payload = data[4:-4]
-        if not payload or journal.checksum(payload) != int.from_bytes(data[-4:], "big"):
-            return {"reason": _CHANGED}
-        envelope = journal.decode(payload, versions=VERSIONS["B"])
-    except (ReadRefused, FormatError) as error:
-        return {"reason": str(error)}
-    state = envelope.delta["metadata"] if envelope.delta else envelope.transaction
-    if state and (state.epoch, state.revision) != (frame["producer_epoch"], frame["revision"]):
-        return {"reason": _CHANGED}
-    records, offsets = (state.messages, state.offsets) if state else ((), ())
-    if envelope.delta:
-        records, offsets = envelope.delta["messages_append"], envelope.delta["offsets_append"]
-    return {
-        "records": [_staged(item) for item, _ in zip(records, range(LINES), strict=False)],
-        "records_total": len(records),
-        "offsets": [
-            {"group_name": it.group, "topic": it.topic, "partition": it.partition}
-            | {"committed_offset": it.offset}
-            for it, _ in zip(offsets, range(LINES), strict=False)
-        ],
-        "offsets_total": len(offsets),
-        "json": payload[:DEFAULT_LIMIT].decode("utf-8", "surrogateescape"),
-    }
-
-
-_CHANGED: Final = "the journal has changed since the database was built"
-
-
-def _staged(item: journal.StagedRecord) -> Object:
-    payload = item.message.payload.encode("utf-8", "surrogatepass")
-    return {
-        "topic": item.topic,
-        "partition": item.partition,
-        "key": item.message.key or None,
-        "payload": payloads.excerpt(payload),
-        "payload_bytes": len(payload),
-        "refused": None,
-    }

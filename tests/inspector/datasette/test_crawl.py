@@ -43,7 +43,7 @@ def crawl(database, evidence=None, *, each=1, tables=100):
     settings = {"sql_time_limit_ms": 60_000, "suggest_facets": False}
     site = Site({"db": database}, evidence and {"db": evidence}, settings=settings)
     chance, taken, texts = random.Random(1), Counter(), {}
-    waiting = [HOME, "/db", "/db/records", "/db/committed_records"]
+    waiting = [HOME, "/db", "/db/records", "/db/committed_records", f"{HOME}/search?q=e"]
     known = set(waiting)
     while waiting:
         address = waiting.pop(chance.randrange(len(waiting)))

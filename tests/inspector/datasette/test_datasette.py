@@ -99,9 +99,12 @@ def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
         assert item.help in page
 
 
-def test_a_query_says_what_the_build_left_out(small: Site) -> None:
-    (row,) = small.json(f"/{SMALL}/query-payload_search.json?text=a&_shape=arrays")["rows"]
-    assert row[0].endswith("Build the database again with --payload-bytes 65535.")
+def test_a_query_says_what_the_build_left_out() -> None:
+    without_evidence = Site({SMALL: help_.built(SMALL)})
+    (row,) = without_evidence.json(f"/{SMALL}/query-payload_search.json?text=a&_shape=arrays")[
+        "rows"
+    ]
+    assert "again with --payload-bytes 65535" in row[0]
 
 
 def test_a_parameter_that_is_no_number_is_refused_in_words(small: Site) -> None:

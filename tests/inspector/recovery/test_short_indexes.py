@@ -15,6 +15,7 @@ def test_a_broker_extends_the_indexes_of_a_sealed_directory(tmp_path):
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.create_topic("orders", {"partitions": 2})
         runtime.storage.publish("orders", 0, records[:300])
+        runtime.storage.publish("orders", 1, records[299:300])
     indexes = [logs / "orders" / layout.segment_index(number, 0) for number in range(2)]
     entries = indexes[0].read_bytes()[: 299 * 16]
     seal(str(logs))
@@ -25,7 +26,7 @@ def test_a_broker_extends_the_indexes_of_a_sealed_directory(tmp_path):
             runtime.storage.publish("orders", number, records[300:])
         stored = [list(runtime.storage.partition("orders", it).records()) for it in range(2)]
     payloads = [record.payload for record in records]
-    assert [[it.payload for it in log] for log in stored] == [payloads, payloads[300:]]
+    assert [[it.payload for it in log] for log in stored] == [payloads, payloads[299:]]
     assert indexes[0].read_bytes().startswith(entries)
     (logs / layout.CHECKSUM_LIST).unlink()
     with LogDirectory.at(str(logs)) as evidence:

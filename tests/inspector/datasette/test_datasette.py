@@ -100,10 +100,8 @@ def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
 
 
 def test_a_query_says_what_the_build_left_out() -> None:
-    without_evidence = Site({SMALL: help_.built(SMALL)})
-    (row,) = without_evidence.json(f"/{SMALL}/query-payload_search.json?text=a&_shape=arrays")[
-        "rows"
-    ]
+    bare = Site({SMALL: database_help.built(SMALL)})
+    (row,) = bare.json(f"/{SMALL}/query-payload_search.json?text=a&_shape=arrays")["rows"]
     assert "again with --payload-bytes 65535" in row[0]
 
 
@@ -177,7 +175,7 @@ def test_other_databases_are_left_alone(mixed: Site) -> None:
     assert list(metadata["databases"]) == ["small"]
 
 
-def test_without_evidence_the_functions_say_what_is_missing(mixed: Site) -> None:
+def test_bare_the_functions_say_what_is_missing(mixed: Site) -> None:
     told = mixed.refusal("small", "select payload(file_id, position) from largest_records")
     assert "--evidence" in told
 

@@ -139,6 +139,12 @@ def _lost_files(
                 f"the table {table} has a missing or changed file for "
                 f"{counted(len(brokers), 'broker')} ({_some(brokers)}); repeat the export"
             )
+        earlier = sorted({it[1] for it in listed} - {it[1] for it in listed if it[2] == table})
+        if earlier:
+            yield (
+                f"the table {table} has no rows for {counted(len(earlier), 'broker')} that an "
+                f"earlier release exported ({_some(earlier)}); repeat the export"
+            )
         if rows:
             yield (
                 f"the table exports does not list {counted(len(rows), 'file')} of the table "

@@ -8,7 +8,7 @@ from typing import Final
 
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import timestamps
-from cursus.layout import FileClass, file_class
+from cursus.layout import JOURNAL, FileClass, file_class
 from cursus.replay.interfaces import Entry
 from inspect_db.load.digests import read_blocks
 from inspect_db.load.writer import Row, Writer
@@ -77,7 +77,8 @@ def _read(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: bool) ->
     if blocks is None:
         return Content()
     # Without digests, a later read would compare the inode, which every unpacked copy changes.
-    if hashes or evidence.location.is_copy:
+    # The journal has payloads, so it must be as readable in a copy as the logs are.
+    if hashes or evidence.location.is_copy or entry.path == JOURNAL:
         writer.insert("_file_blocks", blocks.rows(entry.path))
     return Content(blocks.content if wanted else None, blocks.whole)
 

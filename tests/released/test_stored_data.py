@@ -129,6 +129,10 @@ def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
     assert json.loads(subprocess.run(command, capture_output=True, check=True).stdout) == [
         {"broker": broker, "records": 4, "unread": 1} for broker in ("node1", "node2")
     ]
+    if not (exports / "staged_records" / next((exports / "build").glob("node1*")).name).exists():
+        command[-1] = "select count(*) from staged_records"
+        said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+        assert "1 broker that an earlier release exported" in " ".join(said.split())
 
 
 @releases_with("backup.tar.xz")

@@ -21,8 +21,8 @@ from inspect_db.schema import hidden_tables
 from inspect_db.sql.catalogue import named_queries
 
 CASE = "small-healthy"
-#: A key and a payload of the topic `orders`, which are also in the evidence.
-RECORDS = ("order-00211", "#385")
+#: A key and a payload of the topic `orders`, which are also in the evidence, and a staged key.
+RECORDS = ("order-00211", "#385", "canarystaged")
 #: For each of these tables, a column that gets a value which no other table has.
 PLANTED = {"findings": "message", "build": "log_dir", "transactions": "producer"}
 ALL = (*RECORDS, "billing", *(f"canary{table}" for table in PLANTED))
@@ -51,6 +51,7 @@ def database(tmp_path_factory):
     with closing(sqlite3.connect(path)) as connection, connection:
         for table, column in PLANTED.items():
             connection.execute(f"update {table} set {column} = 'canary{table}'")
+        connection.execute("update staged_records set key = ?", RECORDS[2:])
     return path
 
 
@@ -67,7 +68,7 @@ def our_pages(database):
         *("topic/orders", "topic/quotes/aggregates", "topic/orders/0", "topic/orders/0/records"),
         *("topic/orders/0/records.json", "topic/quotes/0/aggregate/quote-0000", "queries"),
         *("topic/orders/0/offset/0", f"record/{file}/0", f"record/{file}/0.json", at, f"{at}/0"),
-        "nothing",
+        *("search", "timeline", "nothing"),
     ]
 
 
@@ -80,7 +81,9 @@ def addresses(name, database, everything):
                 f"{it.name}={values[it.name]}" for it in query.parameters if it.required
             )
             found += [f"/{name}/query-{query.name}.{form}?{given}" for form in ("json", "csv")]
-    tables = ["records", "committed_records"]
+    found += [f"/{name}/{it}" for it in ("query-journal_records.json", "staged_records")]
+    found += [f"/{name}/staged_records.json?_facet=key", f"/{name}/journal_frames?_size=1000"]
+    tables = ["records", "committed_records", "staged_records"]
     tables += hidden_tables() if everything else ("_record_rows", "_batches", "record_rows")
     return found + [f"/{name}/{table}.csv?_size=1000" for table in tables]
 
@@ -141,6 +144,9 @@ def test_no_address_shows_what_is_denied(release, everything, database, tmp_path
             "/no_records/query-segments": 200,
             "/no_records/files.json": 200,
             "/no_records/_batches.json": 403,
+            "/no_records/staged_records": 403,
+            "/no_records/query-timeline?topic=orders": 200,
+            "/open/staged_records": 200,
             "/no_records/query-payload_search?text=784": 403,
             "/-/cursus/no_records/topic/orders/0/records": 403,
             "/only_sql.json?sql=select+count(*)+from+topics": 200,

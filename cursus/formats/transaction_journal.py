@@ -396,12 +396,10 @@ def records_in(envelope: Envelope) -> Sequence[StagedRecord]:
     return [*records, *map(_as_record, events)] if events else records
 
 
-def topics_in(envelope: Envelope) -> set[str]:
-    """Return the topics for which one frame has records, offsets or participants."""
-    found = {item.topic for item in records_in(envelope)}
-    found.update(item.topic for item in _collection(envelope, "offsets"))
-    found.update(item["topic"] for item in _collection(envelope, "participants"))
-    return found
+def topics_besides_records(envelope: Envelope) -> list[str]:
+    """Return the topics for which one frame has offsets or participants."""
+    offsets, participants = _collection(envelope, "offsets"), _collection(envelope, "participants")
+    return [item.topic for item in offsets] + [item["topic"] for item in participants]
 
 
 def _collection(envelope: Envelope, name: str) -> Sequence[Any]:

@@ -10,7 +10,7 @@ Source: docs/spec/journal.md, sections 1.3, 1.5 and 3.1.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Final
@@ -28,6 +28,7 @@ _OUTCOMES: Final = {
     "prepare_commit": "committing",
     "prepare_abort": "aborted",
 }
+_Read = Callable[[JournalFrame], Envelope | None]
 
 
 @dataclass(slots=True)
@@ -58,8 +59,20 @@ def read_frame(source: ByteSource, frame: JournalFrame) -> Envelope | None:
         return None
 
 
-def attempts(source: ByteSource, frames: Sequence[JournalFrame]) -> Iterator[Attempt]:
-    """The transactions of each ID in turn. ``frames`` are in the order of the file."""
+def attempts(
+    source: ByteSource, frames: Sequence[JournalFrame], decoded: Mapping[int, Transaction]
+) -> Iterator[Attempt]:
+    """The transactions of each ID in turn. ``frames`` are in the order of the file.
+
+    ``decoded`` has the states that are already in memory, by the position of their frame.
+    """
+
+    def read(frame: JournalFrame) -> Envelope | None:
+        state = decoded.get(frame.position)
+        if state is None or frame.kind != "snapshot" or tj.is_outline(state):
+            return read_frame(source, frame)
+        return Envelope(frame.version, "snapshot", state)
+
     damage = [b.position for a, b in pairwise(frames) if a.position + a.length != b.position]
     by_id: dict[str, list[JournalFrame]] = {}
     for frame in frames:
@@ -67,9 +80,9 @@ def attempts(source: ByteSource, frames: Sequence[JournalFrame]) -> Iterator[Att
         if named.transactional_id:
             by_id.setdefault(named.transactional_id, []).append(named)
     for own in by_id.values():
-        found = _split(source, own)
+        found = _split(read, own)
         for number, attempt in enumerate(found, 1):
-            _read_contents(source, attempt)
+            _read_contents(read, attempt)
             _decide(attempt, found[number] if number < len(found) else None, damage)
             yield attempt
             attempt.records = []
@@ -89,12 +102,16 @@ def _named(source: ByteSource, frame: JournalFrame) -> JournalFrame:
     )
 
 
-def _split(source: ByteSource, frames: Sequence[JournalFrame]) -> list[Attempt]:
+def _split(read: _Read, frames: Sequence[JournalFrame]) -> list[Attempt]:
     """Divide the frames of one ID into transactions."""
     found: list[Attempt] = []
     finished = False
-    for frame in frames:
-        initialises = frame.state == "aborted" and _state(read_frame(source, frame)).ready
+    for frame, then in zip(frames, [*frames[1:], None], strict=True):
+        # Only an initialised producer can begin, so most of these frames need no decoding.
+        initialises = frame.state == "aborted" and (
+            (then is not None and (then.state, then.epoch) == ("open", frame.epoch))
+            or _state(read(frame)).ready
+        )
         if (
             initialises
             or not found
@@ -108,7 +125,7 @@ def _split(source: ByteSource, frames: Sequence[JournalFrame]) -> list[Attempt]:
     return found
 
 
-def _read_contents(source: ByteSource, attempt: Attempt) -> None:
+def _read_contents(read: _Read, attempt: Attempt) -> None:
     """Find the records and topics of a transaction, and its own frame that ends it."""
     seen: set[tuple[str, int, Message]] = set()
     covered = 0
@@ -116,18 +133,19 @@ def _read_contents(source: ByteSource, attempt: Attempt) -> None:
         finished = frame.state in tj.FINISHED
         if not finished and frame.kind == "snapshot" and frame.length <= covered:
             continue
-        if (envelope := read_frame(source, frame)) is None:
+        if (envelope := read(frame)) is None:
             continue
         if frame.kind == "snapshot":
             covered = frame.length + _SLACK
         if finished and not _state(envelope).expired:
             attempt.end = frame
-        attempt.topics.update(tj.topics_in(envelope))
+        attempt.topics.update(tj.topics_besides_records(envelope))
         for item, record in enumerate(tj.records_in(envelope)):
             # A repeated request is staged twice, but a commit appends its record once.
             identity = (record.topic, record.partition, record.message)
             if identity not in seen:
                 seen.add(identity)
+                attempt.topics.add(record.topic)
                 attempt.records.append((frame, item, record))
 
 

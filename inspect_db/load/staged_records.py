@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Final
 
 from cursus import layout
@@ -52,7 +51,10 @@ class StagedRecords:
         if self._options.records != "all" or not attempt.records:
             return
         owner = name(attempt.frames[0].transactional_id), attempt.frames[0].epoch
-        places = Counter((record.topic, record.partition) for _, _, record in attempt.records)
+        places: dict[tuple[str, int], int] = {}
+        for _, _, record in attempt.records:
+            place = record.topic, record.partition
+            places[place] = places.get(place, 0) + 1
         in_log = {}
         for (topic, partition), staged in places.items():
             ((written,),) = self._cursor.execute(_WRITTEN, (*owner, name(topic), partition))

@@ -62,7 +62,8 @@ def load_transactions(
     )
     writer.insert("staged_offsets", _staged_offsets(states.values()))
     writer.insert("transaction_partitions", _partitions(states, judged, summaries))
-    marks = _load_history(StagedRecords(writer, options), evidence, frames)
+    decoded = {last[name].position: state for name, state in states.items()}
+    marks = _load_history(StagedRecords(writer, options), evidence, frames, decoded)
     writer.insert(
         "journal_frames", (_frame(evidence, it, marks.get(it.position, _PLAIN)) for it in frames)
     )
@@ -72,7 +73,10 @@ def load_transactions(
 
 
 def _load_history(
-    staged: StagedRecords, evidence: Evidence, frames: Sequence[JournalFrame]
+    staged: StagedRecords,
+    evidence: Evidence,
+    frames: Sequence[JournalFrame],
+    decoded: Mapping[int, Transaction],
 ) -> dict[int, _Mark]:
     """Write the staged records, and return what the frame at each position means."""
     marks: dict[int, _Mark] = {}
@@ -80,7 +84,7 @@ def _load_history(
         return marks
     # If the journal has gone since its scan, the build reports it as a changed file.
     with suppress(OSError, UnreadableError), evidence.open(layout.JOURNAL) as source:
-        for attempt in attempts(source, frames):
+        for attempt in attempts(source, frames, decoded):
             tick()
             staged.add(attempt)
             topics = ",".join(sorted(attempt.topics)) or None

@@ -32,5 +32,5 @@ where at is not null
     from journal_frames
     where instr(',' || topics || ',', ',' || :topic || ',')
   ))
-order by at desc, file_id desc, position desc
+order by at desc
 limit :limit

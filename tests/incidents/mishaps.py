@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from incidents import traces
 from incidents.application import OFFICE, Application, Ledger
-from incidents.days import JOURNAL, OFFSETS, Days, another_day, continued
+from incidents.days import JOURNAL, OFFSETS, Days, Moment, another_day, continued
 from incidents.laws import MANIFEST
 
 #: The accidents of the first seeds, so that few seeds cover the common ones.
@@ -282,15 +282,21 @@ class Mishap:
         """On the other disk, the broker has continued, and retention may have deleted records."""
         expires = self.rng.random() < 0.6
 
+        def evening(app):
+            """Both disks have the new segment, so they are clearly from one history."""
+            app.storage.partition("clicks", 0).roll()
+            app.publish("clicks")
+
         def work(app):
+            app.serial += 100  # the evening has used the first numbers
             another_day(app)
             if expires:
-                app.storage.partition("clicks", 0).roll()
-                app.publish("clicks", count=16)
+                app.publish("clicks", count=12)
                 app.storage.retain("clicks", 0)
                 app.remove("clicks", below=app.storage.partition("clicks", 0).log_start)
 
-        newer = continued(self.days.stops[2], self.rng, work)
+        self.go_on(self.days.stops[2], evening)
+        newer = continued(Moment(self.files, self.ledger), self.rng, work)
         self.older, self.ledger, self.copies = self.ledger, newer.ledger, [newer]
         self.frames |= traces.frames_by_value(newer.files)
         story = "went back one day beside the newer disk" + ", where records expired" * expires

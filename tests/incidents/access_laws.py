@@ -43,12 +43,15 @@ def _own_settings(mishap):
 def _to_be_named(mishap, result):
     """``result`` has the settings of each topic. Return the topics that need a warning."""
     own, left = _own_settings(mishap), mishap.unmoved.get(MANIFEST, [b""])[0]
-    sources = [copy.ledger.settings for copy in mishap.named]
-    unknown = {topic for topic in result if not any(topic in it for it in (*sources, own or {}))}
+    sources = [copy.ledger.settings for copy in mishap.named] + [own or {}]
+    unknown = {topic for topic in result if not any(topic in it for it in sources)}
     if own is None:
-        # A damaged manifest can still have the settings of a topic, and then they must be right.
-        unknown = {topic for topic in unknown if f'"{topic}"'.encode() not in left}
-    sources.append(mishap.ledger.settings if own is None else own)
+        # What a damaged manifest still has must be right. If zeros may have destroyed a protection
+        # that an older copy lacks, no file shows it.
+        truth = mishap.ledger.settings
+        kept = {topic for topic in truth if f'"{topic}"'.encode() in left}
+        sources.append({it: truth[it] for it in (kept & unknown if b"\0" in left else kept)})
+        unknown -= kept
     pairs = product(result, sources)
     return unknown | {it for it, said in pairs if it in said and _is_weaker(result[it], said[it])}
 

@@ -446,9 +446,10 @@ class Mishap:
             hit[start : start + 512] = bytes(len(data[start : start + 512]))
         self.files[name] = (bytes(hit), size)
         stop = traces.end_of_frame(data, starts[-1] + 512) if name.endswith(".log") else size
-        # If a copy differs later in the file, nothing shows that it had the destroyed bytes.
-        copies = (backup.get(name, [b""])[0] for backup in self.backups)
-        covered = any(len(it) >= stop and it[: len(data)] == data[: len(it)] for it in copies)
+        # If a copy has continued differently, nothing shows that it had the destroyed bytes.
+        known = self.ledger.records.keys() | self.ledger.removed
+        copies = (it.files for it in self.copies if it.ledger.records.keys() <= known)
+        covered = any(files.get(name, [b""])[0][:stop] == data[:stop] for files in copies)
         story = f"zeroed {name} at {starts}" + ", which a backup covers" * covered
         return Accident(story, ("damaged_bytes",), harmless=covered)
 

@@ -180,8 +180,6 @@ def on_comparisons(rows: Rows, lookups: Sequence[str], words: Sequence[str]) -> 
             blobs = (f"select 1 from ({sample}) where typeof({word}) = ?" for sample in samples)
             if _contains(rows, blobs, "blob"):
                 yield f"{operator} can miss a binary {word}. Use instr({word}, …) instead."
-            if word == "payload" and not other.isascii():
-                yield "JSON can store such letters as escapes. The query payload_search finds both."
         if (word, operator) == ("payload", "(") and ")" in words[at:]:
             end = words.index(")", at)
             is_text = words[end + 2].startswith(("'", ":"))

@@ -225,6 +225,8 @@ PAGES: Final = {
     "datasette_segment": "/index/records?file_id={middle}",
     "datasette_files": "/index/files",
 }
+#: These pages read all records or all events, because keys, payloads and times have no index.
+SCANS: Final = {"search", "timeline"}
 #: These pages return the HTTP status 404.
 ABSENT: Final = {"group_of_nobody", "place"}
 
@@ -272,7 +274,7 @@ async def _measure(index: Path, log_dir: Path, runs: int) -> Figures:
 
 
 def benchmarks() -> list[Benchmark]:
-    """The benchmark of this module. It has no goals for the search and for Datasette's pages."""
-    own = (name for name in PAGES if not name.startswith(("datasette", "search")))
+    """The benchmark of this module. It has no goals for Datasette's pages, nor for full scans."""
+    own = (name for name in PAGES if not name.startswith("datasette") and name not in SCANS)
     goals = [Goal(f"{name}_ms", at_most=GOAL_MS) for name in own]
     return [Benchmark("pages", measure, goals)]

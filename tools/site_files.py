@@ -14,6 +14,8 @@ from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parent.parent
 PUBLISHED = ("*.md", "LICENSE", "deploy/*", "docs/**/*.md", "docs/images/*", "docs/examples/*.py")
+#: The pages that a search should find first: what a word means, and what to do about it.
+BOOSTS = {"docs/glossary.md": 4, "docs/runbook.md": 2}
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -30,6 +32,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Rank the search. Otherwise the specification comes first, as it uses each term most."""
     name = page.file.src_uri
-    boost = 0.2 if name.startswith("docs/spec/") else 4 if name == "docs/glossary.md" else 1
+    boost = 0.2 if name.startswith("docs/spec/") else BOOSTS.get(name, 1)
     page.meta["search"] = {"boost": boost}
     return markdown

@@ -1,4 +1,11 @@
-"""One seed of the whole broker: clients on the network, accidents, starts."""
+"""One seed of the whole broker: clients on the network, accidents, starts.
+
+Besides the laws of ``ledger`` and ``run``, these must hold:
+
+*owner*     in each generation, a partition has one owner, and only this member can commit for it
+*session*   a silent member is removed after its session has ended, and not earlier
+*free*      when all clients have left, the broker holds no stream and no memory for them
+"""
 
 from __future__ import annotations
 

@@ -3,7 +3,12 @@
 A life of the machine ends in one of three ways. The power goes at some operation of the disk;
 the process is killed, and the kernel keeps what it has; or storage is closed in order while
 everybody still asks. The project's own start then judges what is left, and the ledger is held
-against what it recovers.
+against what it recovers. Besides the four laws of ``ledger``, these must hold:
+
+*order*     requests are answered in the order of their records in the log
+*answer*    every request gets an answer, every refusal has a reason, and every shutdown completes
+*starts*    a start is refused only in the cases that the crash harness permits, and the documented
+            remedy works
 """
 
 from __future__ import annotations

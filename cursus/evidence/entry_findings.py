@@ -136,7 +136,10 @@ class _EntryFindings:
             if entry.type == "symlink" and layout.is_topic_name(entry.path):
                 return  # another check reports links whose name is a topic name
             what = "a file of this name" if entry.type == "file" else f"a {type_name(entry.type)}"
-            self.add("unknown_file", entry.path, f"no broker writes {what} here")
+            folder, _, name = entry.path.partition("/")
+            left = folder == layout.GUARD and name in layout.IN_GUARD
+            text = "`cursus replace` has left this" if left else f"no broker writes {what} here"
+            self.add("unknown_file", entry.path, text)
 
     def close(self) -> list[Finding]:
         for code, _, more in self._limit.hidden():

@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from cursus import layout
+from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.topic_manifest import TopicDefinition
@@ -17,7 +18,6 @@ from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.survey.survey import survey
 from inspect_db.salvage.policies import UNREADABLE, remaining_policy, written_topics
 
-_DEFAULT_GROUP: Final = "default-group"
 #: Which record describes a group, among those of one epoch. A snapshot names only one of the topics
 #: that match the pattern of its group, so it counts only if the registration is lost.
 _RANK: Final = {"group_registration": 1, "group_tombstone": 2}
@@ -42,7 +42,7 @@ def expectations_of(
     }
     by_name |= {item.group: item for item in (_groups(evidence) if with_groups else ())}
     groups = tuple(by_name[name] for name in sorted(by_name))
-    first = next((item.topic for item in groups if item.group == _DEFAULT_GROUP), None)
+    first = next((item.topic for item in groups if item.group == DEFAULT_GROUP), None)
     topics = sorted(_topics(evidence, doubts, known), key=lambda item: item.topic != first)
     return Expectations(tuple(topics), groups)
 

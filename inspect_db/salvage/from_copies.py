@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cmp_to_key, partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec import structs
 
 from cursus import layout
 from cursus.evidence.checksums import has_changed
-from cursus.formats.consumer_keys import TOMBSTONE
+from cursus.formats.consumer_keys import DEFAULT_GROUP, TOMBSTONE
 from cursus.formats.salvage_report import DatedPositions, SavedGroup
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import topic_matches
@@ -21,7 +21,6 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Copy
 
 #: A broker registers this group by itself.
-_DEFAULT_GROUP: Final = "default-group"
 
 
 class Borrowed(NamedTuple):
@@ -96,7 +95,7 @@ def unknown_groups(
     plan: Plan, own: Sequence[SavedGroup], topics: Collection[str], named: Sequence[Comparison]
 ) -> Iterator[tuple[Copy, SavedGroup]]:
     """The groups that read one of ``topics`` in a copy, unless a deletion is known."""
-    seen = {_DEFAULT_GROUP, *(item.group for item in own)}
+    seen = {DEFAULT_GROUP, *(item.group for item in own)}
     # A tombstone after damage is not replayed.
     readable = (row.decoded for row in plan.consumers.others if row.decoded is not None)
     deleted = {

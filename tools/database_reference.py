@@ -57,7 +57,12 @@ def schema_page(note: str) -> str:
     """The page that describes all tables, views and columns, grouped by subject."""
     objects = schema_objects()
     with empty_database() as connection:
-        types = {name: column_types(connection, name) for name in objects}
+        generated = "select name, type from pragma_table_xinfo(?) where hidden"
+        types = {
+            name: column_types(connection, name)
+            | dict(list(connection.execute(generated, (name,))))
+            for name in objects
+        }
     lines = ["# Tables and views\n", note, _INTRODUCTION]
     for script, text in schema_scripts():
         shown = [item for item in objects.values() if f"create {item.type} {item.name} (" in text]

@@ -44,7 +44,9 @@ class Operator:
         #: What `recover` and `replace` have said in the way out, if it has them.
         self.recovered, self.plan_of_replace = None, ""
         put(mishap.files, self.logs)
-        self.backups = [self._backup(at, it.files) for at, it in enumerate(mishap.named)]
+        # Beside an older directory, the copy is the other disk, which can go into service as it is.
+        disk = bool(mishap.older.records)
+        self.backups = [self._backup(at, it.files, disk) for at, it in enumerate(mishap.named)]
         self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
         settings = {f"{name}_port": port for name, port in self.ports.items()}
         settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
@@ -78,11 +80,11 @@ class Operator:
         found = {path: path.stat() for path in self.logs.rglob("*")}
         return [path for path, it in found.items() if it.st_uid != owner or not it.st_mode & 0o200]
 
-    def _backup(self, number, files):
+    def _backup(self, number, files, disk):
         """About half of the backups are archives."""
         path = self.work / f"backup {number}"
         put(files, path)
-        if (number + len(files)) % 2:
+        if disk or (number + len(files)) % 2:
             return path
         with tarfile.open(f"{path}.tar.gz", "w:gz", compresslevel=1) as archive:
             archive.add(path, "logs")

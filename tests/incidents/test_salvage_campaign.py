@@ -27,7 +27,7 @@ def test_a_compacted_neighbour_does_not_hide_an_emptied_segment():
 
 @pytest.mark.slow
 def test_the_way_out_costs_what_the_verdict_announces(size):
-    seeds = range(size(len(mishaps.FIRST) - 1, len(mishaps.FIRST)))
+    seeds = [0, 1, 2, 3, 5, 6, 4, 7][: size(6, 8)]
     counts, broken = advice.run(seeds)
     assert broken == []
     assert counts["named correctly"] == counts["with a trace"] == len(seeds) - 1

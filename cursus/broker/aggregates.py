@@ -12,6 +12,8 @@ A snapshot is stale if the log does not have its version, for example because th
 lost. Readers do not get it. It would look valid again when new events reach its version, so it is
 withdrawn before the next event of its key: an empty snapshot of version 0 supersedes it.
 
+Snapshots that arrive while others are being written share the next write and its fsync.
+
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 62.
 """
 
@@ -33,6 +35,7 @@ from cursus.storage.aggregate_files import (
     AggregateFiles,
     Event,
     Saved,
+    Snapshot,
 )
 from cursus.storage.door import unaffected
 from cursus.storage.durable import FileSystem
@@ -131,6 +134,9 @@ class PartitionAggregates:
         self._snapshots: dict[bytes, Saved] = {}
         #: The last write of a snapshot of each key, while it runs.
         self._storing: dict[bytes, asyncio.Task[None]] = {}
+        #: The last write of snapshots, and its snapshots until it begins.
+        self._last_write: asyncio.Task[None] | None = None
+        self._gathered: list[Snapshot] = []
         #: Keys whose last snapshot is stale.
         self._stale: set[bytes] = set()
         #: The error about a missing version in the log, or ``None`` if none was found.
@@ -199,15 +205,10 @@ class PartitionAggregates:
 
     # -- events ----------------------------------------------------------------------------
 
-    def added(self, records: Iterable[Record], first: int) -> None:
-        """Update the table with records that were added to the log at offset ``first``."""
+    def added(self, events: Iterable[Event]) -> None:
+        """Update the table with events that were added to the log."""
         if self._table is None and self._loading is None:
             return
-        events = [
-            (record.key, record.aggregate_version, offset)
-            for offset, record in enumerate(records, first)
-            if record.key and record.aggregate_version
-        ]
         if self._table is None:
             self._since += events
             return
@@ -288,31 +289,40 @@ class PartitionAggregates:
 
     async def save_snapshot(self, key: bytes, version: int, payload: bytes) -> None:
         """Save the state of an aggregate at a version, and return when this state is on disk."""
+        await unaffected(self.accept_snapshot(key, version, payload))
+
+    def accept_snapshot(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
+        """Check a snapshot, and return the task that writes it, which must not be cancelled."""
         if version > (current := self.version(key)):
             code = "snapshot_version_exceeds_stream"
             raise StoreError(code, path=self._files.shown, version=version, current=current)
         if not payload or len(payload) > MAX_PAYLOAD_BYTES or len(key) > MAX_KEY_BYTES:
             raise StoreError("aggregate_snapshot_invalid", path=self._files.shown)
-        await self._store(key, version, payload)
+        return self._store(key, version, payload)
 
-    async def _store(self, key: bytes, version: int, payload: bytes) -> None:
-        def job() -> dict[bytes, Saved]:
-            return {
-                key: self._files.save_snapshot(key, version, payload)
-            } | self._files.take_moved()
+    def _store(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
+        if self._last_write is None or not self._gathered:
+            # The table must match the file even if the client disconnects.
+            write = self._write_gathered(self._last_write)
+            self._last_write = asyncio.get_running_loop().create_task(write)
+        self._gathered.append((key, version, payload))
+        self._storing[key] = self._last_write
+        return self._last_write
 
-        async def stored() -> None:
-            try:
-                changed = await self._log.alone(job)
-                self._snapshots.update(changed)
-                self._stale.discard(key)
-            finally:
+    async def _write_gathered(self, earlier: asyncio.Task[None] | None) -> None:
+        if earlier is not None and not earlier.done():
+            await asyncio.wait([earlier])
+        del earlier  # or the traceback of each failed write would keep all earlier ones
+        snapshots, self._gathered = self._gathered, []
+        keys, task = [key for key, _, _ in snapshots], asyncio.current_task()
+        try:
+            changed = await self._log.alone(partial(self._files.save_snapshots, snapshots))
+            self._snapshots.update(changed)
+            self._stale.difference_update(keys)
+        finally:
+            for key in keys:
                 if self._storing.get(key) is task:
                     del self._storing[key]
-
-        # The table must match the file even if the client disconnects.
-        task = self._storing[key] = asyncio.get_running_loop().create_task(stored())
-        await unaffected(task)
 
     def has_stale_snapshot(self, key: bytes) -> bool:
         """Must :meth:`withdraw_snapshots` be called before the next event of this key?"""
@@ -325,7 +335,7 @@ class PartitionAggregates:
                 if key in self._storing:  # a withdrawal must not supersede a new snapshot
                     await asyncio.wait([self._storing[key]])
                 else:
-                    await self._store(key, 0, b"")
+                    await unaffected(self._store(key, 0, b""))
 
     def usable_snapshot(self, key: bytes) -> Saved | None:
         """Return the version and the place of the latest snapshot, unless it is stale."""

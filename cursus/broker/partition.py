@@ -145,16 +145,16 @@ class Partition:
     def accept_frames(self, batch: PublishedBatch, *, idempotent: bool = False) -> Accepted:
         """Add a batch whose frames are already encoded; see :meth:`accept`."""
         run, active = batch.sent, self.idempotent
-        if (
-            not run.one_producer
-            or self.aggregates is not None
-            or not self.producers.run_is_due(run, active=active, forced=idempotent)
+        if not (
+            run.one_producer and self.producers.run_is_due(run, active=active, forced=idempotent)
         ):
             return self.accept(batch.records(), idempotent=idempotent)
         first, count = self.log.next, len(batch.frames)
         batch.frames.number(first)
         end = self.log.add_frames(batch.frames)
         self.producers.run_added(run, first, count, active=active or idempotent)
+        if self.aggregates is not None:
+            self.aggregates.added((key, version, first + at) for key, version, at in batch.events)
         return Accepted(self.log, range(first, first + count), end, last=first + count - 1)
 
     def add_decided(self, records: Sequence[Record]) -> Accepted:
@@ -174,7 +174,11 @@ class Partition:
 
     def _added(self, records: Sequence[Record], first: int, end: int) -> Accepted:
         if self.aggregates is not None:
-            self.aggregates.added(records, first)
+            self.aggregates.added(
+                (record.key, record.aggregate_version, offset)
+                for offset, record in enumerate(records, first)
+                if record.key and record.aggregate_version
+            )
         offsets = range(first, first + len(records))
         return Accepted(self.log, offsets, end, last=first + len(records) - 1)
 

@@ -4,10 +4,11 @@
 
     receive -> header -> payload -> admission -> request -> outcome -> answer
 
-The connection handles one request at a time. Commands that add records are the exception: while one
-is waiting for the disk, the connection can handle the next one. A client can therefore send many of
-them without waiting. If the client does not read its answers, the connection stops reading
-requests. :meth:`Connection.look` runs at intervals and closes connections that exceed a time limit.
+The connection handles one request at a time. Commands that add records or snapshots are the
+exception: while one is waiting for the disk, the connection can handle the next one. A client can
+therefore send many of them without waiting. If the client does not read its answers, the connection
+stops reading requests. :meth:`Connection.look` runs at intervals and closes connections that exceed
+a time limit.
 
 Source: docs/spec/wire-v2.md, sections 1 and 2.2; docs/spec/README.md, decisions 69, 76, 87.
 """
@@ -283,7 +284,12 @@ class Connection(asyncio.BufferedProtocol):
 
     def _may_follow(self, command: Command) -> bool:
         """Can a command be handled while earlier requests wait for the disk?"""
-        return command in _PIPELINED and self._slots[-1].on_disk and len(self._slots) < MOST_WAITING
+        last = self._slots[-1]
+        # A snapshot is checked against durable events, so it follows only other snapshots.
+        alike = (
+            {Command.SAVE_SNAPSHOT} if last.request.command == Command.SAVE_SNAPSHOT else _PIPELINED
+        )
+        return command in alike and last.on_disk and len(self._slots) < MOST_WAITING
 
     def _begin(self, request: Request) -> None:
         arrival, self._arrival = self._arrival, None

@@ -2,7 +2,7 @@
 
 The index and the keys are derived from the log and are not synced. At the first use after startup,
 both files are emptied and rebuilt from the committed events. Snapshots come from clients and cannot
-be rebuilt, so a snapshot is durable before :meth:`AggregateFiles.save_snapshot` returns.
+be rebuilt, so a snapshot is durable before :meth:`AggregateFiles.save_snapshots` returns.
 
 When most of the snapshot file is superseded, the last record of each key is copied to a new file,
 which is synced and renamed over the old one::
@@ -22,7 +22,7 @@ import os
 import weakref
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, starmap
 from typing import Final
 
 from cursus import layout
@@ -42,6 +42,8 @@ _logger = logging.getLogger(__name__)
 
 #: The key, the aggregate version and the log offset of an event.
 Event = tuple[bytes, int, int]
+#: The key, the aggregate version and the payload of a snapshot.
+Snapshot = tuple[bytes, int, bytes]
 
 
 class _Generation:
@@ -153,9 +155,12 @@ class AggregateFiles:
 
     # -- snapshots -------------------------------------------------------------------------
 
-    def save_snapshot(self, key: bytes, version: int, payload: bytes) -> Saved:
-        """Save the state of an aggregate. If this fails, the previous snapshot remains valid."""
-        record = af.encode_snapshot(key, version, payload)
+    def save_snapshots(self, snapshots: Sequence[Snapshot]) -> dict[bytes, Saved]:
+        """Save states of aggregates with one fsync. If this fails, the previous ones remain valid.
+
+        Returns the new places, also of other snapshots that a rewrite has moved.
+        """
+        records = list(starmap(af.encode_snapshot, snapshots))
         kind = FileKind.AGGREGATE_SNAPSHOTS
         try:
             if self._rename_uncertain:
@@ -167,21 +172,18 @@ class AggregateFiles:
             if file.size != self._snapshots_end:
                 file.truncate(self._snapshots_end)
                 file.fsync()
-            file.append(record)
+            file.append(b"".join(records))
             file.fsync()
         except OSError as error:
             raise self._failed("written", error) from error
         finally:
             self.close()
-        self._snapshots_end += len(record)
-        self._note(key, version, self._snapshots_end - len(payload), len(payload))
+        for (key, version, payload), record in zip(snapshots, records, strict=True):
+            self._snapshots_end += len(record)
+            self._note(key, version, self._snapshots_end - len(payload), len(payload))
         self._rewrite_if_due()
-        return self._latest[key]
-
-    def take_moved(self) -> dict[bytes, Saved]:
-        """Return the snapshots that a rewrite has moved since the last call."""
         moved, self._moved = self._moved, False
-        return dict(self._latest) if moved else {}
+        return dict(self._latest) if moved else {key: self._latest[key] for key, _, _ in snapshots}
 
     def read_snapshot(self, saved: Saved) -> bytes:
         """Return the payload of a snapshot. This may run at the same time as another method."""

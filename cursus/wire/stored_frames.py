@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import Any, Final
 
@@ -63,7 +63,7 @@ _TRANSACTION_FIELDS: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class PublishedBatch:
     """A batch to publish, after decoding. The broker checks it and appends it to the log.
 
@@ -76,6 +76,14 @@ class PublishedBatch:
 
     def __len__(self) -> int:
         return len(self.frames)
+
+    @cached_property
+    def events(self) -> list[tuple[bytes, int, int]]:
+        """The key, the aggregate version and the place in the batch of each event."""
+        columns = columns_of_frames(self.frames)
+        places = np.flatnonzero(columns.key.present & (columns.aggregate_version != 0))
+        keys, versions = columns.key.rows(places).values(), columns.aggregate_version[places]
+        return list(zip(keys, versions.tolist(), places.tolist(), strict=True))
 
     def records(self) -> list[Record]:
         """Decode every record."""

@@ -318,6 +318,30 @@ class SaveSnapshot(Operation):
 
 
 @dataclass(frozen=True)
+class SaveTogether(Operation):
+    """Snapshots that share one write. A crash may keep the first ones."""
+
+    parts: Sequence[SaveSnapshot]
+
+    def run(self, storage: BlockingStorage) -> Any:
+        async def save(item: SaveSnapshot) -> None:
+            events = storage.inner.topics.partition(item.topic, item.partition).events
+            await events.ready()
+            await events.save_snapshot(item.key, item.version, item.payload)
+
+        async def together() -> None:
+            results = await asyncio.gather(*map(save, self.parts), return_exceptions=True)
+            for error in filter(None, results):
+                raise error
+
+        return storage.run(together())
+
+    def after(self, world: World) -> Stages:
+        for item in self.parts:
+            yield next(item.after(world)).copy()
+
+
+@dataclass(frozen=True)
 class PublishUnderCheckpoint(Publish):
     """Records that are written when a checkpoint comes, and not on the disk yet."""
 

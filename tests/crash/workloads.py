@@ -32,6 +32,7 @@ from crash.operations import (
     Register,
     Retain,
     SaveSnapshot,
+    SaveTogether,
     Truncate,
     Unregister,
     events,
@@ -406,8 +407,13 @@ def event_streams() -> Workload:
             SaveSnapshot("carts", 0, b"cart-1", 2, b"filled once"),
             AppendEvents("carts", 0, events("cart-2", 1, ["made"]), SEGMENT_BYTES),
             AppendEvents("carts", 0, events("cart-1", 3, ["x" * 200, "paid"]), SEGMENT_BYTES),
-            SaveSnapshot("carts", 0, b"cart-1", 4, b"paid, with more to say than before"),
-            SaveSnapshot("carts", 0, b"cart-2", 1, b"s"),
+            SaveTogether(
+                (
+                    SaveSnapshot("carts", 0, b"cart-1", 3, b"superseded in the same write"),
+                    SaveSnapshot("carts", 0, b"cart-2", 1, b"s"),
+                    SaveSnapshot("carts", 0, b"cart-1", 4, b"paid, with more to say than before"),
+                )
+            ),
             AppendEvents("carts", 0, events("cart-2", 2, ["y" * 200, "z" * 200]), SEGMENT_BYTES),
             Checkpoint(),
         ),

@@ -152,6 +152,34 @@ def test_a_snapshot_above_the_log_is_not_used_when_the_log_catches_up(way, tmp_p
         assert client.ask("READ_SNAPSHOT", **CART) == b"OK snapshot=null"
 
 
+def test_snapshots_share_an_fsync_and_are_answered_after_it(tmp_path):
+    disk, keys = Controls(), [f"k{number}" for number in range(9)]
+    with RunningBroker(tmp_path / "logs", disk.machine) as broker, broker.client() as client:
+        client.ask("CREATE", topic="carts", partitions=1, event_sourcing="true")
+        for key in keys:  # a snapshot waits for the event before it
+            client.begin("APPEND_STREAM", topic="carts", key=key, version=1, message="event")
+            client.begin("SAVE_SNAPSHOT", topic="carts", key=key, version=1, message="old")
+        assert [client.reply() for _ in keys * 2][1::2] == [b"OK version=1 partition=0"] * 9
+        events = broker.storage.topics.partition("carts", 0).events
+        with disk.paused():
+            for key in keys:
+                client.begin("SAVE_SNAPSHOT", topic="carts", key=key, version=1, message=key)
+                assert disk.fsync_waits.wait(30)
+            wait_for(lambda: len(events._gathered) == 8)
+            with broker.client() as other:
+                assert events.usable_snapshot(b"k0").length == len("old")
+                assert other.ask("STREAM_VERSION", topic="carts", key="k0") == b"OK version=1"
+        assert [client.reply() for _ in keys] == [b"OK version=1 partition=0"] * 9
+        disk.broken = "snapshots"
+        for key in keys:
+            client.begin("SAVE_SNAPSHOT", topic="carts", key=key, version=1, message="lost")
+        for _ in keys:
+            with pytest.raises(RefusedError, match="snapshot_save_failed"):
+                client.reply()
+        for key in keys:
+            assert read(client, key)[0]["snapshot"] == {"version": 1, "payload": key}
+
+
 def test_a_snapshot_that_could_not_be_read_back_is_refused(client):
     append(client, 1)
     for message in ("\udcff", "<" * (11 << 20)):

@@ -55,7 +55,7 @@ class Opened:
             self.files.index([event])
 
     def save(self, key: bytes, version: int, payload: bytes) -> None:
-        self.snapshots[key] = self.files.save_snapshot(key, version, payload)
+        self.snapshots |= self.files.save_snapshots([(key, version, payload)])
 
     def snapshot(self, key: bytes) -> tuple[int, bytes] | None:
         saved = self.snapshots.get(key)
@@ -278,7 +278,7 @@ def test_a_file_that_is_mostly_superseded_keeps_the_last_record_of_each_key(tmp_
     assert path.read_bytes() == record_of(b"b", 1, b"only once") + record_of(
         b"a", 3, b"3" * 600_000
     )
-    assert opened.files.read_snapshot(opened.files.take_moved()[b"b"]) == b"only once"
+    assert opened.files.read_snapshot(opened.snapshots[b"b"]) == b"only once"
     assert opened.files.read_snapshot(chosen) == b"1" * 600_000, "a slow reader gets what it chose"
     replaced = chosen.generation.replaced
     del chosen, opened

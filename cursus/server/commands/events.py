@@ -6,9 +6,10 @@ decisions 62, 81 and 83.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from cursus import layout
 from cursus.broker.event_streams import partition_of
@@ -23,6 +24,7 @@ from cursus.server.commands.consume import MOST_BYTES, USUAL_BYTES, encoded_batc
 from cursus.server.security import Access
 from cursus.server.services import require_access
 from cursus.storage.errors import StoreError, reason
+from cursus.storage.log_queue import Told
 from cursus.wire.arguments import unsigned
 from cursus.wire.batch import MAX_RECORDS
 from cursus.wire.error_reply import ErrorReply, refusal
@@ -235,14 +237,30 @@ def save_snapshot(call: Call) -> Outcome:
     return _in_partition(call, key, save_snapshot, partial(_save, key, version, payload))
 
 
-async def _save(key: bytes, version: int, payload: bytes, partition: Partition) -> bytes:
+def _save(key: bytes, version: int, payload: bytes, partition: Partition) -> Outcome:
     try:
-        await partition.events.save_snapshot(key, version, payload)
+        write = partition.events.accept_snapshot(key, version, payload)
     except StoreError as error:
         if error.code == "snapshot_version_exceeds_stream":
             raise refuse(error.code, **error.detail) from error
-        raise refuse("snapshot_save_failed", reason=error.message) from error
-    return ok(version=version, partition=partition.key[1])
+        return _save_failed(error)
+    return AfterDisk(_Saving(write), ok(version=version, partition=partition.key[1]), _save_failed)
+
+
+class _Saving(NamedTuple):
+    """A snapshot that may not be on disk yet."""
+
+    write: asyncio.Task[None]
+
+    def when_durable(self, told: Told) -> None:
+        self.write.add_done_callback(
+            lambda write: told(asyncio.CancelledError() if write.cancelled() else write.exception())
+        )
+
+
+def _save_failed(error: BaseException) -> ErrorReply:
+    why = error.message if isinstance(error, StoreError) else _why(error)
+    return refusal("snapshot_save_failed", reason=why)
 
 
 def read_snapshot(call: Call) -> Outcome:

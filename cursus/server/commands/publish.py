@@ -205,8 +205,9 @@ def add_batch(
 
 def _events(batch: PublishedBatch | Sequence[Record]) -> list[tuple[bytes, int]]:
     """Return the key and the version of each event in a batch."""
-    records = batch.records() if isinstance(batch, PublishedBatch) else batch
-    return [(r.key, r.aggregate_version) for r in records if r.key and r.aggregate_version]
+    if isinstance(batch, PublishedBatch):
+        return [(key, version) for key, version, _ in batch.events]
+    return [(r.key, r.aggregate_version) for r in batch if r.key and r.aggregate_version]
 
 
 async def _when_ready(

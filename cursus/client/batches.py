@@ -8,7 +8,7 @@ Source: docs/spec/wire-v2.md, sections 5 and 6.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import repeat, zip_longest
 from typing import Any, Final
@@ -112,7 +112,10 @@ def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
     if count < _FEW_TO_ENCODE:
         producer = numbering.producer.encode()
         return plain_batch(head, records.values, records.keys, producer, numbering.epoch)
-    return write_records(_columns(records, numbering), head, encode_head(head, count))
+    fields = {"payload": text_column(records.values)}
+    if records.keys:
+        fields["key"] = text_column(records.keys + [b""] * (count - len(records.keys)))
+    return encode_columns(fields, head, numbering)
 
 
 def _one_by_one(records: Outgoing, numbering: Numbering) -> list[WireRecord]:
@@ -138,17 +141,20 @@ def _one_by_one(records: Outgoing, numbering: Numbering) -> list[WireRecord]:
 _NO_EXTRAS: Final = Extras()
 
 
-def _columns(records: Outgoing, numbering: Numbering) -> RecordColumns:
-    count = len(records.values)
+def encode_columns(fields: Mapping[str, Any], head: BatchHead, numbering: Numbering) -> Payload:
+    """Like :func:`encode`, for some fields of ``RecordColumns``. One of them is ``payload``."""
+    count, first = len(fields["payload"]), numbering.first
+    head = msgspec.structs.replace(head, first_sequence=first, last_sequence=first + count - 1)
+    return write_records(_columns(fields, count, numbering), head, encode_head(head, count))
+
+
+def _columns(fields: Mapping[str, Any], count: int, numbering: Numbering) -> RecordColumns:
     producer = numbering.producer.encode()
-    values = _text_column(records.values)
-    padding = [b""] * (count - len(records.keys))
-    keys = _text_column(records.keys + padding) if records.keys else None
     data = np.frombuffer(producer, np.uint8)
     nothing = repeated(0, count)
     empty = TextColumn(data, nothing, nothing)
     absent: dict[str, Any] = {
-        **dict.fromkeys(_EMPTY_TEXTS, empty),
+        **dict.fromkeys(("key", *_EMPTY_TEXTS), empty),
         **dict.fromkeys(_ZERO_NUMBERS, nothing),
     }
     return RecordColumns(
@@ -160,14 +166,19 @@ def _columns(records: Outgoing, numbering: Numbering) -> RecordColumns:
         sequence=np.arange(numbering.first, numbering.first + count, dtype=np.uint64),
         epoch=repeated(numbering.epoch, count),
         producer_id=TextColumn(data, nothing, repeated(len(producer), count)),
-        payload=values,
-        key=keys or empty,
-        **absent,
+        **{**absent, **fields},
     )
 
 
-def _text_column(values: list[bytes]) -> TextColumn:
-    data = np.frombuffer(b"".join(values) or b"\0", np.uint8)
+def text_column(values: Sequence[Any]) -> TextColumn:
+    """Join values into a column without gaps. All are bytes, or all are text for UTF-8."""
+    if not isinstance(values[0], str):
+        joined = b"".join(values)
+    elif (text := "".join(values)).isascii():
+        joined = text.encode()
+    else:
+        return text_column(list(map(str.encode, values)))
+    data = np.frombuffer(joined or b"\0", np.uint8)
     sizes = np.fromiter(map(len, values), np.int64, len(values))
     return TextColumn(data, sizes.cumsum() - sizes, sizes)
 

@@ -269,10 +269,14 @@ class EventStore:
     ) -> AggregateSnapshot | None:
         """Return the newest snapshot of an aggregate, or ``None``."""
         given = {"topic": self.topic, "key": exact(key)}
-        answer = await self.client.ask(Command.READ_SNAPSHOT, given, timeout=timeout)
-        if answer == _SNAPSHOT + b"null":
-            return None
-        return answers.document(answer.removeprefix(_SNAPSHOT), _Saved).snapshot()
+        return snapshot_in(await self.client.ask(Command.READ_SNAPSHOT, given, timeout=timeout))
+
+
+def snapshot_in(answer: bytes) -> AggregateSnapshot | None:
+    """Decode the answer to ``READ_SNAPSHOT``."""
+    if answer == _SNAPSHOT + b"null":
+        return None
+    return answers.document(answer.removeprefix(_SNAPSHOT), _Saved).snapshot()
 
 
 class _Version(msgspec.Struct, frozen=True):

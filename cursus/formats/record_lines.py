@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import codecs
 from base64 import b64encode
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from typing import Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
 from cursus.formats import base64_text
+from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 from cursus.formats.typed_text import encoding_of
 
 
@@ -33,7 +34,9 @@ class Base64(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 Data = str | Base64
 
 
-class RecordLine(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+class RecordLine(
+    msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, gc=False
+):
     """The content of one line."""
 
     value: Data
@@ -97,6 +100,32 @@ def as_written(block: bytes) -> list[RecordLine] | None:
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None
     return lines if encode_all(lines) == block else None
+
+
+def plain_decoder(topic: str, partition: int) -> Callable[[bytes], list[RecordLine] | None]:
+    """Return a function that decodes and checks many lines of one partition at once.
+
+    Its result is ``None`` unless all fields are text that certainly fits into a record.
+    """
+    # A character has at most four bytes.
+    text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT // 4)]
+    fields: list[Any] = [
+        ("value", Annotated[str, msgspec.Meta(max_length=MAX_RECORD_BYTES // 4)]),
+        ("topic", Literal[topic]),
+        ("partition", Literal[partition]),
+        *((name, text, "") for name in ("key", "event_type", "metadata")),
+        ("schema_version", Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], 0),
+        ("aggregate_version", Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)], 0),
+    ]
+    decoder = msgspec.json.Decoder(msgspec.defstruct("PlainLine", fields, bases=(RecordLine,)))
+
+    def decode_all(block: bytes) -> list[Any] | None:
+        try:
+            return decoder.decode_lines(block)
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            return None
+
+    return decode_all
 
 
 def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:

@@ -8,6 +8,7 @@ has come, and an interrupted restore needs no state of its own. No committed off
     source       the files of a salvage; reads them line by line and checks them
     topics       the settings that each topic gets, and access for the restoring client
     planning     compares the salvage with the broker, and names what cannot be carried over
+    columns      records as arrays, and their digests
     records      sends the records of a partition, and reads them back
     snapshots    the same for aggregate snapshots
     execution    carries out a plan

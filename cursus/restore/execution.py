@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
 from cursus.client import BrokerFailed, Client, InvalidRequest, NotFound
+from cursus.client.calls import Shared, overlapped
 from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.terminal import counted
 from cursus.formats.topic_pattern import is_pattern
 from cursus.restore import records
-from cursus.restore.planning import Plan, TopicPlan, quiet
-from cursus.restore.source import Progress, RestoreError
+from cursus.restore.planning import PartitionPlan, Plan, TopicPlan
+from cursus.restore.source import Progress, RestoreError, quiet
 from cursus.restore.topics import accessible, settings_of
+
+_CONNECTIONS: Final = 4
 
 
 async def execute(client: Client, plan: Plan, progress: Progress = quiet) -> None:
@@ -51,23 +57,52 @@ async def _register(client: Client, plan: Plan, group: SavedGroup) -> None:
 
 
 async def _fill(client: Client, plan: Plan, topic: TopicPlan, progress: Progress) -> None:
-    removed = 0
-    for item in topic.partitions:
-        log = item.log
-        assert item.held is not None
-        if item.held.end < log.records:
-            await records.send(client, log, item.held, progress)
-            item.held = await records.compare(client, log, topic.wanted, progress)
-        item.end = item.held.end
-        removed += item.end - item.held.compared
-        if item.snapshots.count:
-            await item.snapshots.send(client, progress)
+    were_empty = not any(item.end for item in topic.partitions)
+
+    async def send_records(shared: Shared, item: PartitionPlan) -> None:
+        log, held = item.log, item.held
+        assert held is not None
+        if held.end < log.records:
+            sent = await records.send(client, shared, log, held, progress)
+            if await records.reads_back(client, shared, log, sent, progress):
+                held.compared = held.end
+            else:
+                held = item.held = await records.compare(client, log, topic.wanted, quiet)
+        item.end = held.end
+
+    async def send_snapshots(shared: Shared, item: PartitionPlan) -> None:
+        await item.snapshots.send(client, shared, progress, first_time=were_empty)
+
+    await _side_by_side(client, send_records, topic.partitions)
+    await _side_by_side(
+        client, send_snapshots, [it for it in topic.partitions if it.snapshots.count]
+    )
+    removed = sum(item.end - item.held.compared for item in topic.partitions if item.held)
     if removed:
         plan.whole = False
         plan.notes.append(
             f"{topic.wanted.name}: retention or compaction has already removed "
             f"{counted(removed, 'restored record')}"
         )
+
+
+async def _side_by_side(
+    client: Client,
+    work: Callable[[Shared, PartitionPlan], Awaitable[None]],
+    partitions: Sequence[PartitionPlan],
+) -> None:
+    """Work on a few partitions at a time, so that the client and the broker rarely wait."""
+    waiting = iter(partitions)
+
+    async def take_turns(_number: int) -> None:
+        shared = Shared(client)
+        try:
+            for item in waiting:
+                await work(shared, item)
+        finally:
+            await shared.close()
+
+    await overlapped(take_turns, range(min(len(partitions), _CONNECTIONS)))
 
 
 async def _confirm(client: Client, topic: TopicPlan) -> None:

@@ -22,7 +22,7 @@ from cursus.formats.topic_pattern import is_pattern, topic_matches
 from cursus.restore import records
 from cursus.restore.records import Held
 from cursus.restore.snapshots import Snapshots
-from cursus.restore.source import Progress, RestoreError, Salvage, SavedLog
+from cursus.restore.source import Progress, RestoreError, Salvage, SavedLog, quiet
 from cursus.restore.topics import admitting, described, settings_of
 from cursus.wire.frame import Command
 
@@ -85,10 +85,6 @@ class Plan:
             for log in logs
             if log.records
         ]
-
-
-def quiet(_stage: str, _records: int) -> None:
-    """Show no progress."""
 
 
 async def plan(

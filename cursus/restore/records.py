@@ -4,6 +4,9 @@ A batch of a killed restore can reach the broker after the next restore has read
 So all restores use one producer ID, and each continues the numbering of the last record in the log.
 Both then give a record the same sequence number, and the broker stores it once.
 
+What a restore has just sent is read back and compared by its digests, so the lines are not read
+again. In all other cases, and to name a difference, the log is compared record by record.
+
 Source: docs/spec/wire-v2.md, section 8.2.
 """
 
@@ -12,27 +15,30 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice, starmap
-from operator import attrgetter, itemgetter
+from itertools import chain, islice
+from operator import attrgetter
 from typing import Final
 
+import numpy as np
+
 from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record, answers
-from cursus.client.batches import Extras, Numbering, Outgoing, encode
+from cursus.client.batches import Numbering, encode_columns
 from cursus.client.client import Shared
 from cursus.client.errors import unsendable
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
-from cursus.restore.source import Content, Progress, RestoreError, Row, SavedLog
+from cursus.restore import columns
+from cursus.restore.columns import Digests, Fields
+from cursus.restore.source import Block, Content, Progress, RestoreError, Row, SavedLog
 from cursus.wire import reasons
-from cursus.wire.batch import BatchHead
+from cursus.wire.batch import BatchHead, decode_head
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
+from cursus.wire.record_columns import read_records
 
 _PRODUCER: Final = "restore"
 #: The fields of a consumer's record that a restore carries over.
 row_of: Final = attrgetter(*Content._fields)
-_RARE: Final = itemgetter(2, 3, 4, 5)
-_NOTHING_RARE: Final = ("", 0, 0, b"")
 
 
 @dataclass
@@ -58,7 +64,7 @@ async def compare(
     if not end:
         return Held()
     compacted = "compact" in topic.policy.cleanup_policy
-    saved, at, compared = chain.from_iterable(log.contents()), 0, 0
+    saved, at, compared = chain.from_iterable(block.rows for block in log.contents()), 0, 0
     last: Record | None = None
     reader = Consumer(
         client, log.topic, partitions=[log.partition], until="end", committed_only=False
@@ -107,50 +113,85 @@ def _first_difference(page: Sequence[Record], saved: Iterator[Row], at: int) -> 
     return None
 
 
-async def send(client: Client, log: SavedLog, held: Held, progress: Progress) -> None:
-    """Send the records that the broker lacks, and advance ``held``."""
-    shared = Shared(client)
+async def send(
+    client: Client, shared: Shared, log: SavedLog, held: Held, progress: Progress
+) -> Digests:
+    """Send the records that the broker lacks, and advance ``held``. The digests cover the log."""
+    digests = Digests()
+    batches = _after(log.contents(), held.end, digests)
+    batch = next(batches, None)
+    while batch is not None:
+        storing = asyncio.ensure_future(_store(client, shared, log, held, batch))
+        try:
+            progress("sending", len(batch["payload"]))
+            await asyncio.sleep(0)  # the broker stores this batch while the next one is read
+            batch = next(batches, None)
+            await storing
+        finally:
+            storing.cancel()
+            await asyncio.gather(storing, return_exceptions=True)
+    return digests
+
+
+def _after(blocks: Iterator[Block], skipped: int, digests: Digests) -> Iterator[Fields]:
+    for block in blocks:
+        if block.lines:
+            digests.add(fields := columns.of_block(block))
+            if len(block.lines) > skipped:
+                yield columns.of_block(block.only(block.lines[skipped:])) if skipped else fields
+        skipped = max(skipped - len(block.lines), 0)
+
+
+async def reads_back(
+    client: Client, shared: Shared, log: SavedLog, sent: Digests, progress: Progress
+) -> bool:
+    """Does the broker serve exactly these records? If not, :func:`compare` finds the reason."""
+    name, read, at = f"reader-{client.unique_name()}", Digests(), 0
+    given = {"topic": log.topic, "partition": log.partition, "group": name, "member": name}
+    given["isolation"] = "read_uncommitted"
+    while at < log.records:
+        try:
+            data = await client.ask(Command.CONSUME, given | {"offset": at}, shared=shared)
+            head, count, position = decode_head(data)
+        except (CursusError, WireError):
+            return False
+        if (found := read_records(data, position, count, head)) is None:
+            return False
+        page = found[0]
+        in_place = np.array_equal(page.offset, np.arange(at, at + count, dtype=np.uint64))
+        if not (in_place and page.transactional_id.all_empty and page.control_type.all_empty):
+            return False
+        read.add(columns.of_page(page))
+        at += count
+        progress("comparing", count)
+    return at == log.records and read.result() == sent.result()
+
+
+async def _store(client: Client, shared: Shared, log: SavedLog, held: Held, batch: Fields) -> None:
     try:
-        for batch in _after(log.contents(), held.end):
-            try:
-                last = await _publish(client, shared, log, held, batch)
-            except CursusError as error:
-                if reasons.FIRST_SEQUENCE not in error.message or isinstance(error, OutcomeUnknown):
-                    raise
-                held.epoch = held.end
-                last = await _publish(client, shared, log, held, batch)
-            held.end += len(batch)
-            if last != held.end - 1:
-                raise _other(log, "another client is writing to it")
-            progress("sending", len(batch))
-    finally:
-        await shared.close()
+        last = await _publish(client, shared, log, held, batch)
+    except CursusError as error:
+        if reasons.FIRST_SEQUENCE not in error.message or isinstance(error, OutcomeUnknown):
+            raise
+        held.epoch = held.end
+        last = await _publish(client, shared, log, held, batch)
+    held.end += len(batch["payload"])
+    if last != held.end - 1:
+        raise _other(log, "another client is writing to it")
 
 
-def _after(contents: Iterator[list[Row]], skipped: int) -> Iterator[list[Row]]:
-    for batch in contents:
-        if len(batch) > skipped:
-            yield batch[skipped:]
-        skipped = max(skipped - len(batch), 0)
-
-
-async def _publish(
-    client: Client, shared: Shared, log: SavedLog, held: Held, batch: list[Row]
-) -> int:
+async def _publish(client: Client, shared: Shared, log: SavedLog, held: Held, batch: Fields) -> int:
     """Return the offset of the last record. The sequence numbers make every repetition safe."""
     head = BatchHead(log.topic.encode(), log.partition, "all", True, 0, 0)
     numbering = Numbering(_PRODUCER, held.epoch, held.end - held.epoch + 1)
-    records = Outgoing()
-    records.values, records.keys = list(map(itemgetter(0), batch)), list(map(itemgetter(1), batch))
-    rare = list(map(_RARE, batch))
-    if rare.count(_NOTHING_RARE) < len(rare):
-        records.extras = dict(enumerate(starmap(Extras, rare)))
     loop = asyncio.get_running_loop()
     deadline, doubt = loop.time() + client.timeout, None
     while True:
         try:
             link = await shared.link(deadline)
-            answer = await link.ask(Command.PUBLISH, encode(records, head, numbering), deadline)
+            answer = await link.ask(
+                Command.PUBLISH, encode_columns(batch, head, numbering), deadline
+            )
             client.backoff.served()
             return answers.last_offset(answer)
         except WireError as error:

@@ -9,15 +9,20 @@ Source: docs/spec/wire-v2.md, sections 4.2 and 8.7.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from typing import Any, Final
 
-from cursus.client import Client, EventStore, InvalidRequest
-from cursus.client.client import sendable
+from cursus.client import Client, InvalidRequest
+from cursus.client.calls import Shared, overlapped, sendable
+from cursus.client.events import snapshot_in
 from cursus.client.producer import by_hash
 from cursus.restore.source import Content, Progress, RestoreError, SavedLog
 from cursus.wire.frame import Command
 
 _Versions = Mapping[int, Mapping[bytes, int]]
+#: Limits for the snapshots that wait for their answers at the same time.
+_GROUP: Final = 64
+_GROUP_BYTES: Final = 1 << 20
 
 
 class Snapshots:
@@ -45,36 +50,66 @@ class Snapshots:
             self.left_out[reason] += 1
             self._omitted.add(number)
 
-    def _items(self) -> Iterator[tuple[int, Content]]:
-        for number, (_, item) in enumerate(self._log.snapshot_file):
-            if number not in self._omitted:
-                yield number, item
+    async def send(
+        self, client: Client, shared: Shared, progress: Progress, *, first_time: bool
+    ) -> None:
+        """Send the snapshots that follow the broker's current one of each key.
 
-    async def send(self, client: Client, progress: Progress) -> None:
-        """Send the snapshots that follow the broker's current one of each key."""
-        store = EventStore(client, self._log.topic)
-        done = await self._current(store)
-        for number, item in self._items():
-            if number > done.get(item.key, -1):
-                await store.save_snapshot(item.key, item.value, version=item.aggregate_version)
-            progress("snapshots", 1)
-        if await self._current(store) != {item.key: number for number, item in self._items()}:
+        ``first_time`` says that the topic had no events, so that it cannot have had snapshots.
+        """
+
+        async def ask(command: Command, item: Content, **fields: object) -> bytes:
+            given = {"topic": self._log.topic, "key": item.key, **fields}
+            return await client.ask(command, given, shared=shared)
+
+        async def save(item: Content) -> None:
+            await ask(
+                Command.SAVE_SNAPSHOT, item, version=item.aggregate_version, message=item.value
+            )
+
+        async def read(item: Content) -> int:
+            # Only hashes are kept, because a snapshot can be large.
+            now = snapshot_in(await ask(Command.READ_SNAPSHOT, item))
+            return hash(now and (now.version, now.value))
+
+        done = {} if first_time else await self._current(read)
+        last = {}
+        for group in self._groups():
+            await overlapped(save, [item for n, item in group if n > done.get(item.key, -1)])
+            last.update({item.key: number for number, item in group})
+            progress("snapshots", len(group))
+        if await self._current(read) != last:
             raise RestoreError(f"{self._log}: the broker does not serve the saved snapshots")
 
-    async def _current(self, store: EventStore) -> dict[bytes, int]:
+    def _groups(self) -> Iterator[list[tuple[int, Content]]]:
+        """Snapshots that are sent together. A repetition can reorder them, so their keys differ."""
+        group: dict[bytes, tuple[int, Content]] = {}
+        size = 0
+        for number, (_, item) in enumerate(self._log.snapshot_file):
+            if number in self._omitted:
+                continue
+            if item.key in group or len(group) == _GROUP or size > _GROUP_BYTES:
+                yield list(group.values())
+                group, size = {}, 0
+            group[item.key] = number, item
+            size += len(item.value)
+        yield list(group.values())
+
+    async def _current(
+        self, read: Callable[[Content], Coroutine[Any, Any, int]]
+    ) -> dict[bytes, int]:
         """For each key, the number of the saved snapshot that the broker serves.
 
         Raises :class:`RestoreError` if it serves another one, which sending would replace.
         """
-        # Only hashes are kept, because a snapshot can be large.
         served: dict[bytes, int] = {}
         found = {}
-        for number, item in self._items():
-            if item.key not in served:
-                now = await store.snapshot(item.key)
-                served[item.key] = hash(now and (now.version, now.value))
-            if served[item.key] == hash((item.aggregate_version, item.value)):
-                found[item.key] = number
+        for group in self._groups():
+            new = [item for _, item in group if item.key not in served]
+            served.update(zip((item.key for item in new), await overlapped(read, new), strict=True))
+            for number, item in group:
+                if served[item.key] == hash((item.aggregate_version, item.value)):
+                    found[item.key] = number
         for key, value in served.items():
             if key not in found and value != hash(None):
                 raise RestoreError(

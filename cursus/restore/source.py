@@ -2,7 +2,8 @@
 
 Files are read in blocks, so memory grows only with the number of aggregates in a topic. A block
 that a salvage wrote is decoded at once. Reading line by line defines the result, and takes over at
-the first block that somebody has edited.
+the first block that somebody has edited. A file with the checksum of the report has no such block,
+so its lines are not encoded again to find one.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import asyncio
 import hashlib
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress, islice
@@ -45,6 +46,10 @@ _UNSENT: Final = {
 }
 
 
+def quiet(_stage: str, _records: int) -> None:
+    """Show no progress."""
+
+
 class RestoreError(Exception):
     """The restore cannot begin or continue. Each argument is one reason."""
 
@@ -60,6 +65,9 @@ class Content(NamedTuple):
     metadata: bytes
 
 
+#: The fields of :class:`Content` by their kind.
+TEXTS: Final = ("value", "key", "event_type", "metadata")
+NUMBERS: Final = ("schema_version", "aggregate_version")
 #: A :class:`Content` as a plain tuple, with the event type as the text that a consumer gets.
 Row = tuple[bytes, bytes, str, int, int, bytes]
 
@@ -73,11 +81,49 @@ def digest_of(row: Row) -> str:
 
 
 class Block(NamedTuple):
-    """Consecutive records, their old offsets, and their lines as a salvage writes them."""
+    """Consecutive valid records, and their lines as a salvage writes them.
 
-    rows: list[Row]
-    offsets: list[int | None]
+    ``plain`` is true if no field is in Base64.
+    """
+
+    lines: list[RecordLine]
     text: bytes
+    plain: bool = False
+
+    def column(self, name: str) -> list[Any]:
+        """One field of all lines."""
+        return list(map(attrgetter(name), self.lines))
+
+    def has(self, name: str) -> bool:
+        """Is this field neither zero nor empty in some line?"""
+        return any(map(attrgetter(name), self.lines))
+
+    def raw(self, name: str) -> list[bytes]:
+        """The bytes of a text field of all lines."""
+        column = self.column(name)
+        if not any(column):
+            return [b""] * len(column)
+        try:
+            return list(map(str.encode, column))
+        except TypeError:  # some values are in Base64
+            return list(map(raw, column))
+
+    @property
+    def offsets(self) -> list[int | None]:
+        """The old offsets."""
+        return self.column("offset")
+
+    @property
+    def rows(self) -> list[Row]:
+        """The fields that a restore carries over."""
+        values, keys, metadata = map(self.raw, ("value", "key", "metadata"))
+        types = [item.decode("utf-8", "surrogateescape") for item in self.raw("event_type")]
+        schemas, versions = map(self.column, ("schema_version", "aggregate_version"))
+        return list(zip(values, keys, types, schemas, versions, metadata, strict=True))
+
+    def only(self, lines: Iterable[RecordLine]) -> Block:
+        """Some of the records. ``text`` remains that of all."""
+        return self._replace(lines=list(lines))
 
 
 class LinesFile:
@@ -92,6 +138,8 @@ class LinesFile:
         self.path, self._key, self.count, self._sha256 = path, key, count, sha256
         #: How the file differs from the report. :meth:`checked` sets this at the end of the file.
         self.change: str | None = None
+        #: Does it have the bytes that the salvage wrote? This is assumed until a check refutes it.
+        self.verbatim = sha256 is not None
 
     def __iter__(self) -> Iterator[tuple[RecordLine, Content]]:
         if not self.path.exists():
@@ -116,49 +164,53 @@ class LinesFile:
 
     def blocks(self) -> Iterator[Block]:
         """The same records as ``iter(self)``, in blocks."""
-        count = 0
+        count, text = 0, b"?"
         try:
             if self.path.is_file():
+                plain = record_lines.plain_decoder(*self._key) if self.verbatim else None
                 with self.path.open("rb") as file:
-                    while (text := _next_lines(file)) and (block := self._as_written(text)):
-                        count += len(block.rows)
+                    while text := _next_lines(file):
+                        lines = plain(text) if plain else None
+                        block = Block(lines, text, True) if lines else self._as_written(text)
+                        if block is None:
+                            break
+                        count += len(block.lines)
                         yield block
-                if not text:
-                    return
         except OSError as error:
             raise RestoreError(f"{self.path}: {error.strerror}") from error
-        yield from _in_blocks(islice(self, count, None))
+        if text:
+            yield from _in_blocks(line for line, _ in islice(self, count, None))
 
     def checked_blocks(self) -> Iterator[Block]:
-        """Like :meth:`blocks`, and compare the file with the report."""
+        """Like :meth:`blocks`, and compare the file with the report.
+
+        If this clears ``verbatim``, the result does not count, and the check must be repeated.
+        """
         digest, count = hashlib.sha256(), 0
         for block in self.blocks():
             digest.update(block.text)
-            count += len(block.rows)
+            count += len(block.lines)
             yield block
-        self._compare(count, digest.hexdigest())
+        if self.verbatim and digest.hexdigest() != self._sha256:
+            self.verbatim = False
+        else:
+            self._compare(count, digest.hexdigest())
 
     def _as_written(self, text: bytes) -> Block | None:
         """Return ``None`` unless all lines are valid. Reading them one by one names the error."""
         lines = record_lines.as_written(text)
         if not lines or set(map(attrgetter("topic", "partition"), lines)) != {self._key}:
             return None
-        values, keys, types, schemas, versions, metadata = (
-            list(map(attrgetter(name), lines)) for name in Content._fields
-        )
+        block = Block(lines, text)
         try:
-            values, keys, metadata = _raw(values), _raw(keys), _raw(metadata)
-            longest = [max(map(len, keys)), max(map(len, metadata))]
-            if any(types):
-                longest.append(max(map(len, types := _raw(types))))
-                types = [item.decode("utf-8", "surrogateescape") for item in types]
-            _require_sizes(max(longest), max(map(len, values)))
+            value, *texts = (max(map(len, block.raw(name))) for name in TEXTS)
+            _require_sizes(max(texts), value)
+            schemas, versions = map(block.column, NUMBERS)
             for pick in (min, max):
                 _require_versions(pick(schemas), pick(versions))
         except ValueError:
             return None
-        rows = list(zip(values, keys, types, schemas, versions, metadata, strict=True))
-        return Block(rows, list(map(attrgetter("offset"), lines)), text)
+        return block
 
     def _compare(self, count: int, sha256: str) -> None:
         if self.count is not None and count != self.count:
@@ -176,30 +228,18 @@ def _next_lines(file: BinaryIO) -> bytes:
     return text + file.readline(_LONGEST_LINE)
 
 
-def _raw(column: list[Any]) -> list[Any]:
-    if not any(column):
-        return [b""] * len(column)
-    try:
-        return list(map(str.encode, column))
-    except TypeError:  # some values are in Base64
-        return list(map(raw, column))
-
-
-def _in_blocks(items: Iterable[tuple[RecordLine, Content]]) -> Iterator[Block]:
-    rows: list[Row] = []
-    offsets: list[int | None] = []
+def _in_blocks(items: Iterable[RecordLine]) -> Iterator[Block]:
+    lines: list[RecordLine] = []
     text = bytearray()
-    for line, (value, key, event_type, schema, version, metadata) in items:
+    for line in items:
         written = record_lines.encode(line)
-        if rows and len(text) + len(written) > _BLOCK_BYTES:
-            yield Block(rows, offsets, bytes(text))
-            rows, offsets, text = [], [], bytearray()
-        kind = event_type.decode("utf-8", "surrogateescape")
-        rows.append((value, key, kind, schema, version, metadata))
-        offsets.append(line.offset)
+        if lines and len(text) + len(written) > _BLOCK_BYTES:
+            yield Block(lines, bytes(text))
+            lines, text = [], bytearray()
+        lines.append(line)
         text += written
-    if rows:
-        yield Block(rows, offsets, bytes(text))
+    if lines:
+        yield Block(lines, bytes(text))
 
 
 def _lines(path: Path) -> Iterator[tuple[int, RecordLine]]:
@@ -263,38 +303,42 @@ class SavedLog:
     def __str__(self) -> str:
         return f"{self.topic} partition {self.partition}"
 
-    def contents(self) -> Iterator[list[Row]]:
+    def contents(self) -> Iterator[Block]:
         """The records to send, in batches."""
-        return (block.rows for block in self._sendable(self.file.blocks(), EventOrder()))
+        blocks = self.file.blocks()
+        return self._sendable(blocks, EventOrder()) if self.held_back else blocks
 
     def _sendable(self, blocks: Iterable[Block], order: EventOrder) -> Iterator[Block]:
         """Omit the events after a missing version."""
         for block in blocks:
-            events = block.rows if self.events else ()
-            if not all(kept := [order.admit(key, version) for _, key, _, _, version, _ in events]):
-                rows, offsets = compress(block.rows, kept), compress(block.offsets, kept)
-                block = block._replace(rows=list(rows), offsets=list(offsets))
+            if self.events:
+                kept = map(order.admit, block.raw("key"), block.column("aggregate_version"))
+                block = block.only(compress(block.lines, kept))
             yield block
 
-    async def scan(self, committed: Iterable[int], progress: Progress) -> dict[bytes, int]:
+    async def scan(self, committed: Collection[int], progress: Progress) -> dict[bytes, int]:
         """Check and count the records, and find the new place of each ``committed`` offset.
 
         Returns the version that each aggregate will have.
         """
-        order = EventOrder()
+        order, assumed = EventOrder(), self.file.verbatim
         waiting, count = sorted(set(committed), reverse=True), 0
         for block in self._sendable(self.file.checked_blocks(), order):
-            known = filter(None, block.offsets)
-            if waiting and (None in block.offsets or max(known, default=0) >= waiting[-1]):
-                for new, old in enumerate(block.offsets, count):
+            offsets = block.offsets if waiting else []
+            if offsets and (
+                None in offsets or max(filter(None, offsets), default=0) >= waiting[-1]
+            ):
+                for new, old in enumerate(offsets, count):
                     # Nobody knows whether a group has read a record without an offset.
                     while waiting and (old is None or old >= waiting[-1]):
                         self.positions[waiting.pop()] = new
-            count += len(block.rows)
-            if block.rows:
-                self.last_digest = digest_of(block.rows[-1])
-            progress("checking", len(block.rows))
+            count += len(block.lines)
+            if block.lines:
+                self.last_digest = digest_of(block.only(block.lines[-1:]).rows[0])
+            progress("checking", len(block.lines))
             await asyncio.sleep(0)
+        if assumed and not self.file.verbatim:
+            return await self.scan(committed, quiet)
         self.records, self.held_back = count, order.held_back
         self.positions.update(dict.fromkeys(waiting, count))
         if self.saved is not None and not self.saved.complete:

@@ -8,12 +8,14 @@ import os
 import shutil
 import signal
 
+import numpy as np
 import pytest
 from server.running import RunningBroker
 
 from cursus import restore
 from cursus.broker.blocking import BlockingRuntime
 from cursus.client import sync
+from cursus.client.batches import text_column
 from cursus.formats.record import Record
 from cursus.restore import records
 from inspect_db.cli.program import run as inspect
@@ -283,6 +285,37 @@ def test_a_late_batch_of_a_killed_restore_is_not_stored_twice(broker, client, sa
     asyncio.run(overlap())
     assert values(client, "orders") == ORDERS
     assert len(values(client, "carts")) == len(EVENTS)
+
+
+def test_what_was_just_sent_is_compared_without_reading_the_lines_again(
+    cursus, broker, saved, monkeypatch
+):
+    monkeypatch.setattr("cursus.restore.source._BLOCK_BYTES", 150)
+    monkeypatch.delattr(records, "compare")
+    assert cursus("restore", str(saved), "--execute").status == 0
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"payload": [b"secreT"]},
+        {"payload": [b"secre"], "key": [b"t"]},
+        {"event_type": [b"e"]},
+        {"metadata": [b"m"]},
+        {"schema_version": [1]},
+        {"aggregate_version": [1]},
+    ],
+    ids=str,
+)
+def test_a_record_that_is_stored_wrongly_is_found(change, cursus, broker, saved, monkeypatch):
+    wrong = {
+        name: (np.array if "version" in name else text_column)(it) for name, it in change.items()
+    }
+    encode = records.encode_columns
+    monkeypatch.setattr(records, "encode_columns", lambda it, *more: encode(it | wrong, *more))
+    found = cursus("restore", str(saved), "--topic", "audit", "--execute")
+    assert found.status == 1
+    assert "the record at offset 0 is not the saved one" in found.err
 
 
 def test_a_restore_continues_after_the_broker_has_forgotten_its_producer(

@@ -1,14 +1,19 @@
 """Reading a salvage in blocks gives the same as reading it line by line."""
 
+import asyncio
 import json
 import random
 from base64 import b64encode
+from hashlib import sha256
 from itertools import chain
 
 import pytest
 
-from cursus.restore import source
+from cursus.client.batches import Numbering, encode_columns
+from cursus.restore import columns, source
 from cursus.restore.source import LinesFile, RestoreError
+from cursus.wire.batch import Batch, BatchHead, decode_batch, decode_head, encode_batch
+from cursus.wire.record_columns import read_records
 
 
 def written(seed):
@@ -62,9 +67,40 @@ def test_blocks_have_the_records_of_the_lines(seed, edited_from, tmp_path, monke
     ],
     ids=["topic", "version", "length", "base64"],
 )
-def test_a_wrong_line_in_a_block_is_named(line, reason, tmp_path):
+@pytest.mark.parametrize("listed", [False, True])
+def test_a_wrong_line_in_a_block_is_named(line, reason, listed, tmp_path):
     lines, _ = written(1)
     lines[150] = f'{{"value":{line}}}\n'.encode()
     (tmp_path / "t-0.jsonl").write_bytes(b"".join(lines))
+    digest = sha256(b"".join(lines)).hexdigest() if listed else None
     with pytest.raises(RestoreError, match=f"line 151: .*{reason}"):
-        list(LinesFile(tmp_path / "t-0.jsonl", ("t", 0), None, None).blocks())
+        list(LinesFile(tmp_path / "t-0.jsonl", ("t", 0), None, digest).blocks())
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
+@pytest.mark.parametrize("seed", range(8))
+def test_every_field_of_a_listed_file_reaches_its_batch(seed, end, tmp_path):
+    lines, rows = written(seed)
+    (path := tmp_path / "t-0.jsonl").write_bytes(b"".join(line[:-1] + end for line in lines))
+    file = LinesFile(path, ("t", 0), 200, sha256(b"".join(lines)).hexdigest())
+    log = source.SavedLog("t", 0, file, file)
+    asyncio.run(log.scan([150], source.quiet))
+    assert (file.change, log.records, log.positions) == (None, 200, {150: 150})
+    sent, head, found = columns.Digests(), BatchHead(b"t", 0, "all"), []
+    for block in log.contents():
+        sent.add(fields := columns.of_block(block))
+        found += decode_batch(bytes(encode_columns(fields, head, Numbering("p", 0, 1)))).records
+    assert [
+        (
+            it.payload,
+            it.key,
+            it.event_type.decode("utf-8", "surrogateescape"),
+            it.schema_version,
+            it.aggregate_version,
+            it.metadata,
+        )
+        for it in found
+    ] == rows
+    data, read = encode_batch(Batch(head, found)), columns.Digests()
+    read.add(columns.of_page(read_records(data, decode_head(data)[2], 200, head)[0]))
+    assert read.result() == sent.result()

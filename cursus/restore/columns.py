@@ -1,0 +1,70 @@
+"""Records as one array for each field, so that neither sending nor comparing needs objects."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any, Final
+
+import numpy as np
+
+from cursus.client.batches import text_column
+from cursus.formats.record_columns import RecordColumns
+from cursus.formats.text_column import TextColumn
+from cursus.restore.source import NUMBERS, TEXTS, Block
+from cursus.wire.rows import join_rows
+
+#: Some fields of ``RecordColumns``. The others are zero or empty, and the texts have no gaps.
+Fields = Mapping[str, Any]
+_TEXTS: Final = ("payload", *TEXTS[1:])
+
+
+def of_block(block: Block) -> Fields:
+    """The fields of saved records. There must be at least one."""
+    found: dict[str, Any] = {}
+    for name, field in zip(TEXTS, _TEXTS, strict=True):
+        if field == "payload" or block.has(name):
+            found[field] = text_column(block.column(name) if block.plain else block.raw(name))
+    for name in filter(block.has, NUMBERS):
+        found[name] = np.array(block.column(name), np.uint64)
+    return found
+
+
+def of_page(page: RecordColumns) -> Fields:
+    """The same fields of fetched records."""
+    found: dict[str, Any] = {name: getattr(page, name) for name in NUMBERS}
+    for name in _TEXTS:
+        column = page.text(name)
+        if name == "payload" or not column.all_empty:
+            sizes = column.length
+            data = column.data if column.all_empty else join_rows([column], len(page))
+            found[name] = TextColumn(data, sizes.cumsum() - sizes, sizes)
+    return found
+
+
+class Digests:
+    """SHA-256 digests of each field of a run of records, however the run is divided."""
+
+    def __init__(self) -> None:
+        self._texts = {name: hashlib.sha256() for name in _TEXTS}
+        self._numbers = {name: hashlib.sha256() for name in (*_TEXTS, *NUMBERS)}
+        self._count = 0
+
+    def add(self, fields: Fields) -> None:
+        """Add the next records."""
+        for name, column in fields.items():
+            numbers = column
+            if name in self._texts:
+                numbers = column.length
+                self._texts[name].update(column.data[: int(numbers.sum())])
+            # Zeros are left out, because a field that is absent must give the same digest.
+            places = np.flatnonzero(numbers)
+            pairs = np.empty((len(places), 2), np.uint64)
+            pairs[:, 0], pairs[:, 1] = places + self._count, numbers[places]
+            self._numbers[name].update(pairs.tobytes())
+        self._count += len(fields["payload"])
+
+    def result(self) -> tuple[int, list[bytes]]:
+        """A value that is equal only for equal records."""
+        digests = (*self._texts.values(), *self._numbers.values())
+        return self._count, [item.digest() for item in digests]

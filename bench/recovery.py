@@ -4,6 +4,9 @@
     python -m bench "tenfold recovery"      ten million records, once
     python -m bench "damaged recovery"      ``recover`` of two million records with a zeroed sector
     python -m bench "large damaged recovery"    the same with ten million, once
+    python -m bench "downtime records"      ``recover`` and ``replace`` of what a broker wrote; also
+                                            with events, partitions or transactions
+    python -m bench "tenfold downtime"      ten times the records and the events, once
 
 The times are CPU times of all processes, and include the startup of Python. The time of the broker
 that receives the restore is counted apart, but that of ``recover`` includes its private broker.
@@ -12,16 +15,19 @@ that receives the restore is counted apart, but that of ``recover`` includes its
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
 import struct
+import subprocess
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final
 
-from bench import damaged_data
+from bench import damaged_data, written_data
 from bench.harness import Benchmark, Figures, Goal, Scale, ratio
 from bench.index import Command
 from bench.server import served
@@ -31,6 +37,13 @@ from cursus.formats import topic_manifest
 RECORDS: Final = 1_000_000
 PARTITIONS: Final = 4
 _TOPIC: Final = "events"
+#: The number of records in each kind of directory of :mod:`bench.written_data`.
+_WRITTEN: Final = {
+    "records": 2_000_000,
+    "events": 200_000,
+    "partitions": 1_000_000,
+    "transactions": 100_000,
+}
 
 
 def benchmarks() -> list[Benchmark]:
@@ -47,6 +60,16 @@ def benchmarks() -> list[Benchmark]:
             "large damaged recovery",
             lambda scale: damaged(replace(scale, runs=1), 10 * RECORDS),
             whole,
+        ),
+        *(
+            Benchmark(f"downtime {kind}", partial(downtime, kind, count))
+            for kind, count in _WRITTEN.items()
+        ),
+        *(
+            Benchmark(
+                f"tenfold downtime {kind}", partial(downtime, kind, 10 * _WRITTEN[kind], runs=1)
+            )
+            for kind in ("records", "events")
         ),
     ]
 
@@ -142,3 +165,31 @@ def damaged(scale: Scale, count: int) -> Figures:
         "recover_s": recover.seconds,
         "recover_mib": recover.peak_kib / 1024,
     }
+
+
+def downtime(kind: str, count: int, scale: Scale, runs: int = 3) -> Figures:
+    """Compare the wall time of ``recover`` and ``replace`` with that of writing the records."""
+    done: dict[str, list[Command]] = {"recover": [], "replace": []}
+    with scale.place() as place:
+        writing = written_data.write(place / "damaged", kind, 800 if scale.quick else count)
+        written_data.zero_a_sector(place / "damaged")
+        size = sum(path.stat().st_size for path in place.glob("damaged/*/*.log"))
+        for _ in range(min(scale.runs, runs)):
+            work = place / "work"
+            old, new = str(work / "old"), str(work / "new")
+            work.mkdir()
+            subprocess.run(["cp", "-a", str(place / "damaged"), old], check=True)  # keeps the holes
+            os.sync()
+            done["recover"].append(Command("recover", old, "-o", new, code=3))
+            words = ("--log-dir", old, "--with", new, "--archive", str(work / "archive"))
+            done["replace"].append(
+                Command("replace", *words, "--execute", program="cursus.cli.main")
+            )
+            shutil.rmtree(work)
+    found = {"writing_s": writing, "log_mb": size / 1e6}
+    for name, commands in done.items():
+        found[f"{name}_s"] = median(item.seconds for item in commands)
+        found[f"{name}_cpu_s"] = median(item.cpu_seconds for item in commands)
+        found[f"{name}_mib"] = max(item.peak_kib for item in commands) / 1024
+        found[f"{name}_to_writing"] = found[f"{name}_s"] / writing
+    return found | {"mb_per_s": found["log_mb"] / (found["recover_s"] + found["replace_s"])}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 from typing import Final
 
 from cursus.client import BrokerFailed, Client, InvalidRequest, NotFound
@@ -15,7 +16,8 @@ from cursus.restore.planning import PartitionPlan, Plan, TopicPlan
 from cursus.restore.source import Progress, RestoreError, quiet
 from cursus.restore.topics import accessible, settings_of
 
-_CONNECTIONS: Final = 4
+#: The number of partitions that are restored at the same time.
+_CONNECTIONS: Final = 8
 
 
 async def execute(client: Client, plan: Plan, progress: Progress = quiet) -> None:
@@ -29,11 +31,15 @@ async def execute(client: Client, plan: Plan, progress: Progress = quiet) -> Non
             async with accessible(client, topic.existing):
                 for item in unread:
                     item.held = await records.compare(client, item.log, topic.existing, quiet)
-    for topic in plan.topics:
-        async with accessible(client, topic.wanted):
-            for group in [item for item in plan.groups if item.topic == topic.wanted.name]:
-                await _register(client, plan, group)
-            await _fill(client, plan, topic, progress)
+    async with AsyncExitStack() as stack:
+        links = [Shared(client) for _ in range(_CONNECTIONS)]
+        for link in links:
+            stack.push_async_callback(link.close)
+        for topic in plan.topics:
+            async with accessible(client, topic.wanted):
+                for group in [item for item in plan.groups if item.topic == topic.wanted.name]:
+                    await _register(client, plan, group)
+                await _fill(client, links, plan, topic, progress)
     for group in [item for item in plan.groups if is_pattern(item.topic)]:
         await _register(client, plan, group)
     for topic in plan.topics:
@@ -56,7 +62,9 @@ async def _register(client: Client, plan: Plan, group: SavedGroup) -> None:
             plan.positions = [item for item in plan.positions if item.group != group.group]
 
 
-async def _fill(client: Client, plan: Plan, topic: TopicPlan, progress: Progress) -> None:
+async def _fill(
+    client: Client, links: Sequence[Shared], plan: Plan, topic: TopicPlan, progress: Progress
+) -> None:
     were_empty = not any(item.end for item in topic.partitions)
 
     async def send_records(shared: Shared, item: PartitionPlan) -> None:
@@ -73,9 +81,9 @@ async def _fill(client: Client, plan: Plan, topic: TopicPlan, progress: Progress
     async def send_snapshots(shared: Shared, item: PartitionPlan) -> None:
         await item.snapshots.send(client, shared, progress, first_time=were_empty)
 
-    await _side_by_side(client, send_records, topic.partitions)
+    await _side_by_side(links, send_records, topic.partitions)
     await _side_by_side(
-        client, send_snapshots, [it for it in topic.partitions if it.snapshots.count]
+        links, send_snapshots, [it for it in topic.partitions if it.snapshots.count]
     )
     removed = sum(item.end - item.held.compared for item in topic.partitions if item.held)
     if removed:
@@ -87,22 +95,18 @@ async def _fill(client: Client, plan: Plan, topic: TopicPlan, progress: Progress
 
 
 async def _side_by_side(
-    client: Client,
+    links: Sequence[Shared],
     work: Callable[[Shared, PartitionPlan], Awaitable[None]],
     partitions: Sequence[PartitionPlan],
 ) -> None:
-    """Work on a few partitions at a time, so that the client and the broker rarely wait."""
+    """Work on one partition for each connection, so that the client and the broker rarely wait."""
     waiting = iter(partitions)
 
-    async def take_turns(_number: int) -> None:
-        shared = Shared(client)
-        try:
-            for item in waiting:
-                await work(shared, item)
-        finally:
-            await shared.close()
+    async def take_turns(shared: Shared) -> None:
+        for item in waiting:
+            await work(shared, item)
 
-    await overlapped(take_turns, range(min(len(partitions), _CONNECTIONS)))
+    await overlapped(take_turns, links[: len(partitions)])
 
 
 async def _confirm(client: Client, topic: TopicPlan) -> None:

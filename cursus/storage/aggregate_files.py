@@ -141,16 +141,15 @@ class AggregateFiles:
             self.close()
 
     def _index(self, events: Sequence[Event]) -> None:
-        new = [key for key in dict.fromkeys(event[0] for event in events) if key not in self._known]
+        hashes = {key: fnv1a64(key) for key in dict.fromkeys(event[0] for event in events)}
+        new = [key for key in hashes if key not in self._known]
         if new:
             keys = b"".join(map(af.encode_key, new))
             self._file(FileKind.AGGREGATE_KEYS).append(keys)
             self._known.update(new)
         if events:
-            entries = (
-                af.encode_index_entry(af.AggregateIndexEntry(fnv1a64(key), version, offset))
-                for key, version, offset in events
-            )
+            pack = af.INDEX_ENTRY.pack
+            entries = [pack(hashes[key], version, offset, 0) for key, version, offset in events]
             self._file(FileKind.AGGREGATE_INDEX).append(b"".join(entries))
 
     # -- snapshots -------------------------------------------------------------------------

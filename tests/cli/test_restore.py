@@ -287,9 +287,7 @@ def test_a_late_batch_of_a_killed_restore_is_not_stored_twice(broker, client, sa
     assert len(values(client, "carts")) == len(EVENTS)
 
 
-def test_what_was_just_sent_is_compared_without_reading_the_lines_again(
-    cursus, broker, saved, monkeypatch
-):
+def test_what_was_just_sent_is_compared_by_digests(cursus, broker, saved, monkeypatch):
     monkeypatch.setattr("cursus.restore.source._BLOCK_BYTES", 150)
     monkeypatch.delattr(records, "compare")
     assert cursus("restore", str(saved), "--execute").status == 0

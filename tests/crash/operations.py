@@ -324,15 +324,16 @@ class SaveTogether(Operation):
     parts: Sequence[SaveSnapshot]
 
     def run(self, storage: BlockingStorage) -> Any:
-        async def save(item: SaveSnapshot) -> None:
-            events = storage.inner.topics.partition(item.topic, item.partition).events
-            await events.ready()
-            await events.save_snapshot(item.key, item.version, item.payload)
-
         async def together() -> None:
-            results = await asyncio.gather(*map(save, self.parts), return_exceptions=True)
-            for error in filter(None, results):
-                raise error
+            writes = set()
+            try:
+                for item in self.parts:
+                    events = storage.inner.topics.partition(item.topic, item.partition).events
+                    await events.ready()
+                    writes.add(events.accept_snapshot(item.key, item.version, item.payload))
+            finally:
+                await asyncio.gather(*writes)
+            assert len(writes) == 1
 
         return storage.run(together())
 

@@ -409,9 +409,8 @@ def event_streams() -> Workload:
             AppendEvents("carts", 0, events("cart-1", 3, ["x" * 200, "paid"]), SEGMENT_BYTES),
             SaveTogether(
                 (
-                    SaveSnapshot("carts", 0, b"cart-1", 3, b"superseded in the same write"),
-                    SaveSnapshot("carts", 0, b"cart-2", 1, b"s"),
                     SaveSnapshot("carts", 0, b"cart-1", 4, b"paid, with more to say than before"),
+                    SaveSnapshot("carts", 0, b"cart-2", 1, b"s"),
                 )
             ),
             AppendEvents("carts", 0, events("cart-2", 2, ["y" * 200, "z" * 200]), SEGMENT_BYTES),

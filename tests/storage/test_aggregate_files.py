@@ -140,7 +140,9 @@ def test_snapshots_are_loaded_cut_and_saved(vector: dict[str, Any], tmp_path: Pa
     assert written == data[:end] + af.encode_snapshot(b"probe", 1, b"p")
     assert len(written) == vector.get("size_after_next_save_of_probe_1_p", len(written))
     store.close()
-    assert judged(tmp_path, events).findings == ()
+    # The vectors also store an empty key, version and payload. These are 14 zero bytes.
+    codes = [item.code for item in judged(tmp_path, events).findings]
+    assert codes == ["snapshot_zeroed"] * any(not row.key for row in rows)
     assert opened(tmp_path, events).snapshot(b"probe") == (1, b"p")
 
 

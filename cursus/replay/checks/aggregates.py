@@ -274,8 +274,8 @@ class AggregateIndex:
             )
         unknown = hashes is not None
         compares = self.event_sourcing and openable
-        due, count = 0, len(self._entries) // 3
-        for at, key_hash, version, offset in _index(file, whole):
+        due, count = self._agreeing(file, hashes, log) if compares else 0, len(self._entries) // 3
+        for at, key_hash, version, offset in _index(file, due * af.INDEX_ENTRY_BYTES, whole):
             if not version:
                 # Version 0 is invalid. The rest of the file can be a very large hole, so stop
                 # checking hashes.
@@ -305,6 +305,23 @@ class AggregateIndex:
                     topic=self.topic,
                     partition=self.partition,
                 )
+
+    def _agreeing(self, file: _File, hashes: set[int] | None, log: CheckedLog) -> int:
+        """Count the first entries of the index, in whole chunks, about which nothing is to say."""
+        wanted = np.frombuffer(self._entries, np.uint64).reshape(-1, 3)
+        step = _CHUNK // af.INDEX_ENTRY_BYTES
+        count = min(len(wanted), file.size // af.INDEX_ENTRY_BYTES)
+        for done in range(0, count, step):
+            part = wanted[done : min(done + step, count)]
+            data = file.get(done * af.INDEX_ENTRY_BYTES, len(part) * af.INDEX_ENTRY_BYTES)
+            if not (
+                len(data) == len(part) * af.INDEX_ENTRY_BYTES
+                and np.array_equal(np.frombuffer(data, ">u8").reshape(-1, 4)[:, :3], part)
+                and int(part[:, 2].min()) >= log.log_start
+                and (hashes is None or hashes.issuperset(part[:, 0].tolist()))
+            ):
+                return done
+        return count
 
 
 class _File:
@@ -354,9 +371,9 @@ def _opened(evidence: Evidence, path: str, found: list[Finding]) -> Iterator[_Fi
             found.append(told)
 
 
-def _index(file: _File, whole: int) -> Iterator[tuple[int, int, int, int]]:
-    """Return the position, hash, version and offset of every complete entry."""
-    for start in range(0, whole, _CHUNK):
+def _index(file: _File, first: int, whole: int) -> Iterator[tuple[int, int, int, int]]:
+    """Return the position, hash, version and offset of every complete entry from ``first`` on."""
+    for start in range(first, whole, _CHUNK):
         data = file.get(start, min(_CHUNK, whole - start))
         usable = len(data) - len(data) % af.INDEX_ENTRY_BYTES
         entries = af.INDEX_ENTRY.iter_unpack(data[:usable])

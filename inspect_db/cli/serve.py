@@ -59,11 +59,13 @@ def command(
     serving.require_datasette()
     # Payloads reach other machines only if the user has asked for that.
     local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
-    if evidence is None and local and serving.has_records(database):
+    own_evidence = evidence is None and local and serving.has_records(database)
+    if own_evidence:
         evidence = database[0]
-        say("the pages show payloads too; to hide them, serve a database from `inspect-db build`")
     with serving.database_of(database, evidence) as path:
         serving.check(path, evidence)
+        if own_evidence:
+            say("the pages show payloads too; to hide them, serve a database of `inspect-db build`")
         evidence = os.path.abspath(evidence) if evidence is not None else None
         _serve(path, ", ".join(database), evidence, host, port, base_url)
 

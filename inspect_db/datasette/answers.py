@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, nullcontext, suppress
 from functools import cache
 from typing import Any, Final
@@ -85,8 +85,8 @@ def environment() -> Environment:
 class Page:
     """A request for a page of one database, with a connection to it."""
 
-    #: May the user view records? Only a page that can do without them has asked.
-    shows_records = False
+    #: May the user view the tables that this page can do without?
+    shows_optional = False
 
     def __init__(
         self, datasette: Any, database: Any, request: Any, rows: Rows, reader: EvidenceReader | None
@@ -235,22 +235,24 @@ _IMPOSSIBLE: Final = (
 )
 
 
-def on_database(view: View, *, evidence: bool = False, records: bool = False) -> Callable[..., Any]:
+def on_database(
+    view: View, *, evidence: bool = False, optional: Sequence[str] = ()
+) -> Callable[..., Any]:
     """Create the request handler for a view of one database.
 
     The handler finds the database, and calls the view with a connection that has a time limit.
-    With ``evidence``, the view also gets a reader for the log directory. With ``records``, it
-    learns whether it may show staged records.
+    With ``evidence``, the view also gets a reader for the log directory. It learns whether it may
+    read the ``optional`` tables, because a user who may not view them still gets the page.
     """
 
     async def handle(datasette: Any, request: Any) -> Any:
-        at, shows_records = None, False
+        at, shows_optional = None, False
 
         def show(connection: Rows) -> Any:
             reader = databases.reader_of(datasette, database.name) if evidence else None
             with nullcontext() if reader is None else closing(reader):
                 page = Page(datasette, database, request, connection, reader)
-                page.shows_records = shows_records
+                page.shows_optional = shows_optional
                 return view(page)
 
         try:
@@ -258,10 +260,10 @@ def on_database(view: View, *, evidence: bool = False, records: bool = False) ->
             unchecked = not isinstance(database, EvidenceDatabase)
             if unchecked or (evidence and databases.evidence_of(datasette, database.name)):
                 await permissions.require(datasette, database.name, [permissions.EVIDENCE])
-            if records:
+            if optional:
                 with suppress(Forbidden):
-                    await permissions.require(datasette, database.name, ["staged_records"])
-                    shows_records = True
+                    await permissions.require(datasette, database.name, optional)
+                    shows_optional = True
             at = addresses_in(datasette, database)
             return await database.execute_fn(show)
         except Absent as absent:

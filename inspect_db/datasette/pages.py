@@ -115,9 +115,13 @@ def _timeline(page: Page) -> Any:
 # -- findings ----------------------------------------------------------------------------------
 
 
+_WAY_OUT: Final = ("build", "incidents", "impact", "way_out")
+
+
 def _way_out(page: Page) -> str | None:
     """The URL of the page with the way out, if the database has one."""
-    return None if page.json or not overview.has_way_out(page.rows) else page.addresses.home
+    shown = page.shows_optional and not page.json and overview.has_way_out(page.rows)
+    return page.addresses.home if shown else None
 
 
 def _findings(page: Page) -> Any:
@@ -208,7 +212,7 @@ def _transactions(page: Page) -> Any:
 def _transaction(page: Page) -> Any:
     name = page.name("transaction", "transaction")
     found = transactions.transaction(
-        page.rows, page.reader, name, page.choice.page, records=page.shows_records
+        page.rows, page.reader, name, page.choice.page, records=page.shows_optional
     )
     if found is None:
         raise page.unknown("transaction", name, page.addresses.transaction)
@@ -283,6 +287,7 @@ def _records(page: Page) -> Any:
         newest=bool(order),
         key=page.asked_name("key"),
         transaction=page.asked_name("transaction"),
+        lost=page.shows_optional,
     )
     found = record_list.record_list(page.rows, page.reader, *_address(page), wanted)
     if found is None:
@@ -367,7 +372,7 @@ _TOPIC: Final = r"topic/(?P<topic>[^/.]+)"
 _PARTITION: Final = rf"{_TOPIC}/(?P<partition>[0-9]+)"
 
 
-def _page(path: str, view: View, **needs: bool) -> tuple[str, Callable[..., Any]]:
+def _page(path: str, view: View, **needs: Any) -> tuple[str, Callable[..., Any]]:
     """The route of a page, and of its JSON document."""
     return rf"{_BASE}/{path}(?P<json>\.json)?$", on_database(view, **needs)
 
@@ -383,18 +388,23 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (rf"{_BASE}/inventory$", on_database(_inventory)),
     (rf"{_BASE}/inventory/page(?P<json>\.json)$", on_database(_inventory)),
     _page(r"directory/(?P<topic>[^/.]+)", _directory),
-    _page("findings", _findings),
-    _page(r"findings/(?P<code>[^/.]+)", _code),
-    _page(r"finding/(?P<finding>[0-9]+)", _finding),
+    _page("findings", _findings, optional=_WAY_OUT),
+    _page(r"findings/(?P<code>[^/.]+)", _code, optional=_WAY_OUT),
+    _page(r"finding/(?P<finding>[0-9]+)", _finding, optional=_WAY_OUT),
     _page("groups", _groups),
     _page(r"group/(?P<group>[^/.]+)", _group),
     _page("transactions", _transactions),
-    _page(r"transaction/(?P<transaction>[^/.]+)", _transaction, evidence=True, records=True),
+    _page(
+        r"transaction/(?P<transaction>[^/.]+)",
+        _transaction,
+        evidence=True,
+        optional=["staged_records"],
+    ),
     _page("topics", _topics),
     _page(_TOPIC, _topic),
     _page(f"{_TOPIC}/aggregates", _aggregates),
     _page(_PARTITION, _partition),
-    _page(f"{_PARTITION}/records", _records, evidence=True),
+    _page(f"{_PARTITION}/records", _records, evidence=True, optional=["damage"]),
     _page(rf"{_PARTITION}/aggregate/(?P<key>[^/.]+)", _aggregate, evidence=True),
     (rf"{_BASE}/{_PARTITION}/offset/(?P<offset>[0-9]+)$", on_database(_offset)),
     _page(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _record, evidence=True),

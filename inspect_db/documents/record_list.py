@@ -42,6 +42,8 @@ class Wanted:
     newest: bool = False
     key: SqlName | None = None
     transaction: SqlName | None = None
+    #: Also list the lost offsets, which needs the table ``damage``?
+    lost: bool = True
 
 
 def record_list(
@@ -72,7 +74,9 @@ def record_list(
         "key": None if wanted.key is None else from_name(wanted.key),
         "transaction": None if wanted.transaction is None else from_name(wanted.transaction),
         "items": payloads.with_payloads(rows, reader, items[:LINES]),
-        "lost": if_known(lambda: _lost(rows, (topic, partition), items, wanted)),
+        "lost": if_known(lambda: _lost(rows, (topic, partition), items, wanted))
+        if wanted.lost
+        else None,
         "next": following and {"file_id": following[0], "position": following[1]},
         "searched_all": following is None or len(items) > LINES,
         "has_evidence": reader is not None,

@@ -40,6 +40,7 @@ DENIED = {
     **{f"no_{table}": (without(table), [f"canary{table}"]) for table in PLANTED},
 }
 OTHERS = {"open": {}, "no_sql": {"allow_sql": False}, "only_sql": without("records")}
+OTHERS["no_way_out"] = without("way_out")
 OTHERS["only_sql"]["allow_sql"] = True
 
 
@@ -141,6 +142,7 @@ def test_no_address_shows_what_is_denied(release, everything, database, tmp_path
             assert "orders" in client.get(f"/{name}/query-payload_search.csv?text=385").text
         for path, status in {
             "/-/cursus/no_records/groups": 200,
+            "/-/cursus/no_way_out/findings": 200,
             "/no_records/query-segments": 200,
             "/no_records/files.json": 200,
             "/no_records/_batches.json": 403,

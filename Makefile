@@ -110,6 +110,7 @@ fuzz: setup
 incidents: setup
 	@$(CAMPAIGN) -m incidents.campaign
 	@$(CAMPAIGN) -m incidents.advice
+	@$(CAMPAIGN) -m incidents.pairs
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup

@@ -240,7 +240,8 @@ class _Case:
     @cached_property
     def losses(self) -> dict[PartitionKey, Loss]:
         """The partitions that a grave finding concerns."""
-        troubled = involved(self.grave, self.plan) | set(map(Part, self.stale))
+        stale = self.stale | set(self._maybe_from_before_growth())
+        troubled = involved(self.grave, self.plan) | set(map(Part, stale))
         troubled.update(Part(*key) for key in self.salvage.removed_heads)
         if not self.plan.manifest.definitions and self.plan.release.age == "current":
             # The startup check has not compared the logs with the definitions that a salvage finds.
@@ -250,7 +251,19 @@ class _Case:
                     troubled.add(Part(*key))
         orphans = set(self.plan.topics.undeclared)
         keys = [k for k in self.keys if overlap([Part(*k)], troubled) and k[0] not in orphans]
-        return {k: loss_of(self.salvage, k, self.commits, stale=k[0] in self.stale) for k in keys}
+        return {k: loss_of(self.salvage, k, self.commits, stale=k[0] in stale) for k in keys}
+
+    def _maybe_from_before_growth(self) -> Iterator[str]:
+        """The topics that lack exactly their last partitions, without a file of them.
+
+        A folder from before these were added looks the same, and then its other logs are older too.
+        """
+        missing = (it for it in self.grave if it.code == "declared_topic_partition_missing")
+        for topic in names(in_doubt(missing, self.plan)) & self.plan.manifest.by_name.keys():
+            present = {it.partition for it in self.evidence.children(topic)} - {None}
+            declared = self.plan.manifest.by_name[topic].partitions
+            if 0 < len(present) < declared and present == set(range(len(present))):
+                yield topic
 
     def _needs_restore(self) -> bool:
         orphans = self.plan.topics.undeclared

@@ -5,12 +5,18 @@ import dataclasses
 import pickle
 
 import msgspec
-import orjson
 import pytest
 
 from cursus.client import Record
 from cursus.client.first_use import Watch
 from cursus.types import Message
+
+try:
+    import orjson
+
+    ORJSON = [orjson.dumps]
+except ImportError:  # it has no wheel for the newest Python
+    ORJSON = []
 
 
 def record():
@@ -37,7 +43,7 @@ USES = [
     *((make, lambda it, m=make: (it == m(), it != m())) for make in (record, message, batch)),
     *((make, lambda it, m=make: (m() != it, m() == it)) for make in (record, message, batch)),
     *((record, use) for use in (lambda it: it.value, hash, matched)),
-    *((message, use) for use in (lambda it: it.offset, dataclasses.asdict, vars, orjson.dumps)),
+    *((message, use) for use in (lambda it: it.offset, dataclasses.asdict, vars, *ORJSON)),
     *((batch, use) for use in (len, bool, list, lambda it: it[-1], lambda it: [*reversed(it)])),
 ]
 

@@ -191,7 +191,8 @@ def shop(tmp_path_factory):
         with client.transaction("waiting") as transaction:
             transaction.send("t", "other", key="other")
             transaction.send("t", order, key="order")
-            shutil.copytree(folder / "live", folder / "log")
+            # The running broker may rename a temporary file during the copy.
+            shutil.copytree(folder / "live", folder / "log", ignore=shutil.ignore_patterns("*.tmp"))
     inspect_db.build(folder / "log", folder / "bare.db", jobs=1)
     inspect_db.build(folder / "log", folder / "whole.db", payload_bytes=1000, jobs=1)
     return folder

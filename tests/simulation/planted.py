@@ -163,13 +163,13 @@ def _not_marked(topics: Topics, topic: str, refusal: Any) -> None:
     """Others go on to use a topic while it is deleted."""
 
 
-def _unsynced_snapshot(files: AggregateFiles, key: bytes, version: int, payload: bytes) -> Any:
+def _unsynced_snapshot(files: AggregateFiles, snapshots: Any) -> Any:
     """A snapshot is acknowledged without an fsync."""
     from cursus.layout import FileKind
 
     file = files._file(FileKind.AGGREGATE_SNAPSHOTS)
     with patch.object(type(file), "fsync", _nothing):
-        return _SAVE_SNAPSHOT(files, key, version, payload)
+        return _SAVE_SNAPSHOT(files, snapshots)
 
 
 _FAIL = LogQueue._fail
@@ -178,7 +178,7 @@ _SNAPSHOT = Groups._snapshot
 _WRITE_LIFE = Groups.write_life
 _ADDED = Producers.added
 _CARRIED_OUT = Transactions._carried_out
-_SAVE_SNAPSHOT = AggregateFiles.save_snapshot
+_SAVE_SNAPSHOT = AggregateFiles.save_snapshots
 
 from cursus.formats.transaction_journal import Transaction  # noqa: E402
 
@@ -245,7 +245,7 @@ PLANTED: Final = {
     "snapshot-not-synced": _bug(
         "an aggregate's snapshot acknowledged without an fsync",
         AggregateFiles,
-        "save_snapshot",
+        "save_snapshots",
         _unsynced_snapshot,
     ),
 }

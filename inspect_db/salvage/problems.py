@@ -157,7 +157,8 @@ def known_ends(evidence: Evidence, plan: Plan, files: SurveyedPartition) -> Iter
     """
     topic, partition = files.topic, files.partition
     for name, group in plan.consumers.groups.items():
-        if offset := group.offsets.get(topic, {}).get(partition):
+        offset = group.offsets.get(topic, {}).get(partition)
+        if offset and name not in plan.consumers.superseded:
             yield KnownEnd(f'the committed offset of group "{name}"', offset, of_group=True)
     for (name, *place), offset in plan.consumers.historical.items():
         if place == [topic, partition] and plan.release.age == "older":

@@ -354,8 +354,10 @@ class ConsumerReplay:
             status, failure = infrastructure_failure("internal_topic_invalid", storage_failure)
         floors = {name: epoch + 1 for name, epoch in self._highest.items()}
         findings = [*keeper.findings(), *of_logs(self._first), *of_orphans(orphans, floors)]
+        superseded = self._superseded(groups)
         for group in groups.values():
-            findings += of_group(group, declared, bounds or {})
+            if group.name not in superseded:
+                findings += of_group(group, declared, bounds or {})
         return ConsumerResult(
             groups=groups,
             epochs=dict(sorted(epochs.items(), key=lambda item: name_order(item[0]))),
@@ -368,6 +370,15 @@ class ConsumerReplay:
             findings=tuple(findings),
             historical=self._historical,
             adopted=self._adopted,
+            superseded=superseded,
+        )
+
+    def _superseded(self, groups: Mapping[str, GroupState]) -> frozenset[str]:
+        records = (row.decoded for row in self._others if row.state == "unreachable")
+        return frozenset(
+            it.group
+            for it in records
+            if it is not None and it.group in groups and it.epoch > groups[it.group].epoch
         )
 
     def _groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:

@@ -203,6 +203,8 @@ class ConsumerResult:
     (group, topic, partition) in unversioned records. These offsets never change the state.
     ``others`` contains the records that are not in ``snapshots``, in the order of the log.
     ``adopted`` contains the lifecycle records from the migration file of an older release.
+    ``superseded`` are those of the ``groups`` that a record after damage deletes or registers
+    again. Their offsets can be from an earlier life of a topic, so they say nothing about its log.
     """
 
     groups: dict[str, GroupState]
@@ -216,6 +218,7 @@ class ConsumerResult:
     findings: tuple[Finding, ...]
     historical: dict[tuple[str, str, int], int]
     adopted: tuple[ConsumerRecord, ...] = field(default=(), kw_only=True)
+    superseded: frozenset[str] = field(default=frozenset(), kw_only=True)
 
     @property
     def rows(self) -> tuple[ConsumerRow, ...]:

@@ -2,10 +2,13 @@
 
 import shutil
 
+import pytest
 from support.rides import CARTS, PAYMENTS, assessed, figures, kinds, swap, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.consumer_keys import group_key, partition_of
+from cursus.formats.record import Record
 
 
 def test_events_after_a_gap_are_left_out_although_the_manifest_is_lost(logs):
@@ -51,3 +54,27 @@ def test_the_offset_of_a_group_does_not_count_markers_as_missing_records(logs, h
     shutil.copy(history / "old" / layout.JOURNAL, logs)
     assert (logs / PAYMENTS).read_bytes().count(b"pay-") == 10
     assert figures(assessed(logs))["payments", "possibly_missing"] == ("unknown", None)
+
+
+@pytest.mark.parametrize("deleted", [True, False])
+def test_an_offset_proves_no_loss_if_its_group_was_deleted_after_the_damage(tmp_path, deleted):
+    logs, place = tmp_path / "logs", partition_of(group_key("mail"), 4)
+    other = next(f"g{n}" for n in range(99) if partition_of(group_key(f"g{n}"), 4) == place)
+    offsets = logs / layout.INTERNAL_TOPIC / layout.segment_log(place, 0)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        storage = runtime.storage
+        for topic in ("news", "other"):
+            storage.create_topic(topic, {"partitions": 1})
+        storage.publish("news", 0, [Record(payload=b"old")] * 5)
+        storage.register_group("mail", "news", 1)
+        storage.commit_offsets("mail", "news", {0: 5})
+        hole = offsets.read_bytes().count(b"CDM2")
+        storage.register_group(other, "other", 1)
+        if deleted:
+            storage.delete_topic("news")
+            storage.create_topic("news", {"partitions": 1})
+    zero(offsets, hole, hole)
+    (logs / "news" / layout.segment_log(0, 0)).write_bytes(b"")
+    (logs / "news" / layout.hwm(0)).write_text("0")
+    lost = [key for key in figures(assessed(logs)) if key[0] == "news"]
+    assert bool(lost) != deleted

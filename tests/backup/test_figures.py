@@ -141,3 +141,11 @@ def test_markers_after_damage_are_no_records():
 def test_markers_are_no_records_without_a_manifest():
     os.unlink(f"log/{layout.MANIFEST}")
     assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in replace()
+
+
+@pytest.mark.parametrize(("topic", "number"), [("orders", 1), ("invoices", 0), ("invoices", 1)])
+def test_the_records_of_overlapping_segments_count_once(topic, number):
+    """A merge of two segments has ended before it removed the second."""
+    first, second = sorted(Path("log", topic).glob("partition_0_*.log"))[number : number + 2]
+    first.write_bytes(first.read_bytes() + second.read_bytes())
+    assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in replace()

@@ -82,7 +82,7 @@ def assessed(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
         if not evidence.location.is_copy:
-            offers = (*machine.offers(evidence, plan, settings or {}), *offers)
+            offers = (*machine.offers(evidence, plan, settings or {}, config_file), *offers)
         return replace(Judgement.of(plan), assessment=found, offers=offers, behind_copy=behind)
 
 

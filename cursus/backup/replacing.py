@@ -62,6 +62,7 @@ def replacement(
     archive_only: bool = False,
     delete_later_release: bool = False,
     config: Config | None = None,
+    config_file: str | None = None,
     disk: Durable | None = None,
 ) -> Iterator[Replacement]:
     """Check everything, and change nothing. No broker can start until the block ends.
@@ -73,7 +74,9 @@ def replacement(
         with ExitStack() as locks:
             paths = _resolved(log_dir, source, archive)
             with progress.stage("checking"):
-                found = Replacement(disk, locks, paths, archive_only, delete_later_release, config)
+                found = Replacement(
+                    disk, locks, paths, archive_only, delete_later_release, config, config_file
+                )
             yield found
     except OSError as error:
         advice = "Make room on that disk" if error.errno in room.FULL else access.advice_for(error)
@@ -90,7 +93,7 @@ class Replacement:
     are still needed. ``litter`` stays in the directory, and ``left_out`` stays in the source.
     ``owner`` has the broker's files so far, unless that is root. ``placed`` and ``archived`` set
     the attributes of the new and the old files, and know what the file systems have refused.
-    ``config`` is the broker's configuration, if the user has named it.
+    ``config`` is the broker's configuration, if the user has named its ``config_file``.
     """
 
     def __init__(
@@ -101,8 +104,10 @@ class Replacement:
         only: bool,
         later: bool,
         config: Config | None,
+        config_file: str | None = None,
     ) -> None:
         self.paths, self.archive_only, self.config = paths, only, config
+        self.config_file = config_file
         self._disk, self._locks, self._guard = disk, locks, Guard(disk, paths.log_dir)
         self.old: Plan | None = None
         self.new: Plan | None = None
@@ -153,7 +158,9 @@ class Replacement:
         moved = stored is not None and stored.archive != paths.archive
         moved = moved and not (os.path.isdir(paths.archive) and os.listdir(paths.archive))
         if self.archive_only or other or moved:
-            finish = stored.command(paths.log_dir) if stored else "the same command"
+            finish = (
+                stored.command(paths.log_dir, self.config_file) if stored else "the same command"
+            )
             raise ReplaceError(
                 f"an earlier replacement of {paths.log_dir} is unfinished. Finish it with: {finish}"
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Iterable
@@ -65,6 +66,7 @@ def replace(
         raise click.UsageError("--archive-only changes nothing in DIR, so it takes no --with")
     show_on_terminal()
     begun = None
+    config_file = config and os.path.abspath(config)
     try:
         with replacement(
             log_dir,
@@ -73,6 +75,7 @@ def replace(
             archive_only=archive_only,
             delete_later_release=delete_later_release,
             config=None if config is None else _configuration(config),
+            config_file=config_file,
         ) as found:
             if not (repeated := found.stage == "done"):
                 _show(replace_plan.access_warnings(found))
@@ -118,6 +121,6 @@ def _say_state(begun: Replacement | None) -> None:
         say("Nothing was changed.")
     elif begun.unfinished:
         say("No data is lost, but no broker starts until this command has finished the job:")
-        click.echo(f"  {begun.paths.command(begun.paths.log_dir)}", err=True)
+        click.echo(f"  {begun.paths.command(begun.paths.log_dir, begun.config_file)}", err=True)
     else:
         say("No data is lost. Repeat the command to finish the job.")

@@ -28,11 +28,15 @@ class ReplaceRecord:
     archive: str
     source: str | None = None
 
-    def command(self, log_dir: str) -> str:
-        """The command that finishes the job. The guard may be seen under another path by now."""
+    def command(self, log_dir: str, config: str | None = None) -> str:
+        """The command that finishes the job. The guard may be seen under another path by now.
+
+        The record does not store ``config``, the path of the broker's configuration file.
+        """
         source = f" --with {quote(self.source)}" if self.source else ""
-        archive = quote(self.archive)
-        return f"cursus replace --log-dir {quote(log_dir)}{source} --archive {archive} --execute"
+        paths = f"--log-dir {quote(log_dir)}{source} --archive {quote(self.archive)}"
+        options = f" --config {quote(config)}" if config else ""
+        return f"cursus replace {paths}{options} --execute"
 
 
 def encode(record: ReplaceRecord) -> bytes:

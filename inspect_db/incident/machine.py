@@ -43,8 +43,10 @@ _LEAST_FILES: Final = 16
 _NAMED: Final = 3
 
 
-def offers(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> Iterator[Offer]:
-    """What to correct before a broker starts. ``settings`` are from its configuration file."""
+def offers(
+    evidence: Evidence, plan: Plan, settings: Mapping[str, Any], config: str | None = None
+) -> Iterator[Offer]:
+    """What to correct before a broker starts. ``settings`` are from its file ``config``."""
     try:
         root = os.path.realpath(evidence.log_dir)
         disk, room = os.statvfs(root), Room.at(root)
@@ -56,10 +58,10 @@ def offers(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> Itera
         return
     yield from _space(root, disk, room, room.reserve(settings))
     yield from _permissions(root, access.broker_account(root), evidence, plan)
-    yield from _unarmed_guard(evidence, plan)
+    yield from _unarmed_guard(evidence, plan, config)
 
 
-def _unarmed_guard(evidence: Evidence, plan: Plan) -> Iterator[Offer]:
+def _unarmed_guard(evidence: Evidence, plan: Plan, config: str | None) -> Iterator[Offer]:
     """A replacement that ended before it moved the first file, or after the last.
 
     A broker may have used the directory since, so only a person knows if it is still wanted.
@@ -78,7 +80,7 @@ def _unarmed_guard(evidence: Evidence, plan: Plan) -> Iterator[Offer]:
                 "run here since, repeat it, and continue with the steps that came after it "
                 "instead of any way out below:"
             )
-            yield Offer("unfinished_replace", text, record.command(evidence.log_dir))
+            yield Offer("unfinished_replace", text, record.command(evidence.log_dir, config))
 
 
 def _space(root: str, disk: os.statvfs_result, room: Room, reserve: int) -> Iterator[Offer]:

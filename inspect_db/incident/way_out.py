@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from cursus.findings import Finding
+from cursus.formats.replace_record import ReplaceRecord
 from cursus.formats.terminal import counted
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
@@ -263,7 +264,9 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
         if not at.archived and guard.detail.get("role") == "log_dir":
             yield from (START, _UNSEEN_POSITIONS, START_APPLICATIONS)
         return
-    yield from (STOP, Step("Finish the replacement.", str(command)))
+    archive = str(guard.detail["archive"])
+    record = ReplaceRecord("log_dir", at.log_dir, archive, None if source is None else str(source))
+    yield from (STOP, Step("Finish the replacement.", record.command(at.log_dir, at.config)))
     beside = route.Beside(str(source))
     if source is None or _is_file(beside.report) is False:
         yield from (START, START_APPLICATIONS)

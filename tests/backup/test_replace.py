@@ -3,6 +3,7 @@
 ``tests/crash/test_replace.py`` interrupts them at every point.
 """
 
+import errno
 import gzip
 import json
 import os
@@ -441,3 +442,19 @@ def test_an_interrupted_backup_says_what_is_left(monkeypatch, made_copy):
     monkeypatch.setattr("cursus.cli.backup.back_up", interrupted)
     said = CliRunner().invoke(main, ["backup", "--log-dir", "log", "-o", "copy"]).output
     assert ("after the copy was made" if made_copy else "no backup was made") in said
+
+
+def test_every_command_that_finishes_the_job_keeps_the_configuration(here, monkeypatch, capsys):
+    def fail(*_):
+        raise OSError(errno.EIO, "the disk has failed")
+
+    Path("broker.yaml").write_text("log_retention_hours: -1\n")
+    monkeypatch.setattr("cursus.backup.replacing.Replacement._place", fail)
+    command = (
+        f"cursus replace --log-dir {here}/log --with {here}/backup --archive {here}/archive "
+        f"--config {here}/broker.yaml --execute"
+    )
+    assert command in replace(*WHOLE, "--config=broker.yaml")[1]
+    assert command in replace("--log-dir=log", "--archive=other", "--config=broker.yaml")[1]
+    run(["verdict", f"{here}/log", "--json", f"--config={here}/broker.yaml"])
+    assert command in [step["command"] for step in json.loads(capsys.readouterr().out)["way_out"]]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Final, Self
+from typing import Self
 
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
@@ -11,9 +11,8 @@ from cursus.client.sync import ConsumerOptions
 from cursus.config import ConsumerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected
 from cursus.errors import ConnectionError, ProtocolError, official
+from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.types import Message, TransactionalOffsetMetadata, message_of
-
-DEFAULT_GROUP: Final = "default-group"
 
 
 def consumer_options(config: ConsumerConfig) -> ConsumerOptions:

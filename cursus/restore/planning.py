@@ -13,6 +13,7 @@ from cursus.client import Client, Description, InvalidRequest
 from cursus.client.client import sendable
 from cursus.findings import FormatError
 from cursus.formats import access, topic_manifest
+from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.formats.expectations import Expectations
 from cursus.formats.positions import LastRecord, Position, dated_name
 from cursus.formats.salvage_report import Report, SavedGroup
@@ -26,7 +27,6 @@ from cursus.restore.source import Progress, RestoreError, Salvage, SavedLog, qui
 from cursus.restore.topics import admitting, described, settings_of
 from cursus.wire.frame import Command
 
-_DEFAULT_GROUP: Final = "default-group"
 #: Maximum number of aggregates of a partition that are named one by one.
 _NAMED: Final = 10
 
@@ -199,7 +199,7 @@ class _Planner:
                     for partition, offset in offsets.items():
                         self._committed[topic, partition][group.group] = offset
         # The broker registers the default group for the first topic that it creates.
-        first = getattr(self._groups.get(_DEFAULT_GROUP), "topic", None)
+        first = getattr(self._groups.get(DEFAULT_GROUP), "topic", None)
         names = {*self._saved, *self._expected, *self._logs}
         self.names = sorted(names, key=lambda name: (name != first, name))
 
@@ -366,7 +366,7 @@ class _Planner:
                 count for topic, count in counts.items() if topic_matches(group.topic, topic)
             ]
             if not (matched or everything):
-                if name == _DEFAULT_GROUP and name not in existing:
+                if name == DEFAULT_GROUP and name not in existing:
                     found.notes.append(
                         f"the broker gives {name} to its first topic; to keep it on {group.topic}, "
                         "restore that topic first"

@@ -20,8 +20,6 @@ from inspect_db.salvage import definitions
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Copy
 
-#: A broker registers this group by itself.
-
 
 class Borrowed(NamedTuple):
     """The settings of a topic, and where they come from."""

@@ -49,7 +49,7 @@ OFFICIAL = {
         *("transaction", "types"),
     )
 }
-ALLOWED |= dict.fromkeys(OFFICIAL, OFFICIAL | {"cursus.client", "cursus.wire"})
+ALLOWED |= dict.fromkeys(OFFICIAL, OFFICIAL | {"cursus.client", "cursus.wire", "cursus.formats"})
 ALLOWED["cursus"] = OFFICIAL
 #: The bench stands on evidence and replay, never on what writes broker storage.
 ALLOWED["inspect_db"] = (ALLOWED["cursus.evidence"] | {"cursus", "cursus.evidence"}) - {

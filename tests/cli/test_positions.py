@@ -37,8 +37,8 @@ def restored(original, cursus, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     @contextmanager
-    def start(name, lost=0):
-        orders = shutil.copytree(original, tmp_path / name) / "orders-0.jsonl"
+    def start(name, lost=0, source=original):
+        orders = shutil.copytree(source, tmp_path / name) / "orders-0.jsonl"
         orders.write_bytes(b"".join(orders.read_bytes().splitlines(keepends=True)[lost:]))
         with RunningBroker(tmp_path / f"{name}-logs", log_segment_bytes=1024) as broker:
             monkeypatch.setenv("CURSUS_BROKER", address := f"127.0.0.1:{broker.port}")
@@ -79,6 +79,22 @@ def test_the_file_of_another_recovery_moves_no_group(cursus, restored):
         assert "orders partition 0 has another record at offset 9" in found.err
         found = reset(cursus, "second")
         assert (found.status, found.err, offsets(client)) == (0, "", (5, 3))
+
+
+def test_the_offsets_of_a_backup_are_tied_to_their_recovery_too(
+    cursus, original, restored, tmp_path
+):
+    backup = original.with_name("logs")
+    shutil.copytree(backup, "logs", ignore=shutil.ignore_patterns("__consumer_offsets", "*.index"))
+    salvage("logs", "filled", fill_from=[str(backup)])
+    with restored("first", source="filled") as (client, _):
+        (dated,) = tmp_path.glob("first/positions-*.json")
+        found = cursus("offset", "reset", "--from", str(dated), "--execute")
+        assert (found.status, found.err, offsets(client)) == (0, "", (5, 5))
+    with restored("second", lost=2) as (client, _):
+        found = cursus("offset", "reset", "--from", str(dated), "--execute")
+        assert (found.status, offsets(client)) == (1, (0, 0))
+        assert "was written for other logs" in found.err
 
 
 def test_a_marker_is_another_record(cursus, restored):

@@ -29,8 +29,8 @@ _THEN: Final = {
     "absent": "If you need it, save it, and run `cursus restore` on the result:",
     "truncated": "If that was a mistake, save them, and run `cursus restore` on the result. If the "
     f"topic has new records, send them with {_SEND} instead:",
-    "other_history": "The directory may have some or all of them under other offsets, as after a "
-    f"recovery. So save them, and compare before you send any with {_SEND}:",
+    "other_history": "Whether the directory has them under other offsets, as after a recovery, is "
+    f"unknown. So save them, and compare before you send any with {_SEND}:",
     "more_records": f"Save them, and send those that you need with {_SEND}:",
     "settings": "This command saves them in salvage.json:",
 }
@@ -47,7 +47,7 @@ def offers(directory: Directory, at: CommandContext, *, restored: bool) -> Itera
         own = [item for item in found if item.copy is copy]
         whole = not (restored or comparison.is_past) and _can_serve(copy, at)
         if own and whole and comparison.has_all_of_the_directory():
-            yield _replacement(directory, copy, own, at)
+            yield _replacement(directory, comparison, own, at)
         elif len(own) > 1 and _is_of_another_history(comparison, directory.plan):
             yield _whole_salvage(copy, own, at, number)
         else:
@@ -83,12 +83,12 @@ def _can_serve(copy: Copy, at: CommandContext) -> bool:
 
 
 def _replacement(
-    directory: Directory, copy: Copy, found: Sequence[Leftover], at: CommandContext
+    directory: Directory, comparison: Comparison, found: Sequence[Leftover], at: CommandContext
 ) -> Offer:
-    records = sum(item.records or 0 for item in found)
+    copy, records = comparison.copy, sum(item.records or 0 for item in found)
     topics = listed(sorted({item.topic for item in found}))
     command, then = None, "To put the copy into service, run this before a broker starts here:"
-    if risk := _risk_of_replacing(directory.plan, copy, at):
+    if risk := _risk_of_replacing(directory.plan, comparison, at):
         then = f"But {risk}. Read this plan, and add --execute if you accept it:"
     try:
         archive = at.new_path("archive", places.Need(moved=places.size_of(directory.evidence)))
@@ -107,9 +107,13 @@ def _replacement(
     )
 
 
-def _risk_of_replacing(plan: Plan, copy: Copy, at: CommandContext) -> str | None:
-    """Why a broker may serve less, or more clients. The plan of ``cursus replace`` has details."""
+def _risk_of_replacing(plan: Plan, comparison: Comparison, at: CommandContext) -> str | None:
+    """Why a broker may serve less, deleted records, or more clients."""
+    copy = comparison.copy
     ours, theirs = plan.manifest.by_name, copy.plan.manifest.by_name
+    newer = [it for it in ours if it in theirs and comparison.relation(it) == "newer"]
+    if newer and not comparison.has_gone_on:
+        return f"it is unknown whether somebody has since deleted and created {listed(newer)} again"
     if changed := [it for it in ours if it in theirs and ours[it].policy != theirs[it].policy]:
         return f"it has other settings for {listed(changed)}"
     expiring = {
@@ -131,7 +135,10 @@ def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
 
 
 def _whole_salvage(copy: Copy, found: Sequence[Leftover], at: CommandContext, number: int) -> Offer:
-    text = f"{copy.label} is from another history, as before a recovery."
+    text = (
+        f"{copy.label} is from another history, as before a recovery, so it is unknown whether the "
+        "directory has all its records."
+    )
     if absent := sorted(item.topic for item in found if item.kind == "absent"):
         text += f" The directory lacks {listed(absent)}."
     command, then = None, "To compare its records, save them:"

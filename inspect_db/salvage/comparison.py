@@ -148,8 +148,10 @@ class Comparison:
 
     def _relation(self, topic: str) -> Relation:
         ours, theirs = self.epochs(topic)
-        if ours != theirs:
-            return "truncated" if ours > theirs else "newer"
+        if ours > theirs:
+            return "truncated"
+        if ours < theirs:
+            return "other" if self._was_deleted_since(topic) else "newer"
         keys, found = self.keys.get(topic, []), self._of_partitions(topic)
         for relation in ("diverged", "other"):
             if relation in found:
@@ -158,6 +160,24 @@ class Comparison:
         logs = (self.copy.plan.partitions[key].log for key in keys)
         empty = not any(log.record_count or log.damaged for log in logs)
         return "same" if "same" in found or empty or self._by_definition(topic) else "unproven"
+
+    def _was_deleted_since(self, topic: str) -> bool:
+        """Has the directory been through the truncations of the copy, despite its lower epoch?
+
+        A truncation ends the groups of its topic, so those in the copy have registered after the
+        last one. If the directory has the same records and then the end of such a group, only a
+        deletion can have lowered the epoch.
+        """
+        internal, ours = layout.INTERNAL_TOPIC, self._plan.consumers
+        if topic == internal or topic not in self._plan.manifest.by_name:
+            return False
+        if internal in self._damaged or self.relation(internal) != "same":
+            return False
+        if any(map(self._is_longer, self.keys.get(internal, ()))):
+            return False
+        groups = self.copy.plan.consumers.groups.values()
+        readers = [group for group in groups if topic in {group.topic, *group.offsets}]
+        return bool(readers) and all(ours.epochs.get(it.name, 0) > it.epoch for it in readers)
 
     def _of_partitions(self, topic: str) -> set[Relation]:
         if topic not in self._partitions:

@@ -22,8 +22,9 @@ _REASONS: Final = {
     "other": "from another log with this name",
     "diverged": "from a history that has continued differently",
     "truncated": "from before a truncation",
-    # A topic that is created again begins at epoch 1, so the files look alike in both cases.
-    "newer": "from after a truncation that the directory lacks, or from before a deletion",
+    # A topic that is created again begins at epoch 1, so without groups both cases look alike.
+    "newer": "and it is unknown whether they are from after a truncation that the directory lacks, "
+    "or from before a deletion",
 }
 
 

@@ -31,8 +31,7 @@ def a_salvage_knows_what_it_lacks(mishap, operator):
             saved = b"".join(path.read_bytes() for path in Path(folder).glob("saved/*.jsonl"))
         lacks = any(entry.value.encode() not in saved for entry in _records(mishap))
         # A backup from before a recovery is another log, whose records cannot be compared.
-        certain = not (mishap.accidents[0].ambiguous or mishap.earlier)
-        if name == "on purpose" and certain and not report.complete:
+        if name == "on purpose" and not mishap.earlier and not report.complete:
             yield "a deliberate removal makes the salvage incomplete"
         if name != "on purpose" and lacks and report.complete:
             yield "the salvage is complete, although it lacks records of a copy"

@@ -86,8 +86,7 @@ class Accident(NamedTuple):
 
     ``trace`` tells from the files after all accidents whether they show this one. A ``harmless``
     accident must cost nothing. If it happens alone, the way out itself brings back what the copies
-    have of the topics in ``restores``, and there is an offer of the kind ``offer``. After an
-    ``ambiguous`` one, the files also fit a history in which records are lost.
+    have of the topics in ``restores``, and there is an offer of the kind ``offer``.
     """
 
     story: str
@@ -96,7 +95,6 @@ class Accident(NamedTuple):
     harmless: bool = False
     restores: tuple[str, ...] = ()
     offer: str | None = None
-    ambiguous: bool = False
 
     @property
     def bounded(self):
@@ -329,9 +327,7 @@ class Mishap:
         self.go_on(self.days.stops[2], work)
         self.copies, self.emptied = [self.days.stops[self.rng.randint(1, 2)]], {topic}
         story = f"{verb} {topic}" + " and used it again" * again
-        # The new topic begins with the epoch that the old one had before its truncation.
-        ambiguous = (verb, topic, again) == ("deleted", "offers", True)
-        return unseen(story, "on purpose", harmless=True, ambiguous=ambiguous)
+        return unseen(story, "on purpose", harmless=True)
 
     def go_on(self, start, work):
         self.files, self.ledger, *_ = continued(start, self.rng, work)

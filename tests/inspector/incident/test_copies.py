@@ -1,6 +1,7 @@
 """What a verdict and a salvage do with a copy if something whole is gone."""
 
 import gzip
+import hashlib
 import json
 import os
 import shutil
@@ -169,6 +170,10 @@ def test_lost_groups_come_back_and_their_old_offsets_are_only_offered(logs, back
     assert (offer["kind"], str(dated) in offer["command"]) == ("positions", True)
     found = {it["group"]: it["offset"] for it in json.loads(dated.read_text())["positions"]}
     assert found == {"billing": 15, "notify": 8}  # the journal has the later commits of billing
+    # The digest covers the value, the key, the type, two versions and the metadata.
+    last = {"topic": "rides", "partition": 0, "offset": 29}
+    last["sha256"] = hashlib.sha256(b"7:ride-290:0:1:01:00:").hexdigest()
+    assert last in json.loads(dated.read_text())["last_records"]
     assert not any(dated.name in (step["command"] or "") for step in document["way_out"])
 
 
@@ -235,6 +240,42 @@ def test_a_deliberate_removal_is_offered_and_leaves_the_salvage_complete(logs, b
     assert (set(saved) & set(RIDES), report.complete) == (set(), True)
     document = assessed(logs, backup)
     assert (document["way_out"], offered(document)) == ([], [(kind, "rides", 20)])
+
+
+@pytest.mark.parametrize(("group", "used"), [(True, False), (False, False), (False, True)])
+def test_only_a_group_shows_that_a_truncated_topic_was_deleted(logs, tmp_path, group, used):
+    """A topic that is created again has the epoch that it had before its truncation."""
+    with BlockingRuntime.start(str(logs)) as runtime:
+        storage = runtime.storage
+        storage.truncate_topic("rides", storage.topics["rides"].revision)
+        storage.publish("rides", 0, [Record(payload=b"second life")])
+        if group:
+            storage.register_group("notify", "rides", 1)
+    backup = copy(logs, tmp_path / "truncated")
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.delete_topic("rides")
+        runtime.storage.create_topic("rides", {"partitions": 1})
+        if used:
+            runtime.storage.publish("rides", 0, [Record(payload=b"third life")])
+    document = assessed(logs, backup)
+    (offer,) = document["offers"]
+    assert (offer["records"], "--execute" in offer["command"]) == (1, False)
+    unknown = "it is unknown whether" in offer["text"]
+    assert (document["data_may_be_missing"], unknown) == (not group, not group)
+
+
+def test_a_directory_from_before_a_truncation_is_behind_its_copy(logs, tmp_path):
+    newer = copy(logs, tmp_path / "newer")
+    with BlockingRuntime.start(str(newer)) as runtime:
+        storage = runtime.storage
+        storage.truncate_topic("rides", storage.topics["rides"].revision)
+        storage.publish("rides", 0, [Record(payload=b"second life")])
+        storage.register_group("notify", "rides", 1)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        for _ in range(2):  # the group gets a higher epoch than in the copy
+            runtime.storage.delete_group("notify")
+            runtime.storage.register_group("notify", "rides", 1)
+    assert assessed(logs, newer)["data_may_be_missing"]
 
 
 def test_a_group_of_which_the_directory_knows_nothing_is_offered(logs, tmp_path):

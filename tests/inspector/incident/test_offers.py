@@ -83,6 +83,7 @@ def test_a_backup_from_before_a_recovery_gets_one_offer_for_everything(logs, his
         runtime.storage.delete_topic("carts")
     (offer,) = assessed(new, history / "old")["offers"]
     assert (offer["kind"], offer["records"]) == ("other_history", 20 + 10 + 10)
+    assert "unknown whether the directory has all its records" in offer["text"]
     assert 'The directory lacks "carts".' in offer["text"]
     follow({"way_out": [offer]})
     (saved,) = tmp_path.glob("*-from-copy-1")

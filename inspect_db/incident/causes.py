@@ -200,16 +200,33 @@ def incidents(plan: Plan, found: Mapping[Kind, Sequence[Finding]]) -> Iterator[I
             opening = "A commit was interrupted, by a crash, a shutdown or a snapshot of the files"
             # The list of findings omits notes, so this is the only place for the code.
             where += f", {_PENDING}"
-        yield Incident(kind, f"{opening}. {where}: {message}{_others(kind, len(items) - 1)}.")
+        more = _others(kind, first, items, plan)
+        yield Incident(kind, f"{opening}. {where}: {message}{more}.")
 
 
-def _others(kind: Kind, count: int) -> str:
-    """Most signs of a crash are harmless, so they must not sound like more torn records."""
-    if not count:
+def _others(kind: Kind, first: Finding, items: Sequence[Finding], plan: Plan) -> str:
+    """Count the further findings, without suggesting more harm to the part that is named.
+
+    Most signs of a crash are harmless, so they must not sound like more torn records.
+    """
+    if not (count := len(items) - 1):
         return ""
     if kind == "crash":
         return f" (and {counted(count, 'other sign')} of an interruption)"
-    return f" (and {counted(count, 'more finding')} like it)"
+    named = involved([first], plan)
+    apart = [item for item in items if not overlap(involved([item], plan), named)]
+    counts = []
+    if alike := count - len(apart):
+        counts.append(f"{counted(alike, 'more finding')} like it")
+    if apart:
+        counts.append(f"{counted(len(apart), 'finding')} {_whereabouts(in_doubt(apart, plan))}")
+    return f" (and {', and '.join(counts)})"
+
+
+def _whereabouts(parts: set[Part]) -> str:
+    if len(parts) != 1 or not (part := next(iter(parts))).name:
+        return "elsewhere"
+    return f"about {part.name}" + ("" if part.partition is None else f"/{part.partition}")
 
 
 def absent_topics(plan: Plan, declared: Iterable[str] | None) -> Iterator[Incident]:

@@ -72,3 +72,19 @@ def test_after_a_named_incident_only_the_first_cause_stays_unknown():
     found, step = {"unknown": [first, other]}, causes.drop_consequences
     assert after(step, plan(first_cause=first), **found) == found
     assert after(step, plan(first_cause=first), **found, missing=[AHEAD])["unknown"] == [first]
+
+
+def test_findings_in_another_log_do_not_count_as_more_damage_in_the_named_one():
+    current = SimpleNamespace(release=SimpleNamespace(age="current"))
+    copy, other = (
+        finding("record_identity_mismatch", f"{topic}/{layout.segment_log(0, 0)}")
+        for topic in ("copy", "u")
+    )
+    for more, end in [
+        ([DAMAGE], "(and 1 more finding like it)."),
+        ([copy, copy], "(and 2 findings about copy/0)."),
+        ([DAMAGE, copy, other], "(and 1 more finding like it, and 2 findings elsewhere)."),
+    ]:
+        (incident,) = causes.incidents(current, {"damaged_bytes": [DAMAGE, *more]})
+        assert incident.text.startswith(f"Bytes are damaged. {LOG}: ")
+        assert incident.text.endswith(end)

@@ -34,6 +34,7 @@ _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG, FileKind.N
 _LOOKED_AT: Final = 1 << 16
 #: Maximum number of entries that are named as reasons not to empty the directory.
 _NAMED: Final = 20
+_UNRECOGNISED: Final = "is not recognised as Cursus storage"
 
 
 @dataclass(slots=True)
@@ -70,7 +71,7 @@ def ownership(evidence: Evidence, plan: Plan) -> Ownership:
         elif (_is_litter(entry) and not ours) or _has_only_litter(evidence, entry, declared):
             found.litter.append(entry.path)
         elif not (ours or renamed):
-            found.foreign[entry.path] = "is not recognised as Cursus storage"
+            found.foreign[entry.path] = _UNRECOGNISED
         elif directory and entry.dev != device:
             found.foreign[entry.path] = "is on another file system"
         else:
@@ -239,7 +240,9 @@ def dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     unproven = owners.foreign | dict(unreadable(evidence, owners))
     unproven |= dict.fromkeys(_locked(evidence, owners), "is not writable, so it would remain")
     for path, reason in islice(unproven.items(), _NAMED):
-        yield f"{path} {reason}"
+        # A link or a mount may lead to data of the broker, and a wrong directory must stay whole.
+        movable = reason == _UNRECOGNISED and not found.mistake
+        yield f"{path} {reason}{', and must be moved out of the log directory' * movable}"
     if len(unproven) > _NAMED:
         yield f"and {len(unproven) - _NAMED:,} more of this kind"
 

@@ -156,6 +156,15 @@ def test_one_foreign_file_at_any_depth_withholds_the_command(logs, capsys, name)
     assert name.startswith(err.removeprefix("not safe: ").partition(" is not recognised")[0])
 
 
+def test_a_folder_with_a_segment_of_another_topic_gets_advice_that_works(logs, capsys):
+    put(logs, f"spare/{SEGMENT}", (logs / "orders" / SEGMENT).read_bytes())
+    assert run(["bootstrap-plan", str(logs)]) == 1
+    advice = "spare is not recognised as Cursus storage, and must be moved out of the log directory"
+    assert advice in " ".join(capsys.readouterr().err.split())
+    (logs / "spare").rename(logs.parent / "spare")
+    assert run(["bootstrap-plan", str(logs)]) == 0
+
+
 @pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: os.symlink("a", path)])
 @pytest.mark.parametrize("name", ["uploads", "visits/partition_7.hwm"])
 def test_empty_folders_pipes_and_links_are_foreign(logs, make, name):

@@ -105,3 +105,9 @@ def test_a_csv_file_that_lacks_rows_says_so(settings, monkeypatch):
     assert count > 50
     assert f"incomplete-first-{count}-rows.csv" in answer.headers["content-disposition"]
     assert f"only the first {count} rows" in answer.headers["cursus-note"]
+
+
+def test_the_impact_has_a_space_between_a_group_and_its_topic():
+    name = "damaged-older-offsets"
+    impact = between(site(name).page(f"/-/cursus/{name}"), "<h2>Impact", "</table>")
+    assert re.search(r"group mailer on\s+orders", re.sub("<[^>]+>", "", impact))

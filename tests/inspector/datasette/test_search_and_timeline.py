@@ -207,7 +207,8 @@ def test_an_initialisation_is_not_called_an_abort():
     assert begun
     text = words(site(SHOP).page(f"{HOME}/timeline?who={ABORTED}"))
     assert text.count("Producer initialised") == begun
-    assert text.count("transaction aborted") == len(own) - begun
+    assert text.count("Transaction aborted") == len(own) - begun
+    assert not re.search("transaction (aborted|committed|open)", text)
     assert words(site(SHOP).page(f"{HOME}/transaction/{ABORTED}")).count("initialised") == begun
     assert site(SHOP).page(f"/{SHOP}/events?who={ABORTED}").count("(initialisation)") == begun
 

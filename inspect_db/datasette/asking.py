@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
+from functools import partial
 from typing import Any, Final
 
 from cursus.formats.display import safe_text, strict_json
@@ -95,14 +96,32 @@ def named(
     return Adapted(query.sql, {}), values
 
 
-def on_journal(rows: Rows, remarks: Remarks, seconds: float, evidence: bool) -> tuple[str, ...]:
-    """The notes on what the journal has besides the answer of a named query."""
+def further_notes(
+    sql: str, remarks: Remarks, seconds: float, evidence: bool
+) -> list[Callable[[Rows], tuple[str, ...]]]:
+    """The functions for notes that need other tables than the answer. Each can be forbidden."""
+    if not remarks.named:
+        return [partial(_on_sql, note, sql) for note in (notes.on_statement, notes.on_committed)]
     if remarks.asked is None:
-        return ()
+        return []
+    query, given = remarks.asked
+    return [
+        partial(_on_journal, query, given, seconds, evidence),
+        *(
+            partial(searching.on_logs, note=note, query=query, given=given, escaped=True)
+            for note in searching.ON_LOGS
+        ),
+    ]
+
+
+def _on_journal(
+    query: NamedQuery, given: Mapping[str, str], seconds: float, evidence: bool, rows: Rows
+) -> tuple[str, ...]:
+    """The notes on what the journal has besides the answer of a named query."""
     reader = functions.reader_of(rows) if evidence else None
     try:
         return searching.on_journal(
-            rows, reader, *remarks.asked, seconds=seconds * _SEARCHING, escaped=True
+            rows, reader, query, given, seconds=seconds * _SEARCHING, escaped=True
         )
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
@@ -151,9 +170,8 @@ def require_known(rows: Rows, path: str, sql: str) -> None:
                 raise QueryError(refusal)
 
 
-def notes_on(rows: Rows, sql: str) -> tuple[str, ...]:
-    """The notes on a statement that is not a named query."""
-    return notes.on_statement(rows, sql) if _is_ours(rows) else ()
+def _on_sql(note: Callable[[Rows, str], tuple[str, ...]], sql: str, rows: Rows) -> tuple[str, ...]:
+    return note(rows, sql) if _is_ours(rows) else ()
 
 
 def _is_ours(rows: Rows) -> bool:

@@ -504,16 +504,9 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 # Notes come from tables, so a reader gets them only with permission.
                 cost.remarks.lack = remarks.lack
                 cost.remarks.cut = len(results.rows) if download and results.truncated else None
-                more = partial(asking.notes_on, sql=sql)
-                if remarks.named:
-                    more = partial(
-                        asking.on_journal,
-                        remarks=remarks,
-                        seconds=milliseconds / 1000,
-                        evidence=evidence,
-                    )
-                with suppress(Forbidden):
-                    remarks.notes += await self.execute_fn(more)
+                for more in asking.further_notes(sql, remarks, milliseconds / 1000, evidence):
+                    with suppress(Forbidden):
+                        remarks.notes += await self.execute_fn(more)
                 cost.remarks.notes = remarks.notes
             return results
         except (sqlite3.Error, QueryError) as error:

@@ -95,7 +95,7 @@ def _search(page: Page) -> Any:
     # The hits are looked up afterwards, within the same time limit.
     seconds = 0.7 * page.datasette.setting("sql_time_limit_ms") / 1000
     text = page.query.get("q", "")
-    found = search.search(page.rows, page.reader, text, seconds)
+    found = search.search(page.rows, page.reader, text, seconds, lost=page.shows_optional)
     return page.answer("search.html", found, wanted=typed_name(text), searched=text)
 
 
@@ -206,7 +206,9 @@ def _group(page: Page) -> Any:
 
 
 def _transactions(page: Page) -> Any:
-    return page.answer("transactions.html", transactions.transactions(page.rows, page.choice))
+    found = transactions.transactions(page.rows, page.choice)
+    earlier = transactions.earlier_aborts(page.rows) if page.choice.only == "aborted" else 0
+    return page.answer("transactions.html", found, earlier_aborts=earlier)
 
 
 def _transaction(page: Page) -> Any:
@@ -410,7 +412,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _page(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _record, evidence=True),
     (rf"{_BASE}/at/(?P<path>[^/.]+)$", on_database(_place)),
     (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", on_database(_place)),
-    _page("search", _search, evidence=True),
+    _page("search", _search, evidence=True, optional=["damage"]),
     _page("timeline", _timeline),
     _page("queries", _queries),
     (rf"{_BASE}/(?P<rest>.+)$", on_database(_misspelt)),

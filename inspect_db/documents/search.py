@@ -27,6 +27,7 @@ from inspect_db.reading import EvidenceReader, Rows
 from inspect_db.schema.coverage import journal_lack
 from inspect_db.sql import searching
 from inspect_db.sql.catalogue import QueryError, named_queries
+from inspect_db.sql.notes import on_losses
 from inspect_db.values import name, number
 
 #: Each query stops after this many rows.
@@ -53,10 +54,13 @@ where (r.file_id, r.position) = (?, ?) and r.record_offset between t.first_offse
 """
 
 
-def search(rows: Rows, reader: EvidenceReader | None, text: str, seconds: float) -> Object:
+def search(
+    rows: Rows, reader: EvidenceReader | None, text: str, seconds: float, *, lost: bool = True
+) -> Object:
     """The first hits in each kind of place. The queries end after about ``seconds`` in all.
 
     ``complete`` is false if some records were not searched, and ``notes`` then says which.
+    With ``lost``, a note also counts the lost offsets, which needs the table ``damage``.
     """
     end = time.monotonic() + seconds
     hits: dict[str, dict[tuple[object, ...], Object]] = {place: {} for place in _PLACES}
@@ -91,6 +95,7 @@ def search(rows: Rows, reader: EvidenceReader | None, text: str, seconds: float)
             place = "journal" if query == _JOURNAL else _place(hit, orphans)
             address = (hit.get("path"), hit["position"], hit.get("item"))
             hits[place].setdefault(address, hit | {"matches": []})["matches"].append(parameter)
+    notes += on_losses(rows) if text and lost else ()
     groups = cache(partial(_groups, rows))
     document: Object = {"search": text, "complete": complete, "notes": list(dict.fromkeys(notes))}
     for place, known in hits.items():

@@ -44,6 +44,15 @@ def transactions(rows: Rows, choice: Choice) -> Object:
     return _LIST.read(rows, choice) | blocking(rows)
 
 
+def earlier_aborts(rows: Rows) -> int:
+    """The number of aborts that the list lacks, because their ID has a later state."""
+    return total(
+        rows,
+        "select count(*) from journal_frames where outcome = 'aborted' "
+        "and position not in (select position from transactions)",
+    )
+
+
 def blocking(rows: Rows, where: str = "1", values: Iterable[SqlName | SqlNumber] = ()) -> Object:
     """The records of transactions at which read-committed consumers have to wait."""
     source = f"from transaction_partitions where {_BLOCKS} and {where}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from typing import Final
@@ -66,6 +67,21 @@ _LONGER_STAGED: Final = 'select 1 from "{0}".staged_records where payload_bytes 
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
 #: Words that end a comparison.
 _ENDS: Final = frozenset(("and", "or", "from", "where", "then", "group", "order", "limit"))
+#: Unreachable records are on the disk, so a search finds them.
+_LOST: Final = """
+select topic, partition, records from damage
+where kind <> 'unreachable' and (:topic is null or topic = :topic)
+"""
+#: Without a manifest, no topic is declared, and so none can be called an orphan.
+_ORPHANS: Final = """
+select topic from "{0}".topics as t
+where declared = 0 and topic <> :internal and (:topic is null or topic = :topic)
+  and exists (select 1 from "{0}".segments where topic = t.topic and state = 'live' and records > 0)
+  and not exists (
+    select 1 from "{0}".findings where code = 'manifest_missing_with_persisted_topics'
+  )
+order by topic
+"""
 _OF_FRAMES: Final = frozenset(("timeline", "transaction_history"))
 _OLDER_FRAMES: Final = (
     "an earlier release built this database. It cannot always tell an initialisation from an "
@@ -90,6 +106,43 @@ def on_search(rows: Rows, table: str, only: str) -> str | None:
     return _on_payloads(rows, "main", table, "searched", -1, only)
 
 
+def on_losses(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
+    """The note on a search in one topic or in all, if these have lost offsets."""
+    coverage = coverage_of(rows)
+    if coverage and "damage" not in coverage.tables:
+        return ()
+    lost: Counter[str] = Counter()
+    for name, partition, count in rows.execute(_LOST, {"topic": topic}):
+        lost[f"{from_name(name)}/{int(partition)}"] += int(count)
+    if not lost:
+        return ()
+    return (
+        f"the search cannot cover {counted(lost.total(), 'missing or damaged offset')} in "
+        f"{listed(list(lost))}. See the table damage.",
+    )
+
+
+def on_orphans(rows: Rows, topic: SqlValue = None, schema: str = "main") -> tuple[str, ...]:
+    """The note on an answer about one topic or all, if it can have records of orphans."""
+    if coverage_of(rows, schema):
+        return ()
+    found = rows.execute(_ORPHANS.format(schema), {"topic": topic, "internal": INTERNAL_TOPIC})
+    if not (names := [from_name(name) for (name,) in found]):
+        return ()
+    note = (
+        f"the answer can include records of the orphaned director{'ies' if names[1:] else 'y'} "
+        f"{listed(names)}, which no consumer receives. See the query orphan_directories."
+    )
+    return (note if schema == "main" else f"{schema}: {note}",)
+
+
+def on_committed(rows: Rows, sql: str) -> tuple[str, ...]:
+    """The notes on a statement that takes ``committed_records`` for what consumers receive."""
+    schemas = [it for it, table in tables_of(words_of(sql)) if table == "committed_records"]
+    known = {"main", *map(str.lower, _attached(rows))} if schemas else ()
+    return tuple(note for it in schemas if it in known for note in on_orphans(rows, schema=it))
+
+
 def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     """The note on a statement that looks in payloads for letters which JSON can escape."""
     words, tokens = words_of(sql), [token[0] for token in tokens_of(sql)]
@@ -110,16 +163,20 @@ def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
 def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
     """The notes on the answer of any statement."""
     words = words_of(sql)
-    try:
-        attached = {name for _, name, _ in rows.execute("pragma database_list")}
-    except UnicodeDecodeError:  # a path is not UTF-8; only Datasette forbids this other form
-        attached = {name for (name,) in rows.execute("select name from pragma_database_list")}
-    attached -= {"main", "temp"}
+    attached = _attached(rows)
     others = sorted(name for name in attached if name.lower() in words)
     return (
         *_on_records(rows, words, {name.lower() for name in attached}),
         *_on_evidence(rows, others),
     )
+
+
+def _attached(rows: Rows) -> set[str]:
+    try:
+        names = {name for _, name, _ in rows.execute("pragma database_list")}
+    except UnicodeDecodeError:  # a path is not UTF-8; only Datasette forbids this other form
+        names = {name for (name,) in rows.execute("select name from pragma_database_list")}
+    return names - {"main", "temp"}
 
 
 def missing_commits(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> str | None:

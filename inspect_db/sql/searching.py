@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -44,6 +44,8 @@ _OF_LOGS: Final = {
     "payload_search": " with this text",
     "transaction_outcomes": "",
 }
+#: The notes on the logs that a search has read. Each needs other tables, and so other permissions.
+ON_LOGS: Final = (notes.on_losses, notes.on_orphans)
 #: A note names at most this many files.
 _NAMED: Final = 3
 #: One statement copies the rows at this many positions.
@@ -306,6 +308,24 @@ class _Search:
                 f"the build could not read {counted(len(paths), 'segment')} to the end, such as "
                 f"{from_name(paths[0][0])}. The unread records were not searched."
             )
+
+
+def on_logs(
+    rows: Rows,
+    note: Callable[[Rows, SqlValue], tuple[str, ...]],
+    query: NamedQuery,
+    given: Mapping[str, SqlName],
+    *,
+    escaped: bool = False,
+) -> tuple[str, ...]:
+    """A ``note`` of :data:`ON_LOGS` about the topics that the query has searched, if any."""
+    if query.name not in {"records_of_key", "payload_search"}:
+        return ()
+    if "topic" not in given:
+        return note(rows, None)
+    topic = {"topic": given["topic"]}
+    _, values, _ = checks.checked(rows, named_queries()["damage"], topic, escaped=escaped)
+    return note(rows, values["topic"])
 
 
 def on_journal(

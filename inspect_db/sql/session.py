@@ -160,6 +160,8 @@ def _named(connection: apsw.Connection, query: NamedQuery, given: Mapping[str, A
         said += notes.on_query(connection, query, values)
         reply = Reply(*execute(connection, query.sql, values), tuple(said), query.answer)
     besides = searching.on_journal(connection, reader, query, given)
+    for note in searching.ON_LOGS:
+        besides += searching.on_logs(connection, note, query, given)
     return replace(reply, notes=(*reply.notes, *besides))
 
 
@@ -171,6 +173,7 @@ def _statement(
     adapted, values = parameters.prepared(connection, sql, given, typed=typed)
     columns, rows = execute(connection, adapted.sql, values)
     said = (*adapted.notes, *notes.on_escapes(sql, values), *notes.on_statement(connection, sql))
+    said += notes.on_committed(connection, sql)
     namesakes = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
     answer = tuple(column for query in namesakes if query for column in query.answer)
     return Reply(adapted.named(columns), rows, tuple(dict.fromkeys(said)), answer)

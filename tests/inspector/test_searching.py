@@ -1,5 +1,6 @@
 """A search reads the evidence, says what it has not covered, and counts what the journal has."""
 
+import html
 import json
 import random
 import shutil
@@ -170,6 +171,58 @@ def test_a_served_log_directory_is_its_own_evidence_only_on_this_machine(
     assert not serving.has_records([str(large[0])])
 
 
+# -- lost offsets and orphans --------------------------------------------------------------
+
+LOST = 'the search cannot cover 5 missing or damaged offsets in "t/0". See the table damage.'
+ORPHAN = 'records of the orphaned directory "left", which no consumer receives'
+
+
+@pytest.fixture(scope="module")
+def holed(tmp_path_factory):
+    """The topic ``t`` lacks the offsets 2 to 6. Of two orphans, only ``left`` has a record."""
+    folder = tmp_path_factory.mktemp("holed")
+    _, log_dir = written(folder, {"t": [b"word"] * 2, "left": [b"word"], "empty": []})
+    last = record.Record(b"t", 0, 7, payload=b"last")
+    (log_dir / "t" / layout.segment_log(0, 7)).write_bytes(record.encode_frame(last))
+    inspect_db.build(log_dir, folder / "b.db", payload_bytes=10, jobs=1)
+    return folder / "b.db"
+
+
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_a_search_counts_the_lost_offsets_and_names_the_orphans_of_its_topics(holed, front_end):
+    for query, given, expected in [
+        ("payload_search", {"text": "word"}, (3, True, True)),
+        ("records_of_key", {"key": "only-a-key"}, (3, True, True)),
+        ("records_of_key", {"key": "only-a-key", "topic": "t"}, (2, True, False)),
+        ("records_of_key", {"key": "only-a-key", "topic": "left"}, (1, False, True)),
+    ]:
+        rows, notes = ask(front_end, holed, None, query, **given)
+        notes = " ".join(notes.split())
+        assert (rows, LOST in notes, ORPHAN in notes) == expected, notes
+
+
+def test_committed_records_name_the_orphans_that_they_include(holed, large):
+    sql = "select count(*) from committed_records"
+    with inspect_db.open(holed) as database, inspect_db.open(large[0]) as without:
+        assert ORPHAN in " ".join(database.sql(sql).notes)
+        assert not without.sql(sql).notes
+    assert ORPHAN in html.unescape(Site({"a": holed}).page("/a/committed_records"))
+
+
+@pytest.mark.parametrize("denied", ["damage", "topics"])
+def test_a_viewer_loses_only_the_note_that_needs_a_denied_table(holed, denied):
+    rules = {"allow_sql": False, "tables": {denied: {"allow": False}}}
+    site = Site({"a": holed}, metadata={"databases": {"a": rules}})
+    found = site.json("/a/query-records_of_key.json?key=only-a-key")
+    notes = " ".join(found["notes"])
+    assert len(found["rows"]) == 3
+    assert (LOST in notes, ORPHAN in notes) == (denied != "damage", denied != "topics")
+    assert (ORPHAN in html.unescape(site.page("/a/committed_records"))) == (denied != "topics")
+    if denied == "damage":
+        assert "cannot cover" not in site.page("/-/cursus/a/search?q=word")
+        assert LOST[1:] in html.unescape(Site({"a": holed}).page("/-/cursus/a/search?q=word"))
+
+
 # -- the journal ---------------------------------------------------------------------------
 
 
@@ -258,6 +311,26 @@ def test_a_viewer_without_permission_learns_nothing_of_the_journal(shop, denied)
         response = site.get(f"/a/query-{address}")
         assert response.status_code == (403 if denied == "records" else 200)
         assert "journal" not in response.text + str(response.headers)
+
+
+def test_the_list_of_aborted_transactions_counts_those_of_an_id_that_went_on(tmp_path):
+    with (
+        RunningBroker(tmp_path / "log") as broker,
+        sync.Client(f"127.0.0.1:{broker.port}") as client,
+    ):
+        client.create_topic("t", 1)
+        for fails in (True, True, False):
+            with suppress(ValueError), client.transaction("again") as transaction:
+                transaction.send("t", "order")
+                if fails:
+                    raise ValueError
+    inspect_db.build(tmp_path / "log", tmp_path / "a.db", jobs=1)
+    site, link = Site({"a": tmp_path / "a.db"}), "/a/journal_frames?outcome=aborted"
+    text = site.page("/-/cursus/a/transactions?only=aborted")
+    assert "The journal has 2 earlier aborts" in text
+    assert "No transactions" not in text
+    assert f'href="{link}"' in text
+    assert len(site.json(link.replace("?", ".json?"))["rows"]) == 2
 
 
 def test_every_search_for_an_escaped_letter_has_a_note(shop):

@@ -30,8 +30,10 @@ _THRESHOLDS: Final = 700, 10, 10
 _DESCRIPTORS: Final = 1 << 16
 
 
-def run(main: Coroutine[Any, Any, None]) -> None:
-    """Run a broker until it stops."""
+def run(main: Coroutine[Any, Any, None], *, in_bulk: bool = False) -> None:
+    """Run a broker until it stops. ``in_bulk`` says that only its throughput matters."""
+    if not in_bulk:
+        sys.setswitchinterval(_SWITCH_SECONDS)
     _prepare()
     with asyncio.Runner() as runner:
         with suppress(AttributeError, OSError):  # only glibc has ``malloc_trim``
@@ -58,7 +60,6 @@ def _return_freed_memory(trim: Callable[[int], object]) -> None:
 
 
 def _prepare() -> None:
-    sys.setswitchinterval(_SWITCH_SECONDS)
     collect_rarely()
     _raise_descriptor_limit()
     keep_freed_memory(total=128 << 20, largest=32 << 20)

@@ -80,7 +80,8 @@ def serve() -> None:
         log.addHandler(_Problems(parent))
     guard = partial(_below, order["token"])
     try:
-        interpreter.run(_run(Process(Loaded(config, {}), Certificate(config), guard=guard), parent))
+        process = Process(Loaded(config, {}), Certificate(config), guard=guard)
+        interpreter.run(_run(process, parent), in_bulk=True)
     except FatalError as error:
         _say(parent, problem=str(error))
         sys.exit(1)

@@ -9,8 +9,8 @@ import os
 import secrets
 import socket
 import subprocess
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
 from msgspec import structs
@@ -77,6 +77,7 @@ class PrivateBroker:
         self._token = secrets.token_hex(32)
         self._child: subprocess.Popen[bytes] | None = None
         self._line: socket.socket | None = None
+        self._next: tuple[subprocess.Popen[bytes], socket.socket] | None = None
         self._ports: list[int] | None = None
         self._heard = b""
         self._last_words = ""
@@ -84,12 +85,14 @@ class PrivateBroker:
         self._listening: asyncio.Task[None] | None = None
         self.failed = False
 
-    async def start(self) -> None:
-        """Return when the broker serves. Raises :class:`Failure`."""
-        loop = asyncio.get_running_loop()
-        self._line, theirs = socket.socketpair()
-        with theirs:
-            self._child = subprocess.Popen(
+    def prepare(self) -> None:
+        """Let the process for the next :meth:`start` load its code meanwhile."""
+        if self._next is not None:
+            return
+        line, theirs = socket.socketpair()
+        with theirs, ExitStack() as undo:
+            undo.enter_context(line)
+            child = subprocess.Popen(
                 children.command("cursus.server.private", "serve"),
                 stdin=theirs.fileno(),
                 stdout=theirs.fileno(),
@@ -97,6 +100,28 @@ class PrivateBroker:
                 pass_fds=[self._workshop.lock],  # the next run waits until this broker has ended
                 start_new_session=True,  # Ctrl-C reaches only the command
             )
+            self._next = child, line
+            undo.pop_all()
+
+    @contextmanager
+    def prepared(self) -> Iterator[None]:
+        """Call :meth:`prepare`. No unused process outlives the block."""
+        try:
+            self.prepare()
+            yield
+        finally:
+            if self._next is not None:
+                (child, line), self._next = self._next, None
+                child.kill()
+                child.wait()
+                line.close()
+
+    async def start(self) -> None:
+        """Return when the broker serves. Raises :class:`Failure`."""
+        loop = asyncio.get_running_loop()
+        self.prepare()
+        assert self._next is not None
+        (self._child, self._line), self._next = self._next, None
         self._line.setblocking(False)
         order = {"settings": self._settings, "principal": self.principal, "token": self._token}
         with suppress(ConnectionError):

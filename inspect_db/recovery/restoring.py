@@ -72,7 +72,7 @@ async def _fill(
         topic.wanted = admitting(topic.wanted, broker.principal)
     with _shown("restoring", salvage, 2) as advance:
         await restore.execute(client, plan, advance)
-    with stage("checking the new broker"):
+    with stage("checking the new broker"), broker.prepared():
         await _check(broker, client, plan, final)
         await client.close()
         await broker.stop()

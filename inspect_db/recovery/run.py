@@ -53,7 +53,9 @@ def recover(request: Request) -> Result:
         with workshop(beside) as shop:
             shop.require_free_names()
             request.require_room(size)
-            found = _build(request, source, shop, digest)
+            broker = PrivateBroker(shop, request.limits)
+            with broker.prepared():
+                found = _build(request, source, shop, broker, digest)
             write(shop.screen, "".join(f"{line}\n" for line in screen(found)).encode())
             write(shop.report, result.encode(found))
             shop.give_names()
@@ -82,7 +84,9 @@ def _earlier(beside: route.Beside, digest: str) -> Result:
     return found
 
 
-def _build(request: Request, source: sources.Source, shop: Workshop, digest: str) -> Result:
+def _build(
+    request: Request, source: sources.Source, shop: Workshop, broker: PrivateBroker, digest: str
+) -> Result:
     beside, in_use = request.beside, _is_in_use(source)
     state = _state(source)
     report = salvage_with_report(
@@ -101,7 +105,7 @@ def _build(request: Request, source: sources.Source, shop: Workshop, digest: str
         salvage = restore.Salvage(shop.salvage)
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
-    sent = asyncio.run(fill(PrivateBroker(shop, request.limits), salvage, wanted))
+    sent = asyncio.run(fill(broker, salvage, wanted))
 
     with stage("validating the new directory"):
         sealing.seal(shop.log_dir)

@@ -12,18 +12,19 @@ Source: docs/spec/manifest.md, section 8.8; docs/spec/README.md, decision 18.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from cursus import layout
-from cursus.evidence.inventory import Inventory, Topic, take_inventory
+from cursus.evidence.inventory import Inventory, ScanSegment, Topic, take_inventory
 from cursus.evidence.inventory_documents import inventory_document
 from cursus.findings import Finding
 from cursus.formats.canonical_json import Writable
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay import startup
 from cursus.replay.checks.journal_scan import scan_journal
-from cursus.replay.interfaces import Evidence
+from cursus.replay.interfaces import Evidence, SegmentRef, SegmentScan, Visit
 from cursus.replay.losses import signs_of_loss
+from cursus.replay.plan import Plan
 from cursus.replay.verdict_text import HEADLINES, place
 
 
@@ -54,13 +55,30 @@ class BackupReport:
         return self.problem is None
 
 
-def validate_backup(evidence: Evidence) -> BackupReport:
-    """Check a copy. Raises ``InventoryError`` if the inventory cannot be taken."""
-    inventory = take_inventory(evidence)
+def validate_backup(evidence: Evidence, plan: Plan | None = None) -> BackupReport:
+    """Check a copy. Raises ``InventoryError`` if the inventory cannot be taken.
+
+    With the startup ``plan`` of the copy, its faultless segments are not read again.
+    """
+    inventory = take_inventory(evidence, _scans_of(plan, evidence) if plan else None)
     journal = _journal(evidence)
     changed = (item for item in evidence.walk_findings if item.code == "backup_checksum_mismatch")
     problem = _problem(next(changed, None)) or _alignment(inventory) or journal.problem
-    return BackupReport(inventory, journal, problem or _startup(evidence))
+    return BackupReport(inventory, journal, problem or _startup(plan or startup.plan(evidence)))
+
+
+def _scans_of(plan: Plan, evidence: Evidence) -> ScanSegment:
+    known = {it.segment.path: it for part in plan.partitions.values() for it in part.log.segments}
+
+    def scan(ref: SegmentRef, visit: Visit | None) -> SegmentScan:
+        found = known.get(ref.path)
+        if visit or found is None or found.end != "clean" or found.findings or found.layouts:
+            return evidence.scan(ref, visit)
+        # The other members of a reference matter only for damage, and for other formats.
+        same = (found.segment.size, found.segment.gaps_allowed) == (ref.size, ref.gaps_allowed)
+        return replace(found, segment=ref) if same else evidence.scan(ref, visit)
+
+    return scan
 
 
 def backup_document(report: BackupReport) -> dict[str, Writable]:
@@ -80,8 +98,7 @@ def _problem(item: Finding | None) -> tuple[str, str] | None:
     return None if item is None else (item.code, f"{place(item, length=False)}: {item.message}")
 
 
-def _startup(evidence: Evidence) -> tuple[str, str] | None:
-    plan = startup.plan(evidence)
+def _startup(plan: Plan) -> tuple[str, str] | None:
     if plan.verdict not in {"starts_clean", "starts_with_repairs"}:
         code, text = _problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
         return code, f"{HEADLINES[plan.verdict][1].rstrip('.')}: {text}"

@@ -9,6 +9,7 @@ from contextlib import closing
 from typing import BinaryIO, Final
 
 from cursus import layout, restore
+from cursus.evidence import forked_scan
 from cursus.evidence.backup import validate_backup
 from cursus.evidence.hashing import digests
 from cursus.evidence.inventory import InventoryError
@@ -18,7 +19,6 @@ from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.host.access import owner_of
 from cursus.host.attributes import Attributes, Direct
 from cursus.layout import FileClass, FileKind
-from cursus.replay import startup
 from cursus.replay.plan import Plan
 from cursus.restore.topics import settings_of
 from cursus.user_files import sync_folder
@@ -84,9 +84,9 @@ def problem_of(log_dir: str) -> str | None:
         return str(error)
 
 
-def _problem(evidence: LogDirectory) -> str | None:
+def _problem(evidence: LogDirectory, plan: Plan | None = None) -> str | None:
     try:
-        problem = validate_backup(evidence).problem
+        problem = validate_backup(evidence, plan).problem
     except InventoryError as error:
         return str(error)
     return problem[1] if problem else None
@@ -96,8 +96,8 @@ def counted_in(log_dir: str, sent: restore.Plan) -> tuple[tuple[Topic, ...], tup
     """Read the directory as a broker will. Raises :class:`Failure` unless it is as planned."""
     # The checksums were just computed from these files, and ``held`` skips their comparison.
     with LogDirectory.at(log_dir, held=True) as evidence:
-        problem = _problem(evidence)
-        found = startup.plan(evidence)
+        found = forked_scan.plan(evidence)
+        problem = _problem(evidence, found)
     if problem := problem or next(_differences(found, sent), None):
         raise Failure(f"the new directory is not valid: {problem}")
     topics = []

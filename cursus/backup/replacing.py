@@ -30,7 +30,7 @@ from cursus.backup import moving
 from cursus.backup.archiving import Archive, ArchiveTakenError
 from cursus.backup.guarding import Guard
 from cursus.backup.moving import Listing, ReplaceError
-from cursus.evidence import ownership, progress, recovered
+from cursus.evidence import forked_scan, ownership, progress, recovered
 from cursus.evidence.checksums import first_mismatch
 from cursus.evidence.folder import recognise
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
@@ -38,7 +38,6 @@ from cursus.formats.replace_record import ReplaceRecord
 from cursus.formats.shell import quote
 from cursus.host import access, room
 from cursus.host.attributes import Attributes
-from cursus.replay import startup
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey import guard
@@ -186,7 +185,7 @@ class Replacement:
                     f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
                 )
             limits = StartupConfig.from_config(self.config) if self.config else None
-            self.new = plan = startup.plan(evidence, limits)
+            self.new = plan = forked_scan.plan(evidence, limits)
             if plan.verdict in {"refuses", "undetermined"} and (cause := plan.first_cause):
                 raise ReplaceError(
                     f"a broker {'would' if plan.verdict == 'refuses' else 'may'} refuse {source}: "
@@ -218,7 +217,7 @@ class Replacement:
     def _read_old(self, delete_later_release: bool) -> None:
         log_dir = self.paths.log_dir
         with LogDirectory.at(log_dir, held=True) as evidence:
-            self.old = startup.plan(evidence)
+            self.old = forked_scan.plan(evidence)
             owners = ownership.ownership(evidence, self.old)
             dangers = [*ownership.dangers(evidence, owners)]
             source = self.paths.source

@@ -31,7 +31,7 @@ MAX_PROCESSES: Final = 4
 #: Minimum number of bytes for each process. With fewer bytes, a fork takes longer than it saves.
 MIN_SHARE: Final = 32 << 20
 #: The parent scans all smaller segments, because sending a result takes about as long as the scan.
-MIN_SEGMENT: Final = 256 << 10
+MIN_SEGMENT: Final = 32 << 10
 
 
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from cursus.evidence.forked_scan import MIN_SHARE, end_child, usable_processes
+from cursus.evidence.forked_scan import end_child, usable_processes
 from cursus.evidence.progress import stage, tick
 from cursus.formats.salvage_report import Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 Progress = Callable[[int, int], None]
 #: Saves a partition, and passes the size of each part that it has finished to a function.
 Save = Callable[[PartitionKey, Callable[[int], None]], Salvaged]
+#: Minimum number of bytes for each worker. Saving a byte takes much longer than scanning it.
+MIN_SHARE: Final = 8 << 20
 _LOOK_SECONDS: Final = 0.1
 
 

@@ -248,40 +248,46 @@ def transaction_rows(columns: RecordColumns) -> list[TransactionRow]:
     ids, codes = columns.transactional_id.rows(chosen).distinct()
     epochs = columns.epoch[chosen]
     order, heads = grouped(codes, epochs)
-    rows: list[tuple[int, TransactionRow]] = []
-    marked = marked[chosen]
-    for begin, end in spans(heads, len(order)):
-        group = order[begin:end]
-        key = (ids[int(codes[group[0]])], int(epochs[group[0]]))
-        at = 0
-        for mark in [*np.flatnonzero(marked[group]).tolist(), len(group)]:
-            if mark > at:
-                part = chosen[group[at:mark]]
-                rows.append((int(part[0]), _open_run(columns, key, part)))
-            if mark < len(group):
-                row = int(chosen[group[mark]])
-                rows.append((row, _marker_row(columns, key, row)))
-            at = mark + 1
-    rows.sort(key=lambda item: item[0])
-    return [row for _, row in rows]
-
-
-def _open_run(columns: RecordColumns, key: tuple[bytes, int], rows: NDArray[np.intp]) -> OpenRun:
-    offsets = columns.offset[rows]
-    first = rows[:MAX_ADDRESSES]
-    addresses = zip(
-        columns.position[first].tolist(),
-        columns.length[first].tolist(),
-        columns.offset[first].tolist(),
+    rows, codes, epochs = chosen[order], codes[order], epochs[order]
+    # Each marker is a part of its own, and so are the records of a transaction between two markers.
+    marked = marked[rows]
+    begins = marked | np.append(True, marked[:-1])
+    begins[heads] = True
+    starts = np.flatnonzero(begins)
+    parts = zip(
+        *(column[starts].tolist() for column in (rows, marked, codes, epochs)),
+        np.minimum.reduceat(columns.offset[rows], starts).tolist(),
+        np.diff(starts, append=len(rows)).tolist(),
+        _addresses(columns, rows, begins),
+        _sequences(columns.sequence[rows], begins),
         strict=True,
     )
-    sequences = columns.sequence[rows]
+    found: dict[int, TransactionRow] = {}
+    for row, is_marker, code, epoch, *run in parts:
+        key = (ids[code], epoch)
+        found[row] = _marker_row(columns, key, row) if is_marker else OpenRun(*key, *run)
+    return [found[row] for row in sorted(found)]
+
+
+def _addresses(
+    columns: RecordColumns, rows: NDArray[np.intp], begins: Mask
+) -> list[list[tuple[int, int, int]]]:
+    """The addresses of the first records of each part. ``begins`` marks the first of them."""
+    places = np.arange(len(rows))
+    kept = places - np.maximum.accumulate(places * begins) < MAX_ADDRESSES
+    fields = (columns.position, columns.length, columns.offset)
+    addresses = list(zip(*(field[rows[kept]].tolist() for field in fields), strict=True))
+    return [addresses[at:end] for at, end in spans(np.flatnonzero(begins[kept]), len(addresses))]
+
+
+def _sequences(sequences: NDArray[np.uint64], begins: Mask) -> list[list[tuple[int, int]]]:
+    """The ranges of consecutive sequences of each part."""
     # The addition can overflow to 0. This result must not match a record whose sequence is 0.
     goes_on = (sequences[1:] == sequences[:-1] + np.uint64(1)) & (sequences[1:] > 0)
-    first = np.flatnonzero(np.append(True, ~goes_on))
-    last = np.append(first[1:], len(rows)) - 1
-    runs = zip(sequences[first].tolist(), sequences[last].tolist(), strict=True)
-    return OpenRun(*key, int(offsets.min()), len(rows), list(addresses), list(runs))
+    first = np.flatnonzero(begins | np.append(True, ~goes_on))
+    last = np.append(first[1:], len(sequences)) - 1
+    ranges = list(zip(sequences[first].tolist(), sequences[last].tolist(), strict=True))
+    return [ranges[at:end] for at, end in spans(np.flatnonzero(begins[first]), len(ranges))]
 
 
 def _marker_row(columns: RecordColumns, key: tuple[bytes, int], row: int) -> MarkerRow:

@@ -22,6 +22,7 @@ HOME = "/-/cursus/db"
 PARTIAL = ["topic", "consumer-offsets", "incremental-archive", "manifest-report", "orphan-report"]
 PARTIAL += ["consumer-report", "event-topic"]
 STORED = {"orphan", "older-release", "later-release", "topic", "orphan-report", "records-none"}
+RECENT = {"0.4.0", "0.5.0"}
 OLD_ADVICE = r"orphan archive|bootstrap-plan|before the clean bootstrap|-delete\b|empty the log dir"
 ODD = [b"", b"\0", b"\0\0\0\0\x07\x0aplain\xac\x02", b"\xff\xfe", b"<script>", b"\xc3", b"{", b" "]
 ODD += ["é\u202e\n".encode(), b"http://a/", b'{"a":1e999}', b"[" * 3000, b"\x1f\x8b" * 200]
@@ -114,8 +115,8 @@ def test_partial_evidence(kind, tmp_path, size):
 @pytest.mark.full_size
 @pytest.mark.parametrize(("release", "kind"), [it for it in KINDS if it[1] in STORED])
 def test_databases_of_earlier_releases(release, kind):
-    # The way out that 0.4.0 has stored is still the current one, so its overview shows it.
-    current = {HOME: "orphan archive"} if (release, kind) == ("0.4.0", "orphan") else {}
+    # The way out that recent releases have stored is still current, so the overview shows it.
+    current = {HOME: "orphan archive"} if kind == "orphan" and release in RECENT else {}
     assert advice_of(crawl(kinds_of(release) / f"{kind}.db")) == current
 
 

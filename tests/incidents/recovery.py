@@ -159,7 +159,11 @@ class Operator:
                 if command.startswith("cursus "):
                     offline = command.startswith("cursus replace")
                     self.run(f"systemctl {'stop' if offline else 'start'} cursus")
-                self.run(command)
+                printed = self.run(command)
+                if command.startswith("cursus replace") and not command.endswith(" --execute"):
+                    # The offer has named a risk, and asks the operator to read the plan first.
+                    assert "add --execute" in printed, f"the offer shows no plan: {printed}"
+                    self.run(f"{command} --execute")
         finally:
             self.run("systemctl stop cursus")
         gains = Gains(set(), [], set())

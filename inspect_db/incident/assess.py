@@ -240,7 +240,7 @@ class _Case:
     @cached_property
     def losses(self) -> dict[PartitionKey, Loss]:
         """The partitions that a grave finding concerns."""
-        stale = self.stale | set(self._maybe_from_before_growth())
+        stale = {*self.stale, *self._maybe_from_before_growth(), *self._maybe_before_truncation()}
         troubled = involved(self.grave, self.plan) | set(map(Part, stale))
         troubled.update(Part(*key) for key in self.salvage.removed_heads)
         if not self.plan.manifest.definitions and self.plan.release.age == "current":
@@ -264,6 +264,11 @@ class _Case:
             declared = self.plan.manifest.by_name[topic].partitions
             if 0 < len(present) < declared and present == set(range(len(present))):
                 yield topic
+
+    def _maybe_before_truncation(self) -> Iterator[str]:
+        """A folder that has lost its lifecycle marker looks like one from before the truncation."""
+        topics = self.plan.topics.topics.values()
+        return (it.name for it in topics if it.directory and it.state == "reset_pending")
 
     def _needs_restore(self) -> bool:
         orphans = self.plan.topics.undeclared

@@ -39,8 +39,8 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
     ``settings`` are those of the broker's configuration file, or ``None`` if they are unknown.
     """
     storage = log.plan.topics.topics.get(log.key[0])
-    if storage is not None and storage.directory and storage.state != "live":
-        return  # somebody has deleted or truncated the topic
+    # If somebody has deleted or truncated the topic, what the copies have is only counted.
+    removed = storage is not None and storage.directory and storage.state != "live"
     refusals: list[tuple[int, int, str]] = []
     fillings = []
     start, size = min(log.reasons.bases, default=None), sum(it.ref.size for it in log.own)
@@ -53,11 +53,11 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
             limits = expiry(
                 comparison.copy, log.key, log.definition, settings, start=start, size=size
             )
-            if has_lost_head(log.plan, log.key, comparison, limits):
+            if not removed and has_lost_head(log.plan, log.key, comparison, limits):
                 log.rule_out_expiry(theirs.log.log_start)
             if _lost(log) or may_add(theirs.log, limits, start or 0, log.end):
                 fillings.append(_Filling(log, comparison, limits))
-                refusals += fillings[-1].run()
+                refusals += () if removed else fillings[-1].run()
     log.unused = {item.name: item.unused() for item in fillings}
     if log.filled:
         log.filled.sort(key=lambda item: item.first)

@@ -78,3 +78,13 @@ def test_an_offset_proves_no_loss_if_its_group_was_deleted_after_the_damage(tmp_
     (logs / "news" / layout.hwm(0)).write_text("0")
     lost = [key for key in figures(assessed(logs)) if key[0] == "news"]
     assert bool(lost) != deleted
+
+
+def test_a_folder_from_before_a_truncation_may_lack_any_records(logs, history):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.truncate_topic("rides", runtime.storage.topics["rides"].revision)
+        runtime.storage.publish("rides", 0, [Record(payload=b"second life")])
+    swap(logs, history, "rides")
+    document = assessed(logs, history / "new")
+    assert figures(document) == {("rides", "possibly_missing"): ("unknown", None)}
+    assert [(it["topic"], it["records"]) for it in document["offers"]] == [("rides", 10)]

@@ -63,6 +63,8 @@ def _check(mishap, operator, counts, story):
     yield from access_laws.a_plan_has_its_doubts(mishap, operator)
     if mishap.full or mishap.forbidden:
         yield from copy_laws.the_machine_is_corrected_first(mishap, verdict, operator)
+    if mishap.full and any("no place for new files" in it["text"] for it in verdict["way_out"]):
+        verdict = json.loads(operator.verdict())  # as the way out says, now that there is room
     impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
     hidden = [item for item in mishap.accidents if not item.trace(mishap.traces)]
     # Only an accident that costs something and leaves no trace excuses a wrong impact.

@@ -99,6 +99,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     from_deleted: int = 0
     filled: tuple[Filled, ...] = ()
     unfilled: tuple[str, ...] = ()
+    #: Those ``undecided`` records that may have been committed, because their decision is lost.
+    unresolved: int = 0
 
     @property
     def lost(self) -> tuple[Gap, ...]:

@@ -38,7 +38,10 @@ def _records(report: Report) -> Iterator[Missing]:
         text = f"It lacks the records of {counted(count, 'offset')}, so any later ones move down"
         yield Missing("lost", count, text, tuple(places))
     if signs := tuple(dict.fromkeys(text for it in parts for text in _signs(it, report))):
-        yield Missing("possibly_lost", None, f"It may lack {'more ' * bool(gaps)}records", signs)
+        text = f"It may lack {'more ' * bool(gaps)}records"
+        if count := sum(item.unresolved for item in parts):
+            text += f", such as {count:,} in the salvage's folder undecided"
+        yield Missing("possibly_lost", None, text, signs)
     if count := sum(item.doubtful + item.conflicting for item in parts):
         files = (path for it in parts for path in (it.doubtful_file, it.conflicting_file) if path)
         text = f"Only the salvage has {counted(count, 'record')} that may be wrong"

@@ -112,6 +112,7 @@ class PartitionSalvage:
             from_deleted=self._from_deleted,
             filled=tuple(self._log.filled),
             unfilled=tuple(self._log.unfilled),
+            unresolved=self._decisions.unresolved,
         )
 
     # -- lines -----------------------------------------------------------------------------

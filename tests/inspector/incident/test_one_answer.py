@@ -159,3 +159,12 @@ def test_a_bug_in_the_explanation_leaves_the_verdict_and_the_database(logs, monk
     said = " ".join(capsys.readouterr().out.split())
     assert "A bug has prevented the incident, the impact and the way out: ZeroDivision" in said
     assert "First cause" in said
+
+
+def test_recover_counts_the_records_whose_marker_is_destroyed(logs, tmp_path, capsys):
+    zero(logs / "payments" / layout.segment_log(0, 0), 1, 1)
+    assert figures(assessed(logs))["payments", "left_out"] == ("at_most", 1)
+    capsys.readouterr()
+    run(["recover", str(logs), "-o", str(tmp_path / "new")])
+    assert "more records, such as 1 in the salvage's folder undecided" in capsys.readouterr().out
+    assert b'"pay-0"' in (tmp_path / "new-salvage/undecided/payments-0.jsonl").read_bytes()

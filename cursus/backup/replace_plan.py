@@ -11,6 +11,7 @@ from typing import Final
 from cursus import layout
 from cursus.backup import forecast, moving
 from cursus.backup.replacing import Replacement
+from cursus.evidence import recovered
 from cursus.formats.access import Risk, policies, risks, warnings
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
@@ -30,8 +31,12 @@ _RESCUE: Final = "Copy the archive to a persistent disk now."
 
 
 def access_warnings(found: Replacement) -> Iterator[str]:
-    """The first lines of the plan."""
-    return (f"{text}." for text in warnings(_risks(found.old, found.new)))
+    """The first lines of the plan. They repeat those of a recovery, which has read more sources."""
+    source = found.paths.source
+    reported, borrowed = recovered.about_access(source) if source else ((), ())
+    named = {(item.topic, item.kind): item for item in (*reported, *_risks(found.old, found.new))}
+    yield from (f"{text}." for text in warnings(named.values()))
+    yield from (f"CHECK WHO HAS ACCESS: {text}." for text in borrowed)
 
 
 def _risks(old: Plan | None, new: Plan | None) -> tuple[Risk, ...]:

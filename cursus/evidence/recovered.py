@@ -1,7 +1,7 @@
-"""Has a log directory changed since ``inspect-db recover`` read it?
+"""What ``cursus replace`` takes from the report beside a recovery.
 
-The report beside a recovery has the state of its source, and ``cursus replace`` compares it. So a
-rehearsal cannot later take the place of records that a broker has accepted since.
+The report has the state of its source. So a rehearsal cannot later take the place of records that a
+broker has accepted since. It also has warnings about access, which a lost manifest cannot give.
 """
 
 from __future__ import annotations
@@ -9,15 +9,20 @@ from __future__ import annotations
 import hashlib
 import json
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from cursus import layout
 from cursus.evidence.files import open_file
+from cursus.formats.access import Risk
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Evidence
 
 _DATA: Final = frozenset({FileClass.AUTHORITATIVE, FileClass.CLIENT_DATA})
 _REPORT_BYTES: Final = 256 << 20
+#: A backup has no report, and those of earlier releases lack members.
+_UNUSABLE: Final = (OSError, ValueError, RecursionError, TypeError, KeyError, msgspec.MsgspecError)
 
 
 def report_path(new_dir: str) -> str:
@@ -34,9 +39,21 @@ def state_of(evidence: Evidence) -> str:
 
 def is_outdated(new_dir: str, evidence: Evidence) -> bool:
     """Is ``new_dir`` a recovery of an earlier state of this directory, whose path is resolved?"""
-    errors = (OSError, ValueError, RecursionError, TypeError, KeyError)
-    with suppress(*errors), open_file(report_path(new_dir)) as file:
-        report = json.loads(file.pread(min(file.size, _REPORT_BYTES), 0))
-        path, state = report["source_state"]
+    with suppress(*_UNUSABLE):
+        path, state = _report(new_dir)["source_state"]
         return bool(path == evidence.log_dir and state != state_of(evidence))
     return False
+
+
+def about_access(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]]:
+    """The members ``access`` and ``borrowed`` of the report about ``new_dir``."""
+    with suppress(*_UNUSABLE):
+        report = _report(new_dir)
+        members = report.get("access", ()), report["borrowed"]
+        return msgspec.convert(members, tuple[tuple[Risk, ...], tuple[str, ...]])
+    return (), ()
+
+
+def _report(new_dir: str) -> dict[str, Any]:
+    with open_file(report_path(new_dir)) as file:
+        return {**json.loads(file.pread(min(file.size, _REPORT_BYTES), 0))}

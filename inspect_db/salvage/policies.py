@@ -20,6 +20,8 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.definitions import declared_topics
 
 _MANIFEST_BYTES: Final = 64 << 20
+#: A marker shows neither who had access, nor whether retention applied too.
+_COMPACTED: Final = Policy(cleanup_policy="delete,compact")
 #: Exceptions for documents that cannot be decoded or that lack an expected field.
 UNREADABLE: Final = (
     KeyError,
@@ -37,7 +39,11 @@ def by_source(
 ) -> dict[str, dict[str, Policy]]:
     """The policies in the directory and in each named copy, whichever history it has."""
     copies = {it.copy.label: _shown(it.copy.evidence, it.copy.plan) for it in named}
-    return {"the old manifest": _shown(evidence, plan), **copies}
+    # If the settings of a topic are lost, only its markers show that it was compacted.
+    marked = {it.topic for it in evidence.entries if it.kind is layout.FileKind.COMPACTION_MARKER}
+    undeclared = marked.difference(declared_topics(evidence, plan) or ())
+    compacted = {topic: _COMPACTED for topic in undeclared if topic}
+    return {"the old manifest": _shown(evidence, plan), **copies, "the old broker": compacted}
 
 
 def with_risks(report: Report, sources: Mapping[str, access.Policies]) -> Report:

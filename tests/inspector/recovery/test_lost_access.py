@@ -4,9 +4,11 @@ import json
 import shutil
 
 import pytest
+from click.testing import CliRunner
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.cli.replace import replace as replace_command
 from cursus.formats.access import Risk
 from cursus.formats.record import Record
 from inspect_db import bootstrap
@@ -38,6 +40,12 @@ def edit(logs, old, new):
     head, name, rest = path.read_bytes().partition(b'"pay"')
     assert old in rest
     path.write_bytes(head + name + rest.replace(old, new, 1))
+
+
+def replace(*words):
+    done = CliRunner().invoke(replace_command, [*map(str, words)], catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return done.output
 
 
 def kinds(result):
@@ -90,6 +98,38 @@ def test_a_damaged_manifest_can_deny_what_a_copy_grants(logs, tmp_path):
     edit(logs, b"partitioner", b"qartitioner")
     report = salvage_with_report(str(logs), str(tmp_path / "saved"), fill_from=[str(backup)])
     assert report.access == (Risk("pay", "wider_access", True, ("the old manifest",)),)
+
+
+def test_markers_show_a_lost_compaction_and_replace_repeats_the_warnings(logs, tmp_path, capsys):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.publish("pay", 0, [Record(key=b"k", payload=b"newer")] * 9)
+        runtime.storage.partition("pay", 0).roll()
+        runtime.storage.compact("pay", 0)
+    assert bootstrap.plan(str(logs)).access == ()
+    (logs / layout.MANIFEST).unlink()
+    assert kinds(bootstrap.plan(str(logs))) == ["unknown_settings", "lost_compaction"]
+    run(["recover", str(logs), "-o", str(tmp_path / "new")])
+    words = ["--log-dir", logs, "--with", tmp_path / "new", "--archive", tmp_path / "archive"]
+    for text in (capsys.readouterr().out, replace(*words)):
+        assert text.splitlines()[:2] == [
+            'OPEN TO EVERYONE: "pay", whose settings are unknown.',
+            'COMPACTION IS LOST: retention will delete live keys of "pay", which the old broker '
+            "compacts.",
+        ]
+
+
+@pytest.mark.parametrize(
+    ("report", "first"),
+    [
+        ('{"borrowed": ["they are old"]}', "CHECK WHO HAS ACCESS: they are old."),
+        ('{"borrowed": [], "access": [{"topic": 1}]}', "The command will move"),
+        ("[1]", "The command will move"),
+    ],
+)
+def test_replace_takes_what_it_can_from_a_report(logs, tmp_path, report, first):
+    new = shutil.copytree(logs, tmp_path / "new")
+    (tmp_path / "new-report.json").write_text(report)
+    assert replace("--log-dir", logs, "--with", new, "--archive", tmp_path / "a").startswith(first)
 
 
 def test_the_revision_of_a_deleted_empty_topic_is_not_compared(logs, tmp_path):

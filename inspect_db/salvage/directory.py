@@ -145,13 +145,15 @@ class Directory:
         self.named = [item for item in self._comparisons if item.copy.source is not None]
         declared = definitions.declared_topics(evidence, plan)
         self._own = declared or {}
+        self._journal = Journal(evidence, plan.journal)
+        # A manifest that lacks a topic of the journal shows that it was deleted.
+        staged = self._journal.staged if declared is None else ()
         #: The topics whose settings come from a copy.
-        self.borrowed = dict(newer_definitions(plan, self._own, self.named))
+        self.borrowed = dict(newer_definitions(plan, self._own, self.named, staged))
         self._declared = self._own | {name: it.definition for name, it in self.borrowed.items()}
         self._is_declared = declared is not None
         #: For each partition and copy, the records that were taken, and those that were not.
         self._unused: dict[PartitionKey, tuple[Counter[str], dict[str, int]]] = {}
-        self._journal = Journal(evidence, plan.journal)
         #: Several questions need these logs. All others are read once, and then forgotten.
         self._internal: dict[PartitionKey, Log] = {}
         self._skipped = _skipped(evidence)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cmp_to_key, partial
 from typing import NamedTuple
@@ -15,6 +15,7 @@ from cursus.formats.consumer_keys import DEFAULT_GROUP, TOMBSTONE
 from cursus.formats.salvage_report import DatedPositions, SavedGroup
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import topic_matches
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
 from inspect_db.salvage.comparison import Comparison
@@ -29,10 +30,17 @@ class Borrowed(NamedTuple):
 
 
 def newer_definitions(
-    plan: Plan, own: Mapping[str, TopicDefinition], named: Sequence[Comparison]
+    plan: Plan,
+    own: Mapping[str, TopicDefinition],
+    named: Sequence[Comparison],
+    staged: Iterable[PartitionKey] = (),
 ) -> Iterator[tuple[str, Borrowed]]:
-    """The topics of the directory for which a copy has the only settings, or a higher revision."""
-    counts = {topic: partition + 1 for topic, partition in plan.partitions} if named else {}
+    """The topics of the directory for which a copy has the only settings, or a higher revision.
+
+    The journal has records of the partitions in ``staged``, so they count even without a file.
+    """
+    keys = sorted({*plan.partitions, *staged}) if named else ()
+    counts = {topic: partition + 1 for topic, partition in keys}
     copies = [
         each
         for each in newest_first(named)

@@ -299,3 +299,13 @@ def test_the_records_that_copytruncate_has_moved_are_saved(logs):
     document = assessed(logs)
     assert figures(document) == {("rides", "recoverable"): ("exact", 7)}
     assert any(" recover " in (step["command"] or "") for step in document["way_out"])
+
+
+def test_a_topic_that_only_the_journal_still_has_gets_the_settings_of_a_copy(logs, tmp_path):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("payments", {"auth_policy": "acl", "read_acl": ["hr"]})
+    backup = copy(logs, tmp_path / "backup")
+    shutil.rmtree(logs / "payments")
+    (logs / layout.MANIFEST).unlink()
+    (found,) = (it.definition for it in save(logs, backup)[0].topics if it.topic == "payments")
+    assert (found and found.policy.read_acl) == ("hr",)

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from server.running import wait_for
 from support.broker_process import BrokerProcess
+from support.warm_commands import warm_commands
 
 from cursus import layout
 from cursus.backup import aside, copying
@@ -59,8 +60,8 @@ def create(broker: BrokerProcess, topic: str, partitions: int, values: range) ->
 
 
 def command(log_dir: Path, target: Path) -> subprocess.CompletedProcess[str]:
-    words = ["-m", "cursus.cli.main", "backup", "--log-dir", str(log_dir), "-o", str(target)]
-    return subprocess.run([sys.executable, *words], capture_output=True, text=True, check=False)
+    words = [warm_commands() / "cursus", "backup", "--log-dir", log_dir, "-o", target]
+    return subprocess.run(words, capture_output=True, text=True, check=False)
 
 
 def validate(log_dir: Path, capsys: pytest.CaptureFixture[str]) -> str:
@@ -79,7 +80,9 @@ def names(directory: Path) -> set[str]:
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
     """A broker whose path is too long for the address of a socket."""
-    with BrokerProcess(tmp_path_factory.mktemp("broker") / ("long" * 50)) as running:
+    log_dir = tmp_path_factory.mktemp("broker") / ("long" * 50)
+    # Each checksum of a backup reads the holes of its indexes too.
+    with BrokerProcess(log_dir, log_index_size_bytes=1 << 20) as running:
         create(running, "rides", 1, range(100))
         wait_for((running.log_dir / "rides" / layout.hwm(0)).exists)
         yield running
@@ -221,7 +224,7 @@ def test_a_stopped_directory_is_locked_and_copied_with_odd_names(copy, tmp_path,
 def test_a_backup_equals_its_source(copy, tmp_path) -> None:
     (copy / layout.CHECKSUM_LIST).write_text("outdated")
     again = back_up(str(copy), str(tmp_path / "again")).path
-    words = [sys.executable, "-m", "inspect_db", "diff", str(copy), again]
+    words = [warm_commands() / "inspect-db", "diff", str(copy), again]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
 
@@ -464,7 +467,7 @@ def test_no_reader_leaves_a_lock_file_in_a_backup(copy, tmp_path) -> None:
     before, live = names(copy), tmp_path / "live"
     live.mkdir()
     replace = ["replace", "--log-dir", live, "--with", copy, "--archive", tmp_path / "old"]
-    subprocess.run([sys.executable, "-m", "cursus.cli.main", *replace, "--execute"], check=True)
+    subprocess.run([warm_commands() / "cursus", *replace, "--execute"], check=True)
     assert run(["recover", str(copy), "--fill-from", str(copy), "-o", str(tmp_path / "new")]) == 0
     assert names(copy) == before
 
@@ -597,7 +600,7 @@ def test_the_timer_deletes_only_its_own_old_backups(copy, tmp_path, keep, spoilt
     for old, new in {
         "$$": "$",
         "%%": "%",
-        "/opt/cursus/bin": Path(sys.executable).parent,
+        "/opt/cursus/bin": warm_commands(),
         "/var/lib/cursus": copy,
         "/var/backups/cursus": nights,
     }.items():

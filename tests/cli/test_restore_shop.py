@@ -18,6 +18,7 @@ import pytest
 from server.running import RunningBroker
 from support.broker_process import BrokerProcess
 from support.database_help import ROOT, log_dir
+from support.warm_commands import warm_commands
 
 from cursus.client import NotFound, sync
 from cursus.restore.topics import settings_of
@@ -75,10 +76,11 @@ def test_a_new_broker_serves_what_the_old_one_did(name, cursus, tmp_path, monkey
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    warm = os.environ | {"PATH": f"{warm_commands()}:{os.environ['PATH']}"}
     here = shutil.copytree(log_dir(name), tmp_path / "logs")
     steps = [commands for _, commands in plan(str(here)).steps]
     for line in (*steps[3], *steps[4]):
-        subprocess.run(["sh", "-c", line], check=True, capture_output=True)
+        subprocess.run(["sh", "-c", line], env=warm, check=True, capture_output=True)
     subprocess.run(["chmod", "-R", "u+w", "logs-archive"], check=True)  # so that it can be removed
     assert os.listdir(here) == [".cursus.lock"]
 

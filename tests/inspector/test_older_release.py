@@ -3,11 +3,11 @@
 import re
 import shutil
 import subprocess
-import sys
 
 import pytest
 from support import older_storage
 from support.browse_help import Site
+from support.warm_commands import warm_commands
 
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
@@ -89,7 +89,7 @@ def test_a_lost_log_is_damage_if_commits_or_the_manifest_name_it(name, lost, tmp
     logs = older_storage.unpacked(name, tmp_path)
     subprocess.run(["rm", "-r", *logs.glob(lost)], check=True)
     assert "also damaged or lost" in page(logs).splitlines()[0]
-    words = [sys.executable, "-m", "inspect_db", "salvage", logs, "-o", tmp_path / "saved"]
+    words = [warm_commands() / "inspect-db", "salvage", logs, "-o", tmp_path / "saved"]
     said = subprocess.run(words, capture_output=True, text=True, check=False)
     assert said.returncode == 3
     assert "no sign of loss" not in said.stderr
@@ -104,7 +104,7 @@ def test_a_lost_manifest_is_damage_if_the_release_wrote_one(tmp_path):
 def test_a_redacted_case_of_the_first_release_is_still_intact(tmp_path):
     logs = older_storage.unpacked("v010-up-to-jul04", tmp_path)
     words = ["fixture", "new", logs, "old", "--into", tmp_path, "--redact"]
-    subprocess.run([sys.executable, "-m", "inspect_db", *words], check=True, capture_output=True)
+    subprocess.run([warm_commands() / "inspect-db", *words], check=True, capture_output=True)
     redacted = fixtures.materialise(fixtures.load(tmp_path / "old"), tmp_path / "again")
     assert page(redacted).splitlines()[0].endswith("This is not damage.")
     for folder, private in ((logs, True), (redacted, False)):

@@ -63,6 +63,7 @@ def test_the_broker_serves_and_stops_although_its_stderr_is_full(tmp_path):
         os.set_blocking(theirs, True)
         broker = BrokerProcess(tmp_path / "logs")
         broker.log = log
+        broker.program = ["-m", "cursus.cli.main"]  # the end of Python must not block either
         with broker, sync.Client(broker.address) as client:
             client.create_topic("orders", 1)
             assert fetch(broker.health_port, "/live").status == 200

@@ -205,8 +205,8 @@ def soak(
 ) -> Result:
     """Run the load for at least ``seconds``. Raises :class:`BrokenLawError` or a client's error."""
     broker = BrokerProcess(folder / "logs", tls_in(folder), **SETTINGS)
-    if plant is not None:
-        broker.program = [planted.__file__, plant]
+    # Memory is measured, so the broker must not share any with a process that forked it.
+    broker.program = ["-m", "cursus.cli.main"] if plant is None else [planted.__file__, plant]
     run = Run(broker, seconds, restarts, seed)
     with (folder / "broker.log").open("ab") as broker.log, broker:
         asyncio.run(run.run())

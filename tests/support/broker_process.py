@@ -23,6 +23,7 @@ from cursus.client import sync
 from cursus.layout import INTERNAL_TOPIC
 from cursus.settings.table import SETTINGS
 from support.transports import TCP, Transport
+from support.warm_commands import WarmProcess
 
 
 class BrokerProcess:
@@ -46,9 +47,10 @@ class BrokerProcess:
         for name, value in (transport.settings | settings).items():
             assert SETTINGS[name].variable, f"{name} has no environment variable"
             self._environment[SETTINGS[name].variable] = str(value)
-        self.process: subprocess.Popen[bytes] | None = None
-        #: Arguments of Python that take the place of ``cursus``.
-        self.program = ["-m", "cursus.cli.main"]
+        self.process: subprocess.Popen[bytes] | WarmProcess | None = None
+        #: Arguments of a new Python that take the place of ``cursus``. Without them, the broker is
+        #: forked from a process that has imported it, which saves a second.
+        self.program: list[str] = []
         #: A file for the log of the broker.
         self.log: IO[bytes] | None = None
 
@@ -63,12 +65,15 @@ class BrokerProcess:
 
     def start(self, wait: bool = True) -> None:
         """Start it; return when it takes connections."""
-        self.process = subprocess.Popen(
-            [sys.executable, *self.program, "serve"],
-            env={**os.environ, **self._environment},
-            stdout=subprocess.DEVNULL,
-            stderr=self.log or (None if wait else subprocess.DEVNULL),
-        )
+        env = os.environ | self._environment
+        with open(os.devnull, "r+b") as nothing:
+            null = nothing.fileno()
+            log = self.log.fileno() if self.log else 2 if wait else null
+            if self.program:
+                words = [sys.executable, *self.program, "serve"]
+                self.process = subprocess.Popen(words, env=env, stdout=null, stderr=log)
+            else:
+                self.process = WarmProcess(["cursus", "serve"], env, [null, null, log])
         until = time.monotonic() + 120
         while wait:
             with suppress(OSError):

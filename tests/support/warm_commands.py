@@ -3,6 +3,7 @@
 :func:`warm_commands` makes a folder of scripts for ``PATH``. A script passes its arguments, working
 directory, environment and standard streams to a server that has already imported the commands. The
 server forks a process that runs the command in the same way as the installed script.
+A script passes on no signals. :class:`WarmProcess` is for a command that must receive them.
 """
 
 from __future__ import annotations
@@ -13,11 +14,14 @@ import importlib
 import io
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack
+import traceback
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,6 +36,8 @@ COMMANDS = {
 IMPORTED_LATER = [
     "inspect_db.cli.program",
     "inspect_db.cli.verdict",
+    "inspect_db.cli.build",
+    "inspect_db.cli.query",
     "inspect_db.cli.salvage",
     "inspect_db.cli.bootstrap_plan",
     "inspect_db.cli.recover",
@@ -44,6 +50,11 @@ IMPORTED_LATER = [
     "cursus.cli.main",
     "cursus.cli.restore",
     "cursus.cli.offset",
+    "cursus.cli.backup",
+    "cursus.cli.storage",
+    "cursus.cli.serve",
+    "cursus.server.process",
+    "cursus.server.serving",
     "cursus.client",
     "cursus.restore.execution",
     "importlib.metadata",
@@ -57,7 +68,8 @@ link = socket.socket(socket.AF_UNIX)
 link.connect({address!r})
 words = json.dumps([{module!r}, sys.argv, os.getcwd(), dict(os.environ)]).encode()
 socket.send_fds(link, [words], [0, 1, 2])
-sys.exit(int(link.recv(3) or 1))
+_pid, status = map(int, link.makefile())
+sys.exit(status if status >= 0 else 128 - status)
 """
 
 
@@ -83,6 +95,39 @@ def warm_commands() -> Path:
     return folder
 
 
+class WarmProcess:
+    """A command with the methods of ``subprocess.Popen`` that watch and end it."""
+
+    def __init__(self, words: Sequence[str], env: Mapping[str, str], streams: Sequence[int]):
+        self.words, self.returncode = words, None
+        with socket.socket(socket.AF_UNIX) as link:
+            link.connect(str(warm_commands() / "socket"))
+            order = [COMMANDS[words[0]], words, os.getcwd(), dict(env)]
+            socket.send_fds(link, [json.dumps(order).encode()], streams)
+            self._lines = link.makefile("rb", buffering=0)
+        self.pid = int(self._lines.readline())
+
+    def poll(self) -> int | None:
+        with suppress(subprocess.TimeoutExpired):
+            return self.wait(0)
+        return None
+
+    def wait(self, timeout: float) -> int:
+        if self.returncode is None:
+            ending = select.poll()
+            ending.register(self._lines, select.POLLIN)
+            if not ending.poll(1000 * timeout):
+                raise subprocess.TimeoutExpired(self.words, timeout)
+            with self._lines:
+                self.returncode = int(self._lines.readline())
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+
 def serve(address: str) -> None:
     """Run commands until the test ends, however it does."""
     for module in [*COMMANDS.values(), *IMPORTED_LATER]:
@@ -98,14 +143,26 @@ def serve(address: str) -> None:
             link, _ = listener.accept()
             if os.fork() == 0:
                 listener.close()
-                run(link)
+                supervise(link)
             link.close()
+
+
+def supervise(link: socket.socket) -> None:
+    """Report the process ID of a command and then its exit status, and end this process."""
+    try:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        if (child := os.fork()) == 0:
+            run(link)
+        link.sendall(b"%d\n" % child)
+        link.sendall(b"%d\n" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    finally:
+        os._exit(1)
 
 
 def run(link: socket.socket) -> None:
     """Run one command and end this process."""
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     words, streams, _, _ = socket.recv_fds(link, 1 << 20, 3)
+    link.close()
     module, sys.argv, where, environment = json.loads(words)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
@@ -122,12 +179,14 @@ def run(link: socket.socket) -> None:
         status = importlib.import_module(module).main()
     except SystemExit as end:
         status = end.code
+        if isinstance(status, str):
+            print(status, file=sys.stderr)
+    except BaseException:
+        traceback.print_exc()
     finally:
         sys.stdout.flush()
         sys.stderr.flush()
-        code = status if isinstance(status, int) else int(status is not None)
-        link.send(str(code).encode())
-        os._exit(code)
+        os._exit(status if isinstance(status, int) else int(status is not None))
 
 
 if __name__ == "__main__":

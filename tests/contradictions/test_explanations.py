@@ -84,8 +84,8 @@ def examine(files: Files, copy: Files | None, place: Path) -> bool:
 
 
 @pytest.mark.parametrize("make", [contradicting, at_the_edge])
-def test_a_contradiction_never_costs_the_explanation(make, tmp_path, request) -> None:
-    count, incidents = request.config.getoption("--contradictions") // 6, 0
+def test_a_contradiction_never_costs_the_explanation(make, tmp_path, request, size) -> None:
+    count, incidents = request.config.getoption("--contradictions") // size(12, 6), 0
     for number in range(count):
         files, copy = make(f"explained-{number}")
         print(f"explained-{number}")  # shown after a failure

@@ -53,7 +53,7 @@ def examined(recording: Recording, quota: int, every: int, seed: int = 0) -> Rep
     return report
 
 
-@pytest.mark.sample(every=2)
+@pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_no_state_of_a_workload_breaks_a_law(name: str, size) -> None:
     report = examined(record(WORKLOADS[name]()), QUOTAS[name], every=size(5, 1))

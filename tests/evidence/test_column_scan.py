@@ -468,6 +468,7 @@ class Failing(Source):
         return self.data[position : min(position + length, self.end)]
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("error", [True, False])
 def test_a_file_is_used_up_to_the_byte_where_it_fails(error: bool) -> None:
     data = log_of(records(60, random.Random(6)))

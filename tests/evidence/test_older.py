@@ -76,6 +76,7 @@ def value_of(item):
     return item["value"].encode()
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_the_database_and_dump_have_what_the_broker_wrote(name, tmp_path):
     truth, log_dir = older_storage.truth(name), older_storage.unpacked(name, tmp_path)
@@ -137,6 +138,7 @@ def scanned(scan, data, segment, **options):
     return scan(Source(data), segment, visit, **options), seen
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("seed", range(60))
 def test_columns_give_the_same_as_single_records(seed):
     chance = random.Random(seed)

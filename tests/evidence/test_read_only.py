@@ -158,6 +158,7 @@ def test_a_write_is_traced(tmp_path: Path) -> None:
     assert forbidden(output.read_text("utf-8", "replace"), str(tmp_path / "log_dir"))
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_nothing_is_written(part: int, tmp_path: Path, size) -> None:
     """Through read-only mounts where they are possible: then no write can even be tried."""

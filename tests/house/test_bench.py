@@ -21,6 +21,7 @@ WHOLE_COMMANDS = {
 }
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     "group",
     [pytest.param(it, marks=[pytest.mark.full_size] * (it in WHOLE_COMMANDS)) for it in GROUPS],

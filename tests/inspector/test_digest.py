@@ -71,10 +71,10 @@ def test_a_plain_copy_has_the_same_digest(tmp_path: Path) -> None:
     assert digest_of(built) == digest_of(database_help.built("small-healthy"))
 
 
-def test_jobs_and_the_command_change_nothing(tmp_path: Path) -> None:
+def test_jobs_and_the_command_change_nothing(tmp_path: Path, size) -> None:
     log_dir = str(database_help.log_dir("small-healthy"))
     said = set()
-    for jobs in ("1", "2", "7"):
+    for jobs in ("1", "2", "7")[: size(2, 3)]:
         target = str(tmp_path / f"{jobs}.db")
         made = CliRunner().invoke(cli, ["build", log_dir, "-o", target, "--jobs", jobs])
         assert made.exit_code == 0, made.output

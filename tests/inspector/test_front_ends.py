@@ -122,6 +122,7 @@ def variants(kind, query):
             yield given | {item.name: "mailr"}, "the database has no"
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("kind", ["whole", "partial", "compacted"])
 @pytest.mark.parametrize("name", named_queries())
 def test_every_named_query_has_the_same_answer_everywhere(kind, name):

@@ -29,6 +29,7 @@ SMALL = (
 PARTS = 2
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
 def test_the_command_gives_the_right_rows(name: str, where: str) -> None:
     question = help_.QUESTIONS[name]

@@ -54,7 +54,7 @@ def _slow(job: Job, done: Done, turns: int = 30) -> None:
         inline_door(job, done)
 
 
-def examined() -> Report:
+def examined(**options: int) -> Report:
     """Every state that a crash may leave of such a commit."""
     whole = WORKLOADS["decided-and-deleted"]()
     begun = [item for item in whole.operations if isinstance(item, Journal)]
@@ -62,7 +62,7 @@ def examined() -> Report:
     operations = (*begun[:-1], CommitAtOnce(begun[-1], finish))
     recording = record(Workload("commit-at-once", operations, before=whole.before))
     states = crash_states(recording.trace, seed=1, disk=recording.disk())
-    return Examination(recording, real_remedies=0).examine(states)
+    return Examination(recording, real_remedies=0, **options).examine(states)
 
 
 def test_a_commit_is_there_as_a_whole_or_not_at_all() -> None:
@@ -76,4 +76,4 @@ def test_records_that_are_written_before_their_decision_are_noticed() -> None:
         return journal.latest(name)
 
     with patch.object(JournalLog, "decided", undecided):
-        assert examined().violations
+        assert examined(stop_at=1).violations

@@ -122,6 +122,7 @@ def mixed_log(magic, current):
     return frames
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("magic", ["CDM4", "CDM5", "CDM9"])
 @pytest.mark.parametrize(
     ("current", "at", "junk"),

@@ -262,13 +262,15 @@ def path_of(name: str) -> str:
     return PATHS[name].format(record=f"{file_id}/1126")
 
 
-@pytest.mark.parametrize(("size", "scheme"), [("wide", "light"), ("narrow", "dark")])
+@pytest.mark.parametrize(("window", "scheme"), [("wide", "light"), ("narrow", "dark")])
 def test_pages_are_accessible_and_fit(
-    chromium: Browser, refused: str, size: str, scheme: str
+    chromium: Browser, refused: str, window: str, scheme: str, size
 ) -> None:
     """axe-core finds nothing serious, and nothing is wider than the window."""
+    # In the sample, axe-core sees each page in one of the two windows.
+    audited = list(PATHS)[size(list(SIZES).index(window), 0) :: size(2, 1)]
     axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe()
-    width, height = SIZES[size]
+    width, height = SIZES[window]
     context = chromium.new_context(
         viewport={"width": width, "height": height},
         color_scheme=scheme,  # type: ignore[arg-type]
@@ -276,7 +278,7 @@ def test_pages_are_accessible_and_fit(
     visitor = Visitor(context)
     for name in PATHS:
         visitor.page.goto(refused + path_of(name))
-        found = axe.run(visitor.page).response["violations"]
+        found = axe.run(visitor.page).response["violations"] if name in audited else []
         serious = [
             (item["id"], [node["html"] for node in item["nodes"]][:3])
             for item in found

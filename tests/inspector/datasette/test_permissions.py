@@ -118,7 +118,7 @@ def found_in(client, paths, canaries):
     ("release", "everything"),
     [
         ("0.65", False),
-        ("1.0", False),
+        pytest.param("1.0", False, marks=pytest.mark.full_size),
         pytest.param("0.65", True, marks=pytest.mark.full_size),
         pytest.param("1.0", True, marks=pytest.mark.full_size),
     ],

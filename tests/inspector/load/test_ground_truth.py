@@ -20,6 +20,7 @@ from inspect_db.schema import hidden_tables, schema_objects
 from inspect_db.values import from_name, from_number, number
 
 HEALTHY = ["small-healthy", "shop-healthy", "shop-killed"]
+HUGE = "manifest-ten-thousand-topics"
 CAPTURES = [name for name in help_.FIXTURES if (help_.ROOT / name / "expected.json").exists()]
 
 
@@ -178,7 +179,10 @@ def test_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
         assert found == reference.read_bytes()
 
 
-@pytest.mark.parametrize("name", list(help_.FIXTURES))
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(it, marks=[pytest.mark.full_size] * (it == HUGE)) for it in help_.FIXTURES],
+)
 def test_verdict_findings_and_inventory_are_those_of_the_directory(name: str) -> None:
     path, plan = str(help_.built(name)), help_.judged(name)
     stored, judged = judging.judge(path), judging.Judgement.of(plan)

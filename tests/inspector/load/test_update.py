@@ -29,6 +29,9 @@ from cursus.replay.startup_config import StartupConfig
 from inspect_db import load, verdict
 from inspect_db.load import assessed, fill, scan_cache
 
+#: For the tests that do not depend on the content of the logs.
+TINY = "written-by-0.4.0"
+
 
 def mend(path: Path) -> None:
     """A torn tail grows to the whole frame."""
@@ -305,7 +308,7 @@ def test_after_many_changes(name: str, seed: int, tmp_path: Path) -> None:
 
 
 def test_without_a_database_it_is_a_full_build(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = Bench(tmp_path, TINY)
     bench.database.unlink()
     assert bench.update().full == "there is no database yet"
     bench.agrees()
@@ -324,14 +327,14 @@ def test_without_a_database_it_is_a_full_build(tmp_path: Path) -> None:
 def test_other_options_are_a_full_build(
     changes: dict[str, object], why: str, tmp_path: Path
 ) -> None:
-    bench = Bench(tmp_path)
+    bench = Bench(tmp_path, TINY)
     bench.options |= changes
     assert bench.update().full == f"the database was made with {why}"
     bench.agrees()
 
 
 def test_another_directory_is_a_full_build(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = Bench(tmp_path, TINY)
     bench.log_dir = bench.log_dir.rename(tmp_path / "elsewhere")
     with pytest.raises(load.BuildError, match="--force"):
         bench.update()
@@ -340,7 +343,7 @@ def test_another_directory_is_a_full_build(tmp_path: Path) -> None:
 
 
 def test_another_version_is_a_full_build(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = Bench(tmp_path, TINY)
     with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute("pragma user_version = 1")
     assert bench.update().full == "the database is of another version"
@@ -349,7 +352,7 @@ def test_another_version_is_a_full_build(tmp_path: Path) -> None:
 
 def test_another_version_of_the_program_is_a_full_build(tmp_path: Path) -> None:
     """What its scans did not look for would be missing."""
-    bench = Bench(tmp_path)
+    bench = Bench(tmp_path, TINY)
     with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute("update build set tool_version = '0.0.9'")
         connection.commit()
@@ -358,7 +361,7 @@ def test_another_version_of_the_program_is_a_full_build(tmp_path: Path) -> None:
 
 
 def test_an_empty_file_is_no_database_yet(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = Bench(tmp_path, TINY)
     bench.database.write_bytes(b"")
     assert bench.update().full == "there is no database yet"
     bench.agrees()
@@ -437,7 +440,7 @@ def test_a_kept_batch_of_numbers_that_lead_nowhere_is_not_believed(
 def test_a_digest_that_could_not_be_made_is_made_when_it_can(tmp_path: Path) -> None:
     """The build before was not allowed to read the file, this one is."""
     for hashes in (False, True):
-        bench = Bench(tmp_path / str(hashes), hashes=hashes)
+        bench = Bench(tmp_path / str(hashes), TINY, hashes=hashes)
         with closing(sqlite3.connect(bench.database)) as connection:
             unread = "(select file_id from files where path like '%.hwm')"
             connection.execute(f"delete from _file_blocks where file_id in {unread}")
@@ -461,14 +464,14 @@ def test_a_file_of_the_future_does_not_hide_one_of_now(tmp_path: Path) -> None:
 
 
 def test_a_torn_copy_of_a_database_is_a_full_build(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = Bench(tmp_path, TINY)
     os.truncate(bench.database, bench.database.stat().st_size // 2)
     assert bench.update().full
     bench.agrees()
 
 
 def test_an_interrupted_update_leaves_the_old_database(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = Bench(tmp_path, TINY)
     before = bench.database.read_bytes()
     append(bench.logs()[-1])
 
@@ -518,7 +521,7 @@ def test_an_update_without_a_change_keeps_the_assessment(damaged, assessments) -
     damaged.agrees()
 
 
-@pytest.mark.sample(every=2)
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("change", ["log", "mode", "foreign", "salvage", "folder", "lock", "time"])
 def test_an_update_assesses_again_after_a_change(damaged, assessments, change, monkeypatch) -> None:
     with ExitStack() as stack:

@@ -124,6 +124,7 @@ def damage(path, chance):
     return True
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", NAMES)
 def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
     logs = unpacked(name, tmp_path)

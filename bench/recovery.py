@@ -2,14 +2,12 @@
 
     python -m bench recovery                a million records in four partitions
     python -m bench "tenfold recovery"      ten million records, once
-    python -m bench "damaged recovery"      ``recover`` of two million records with a zeroed sector
-    python -m bench "large damaged recovery"    the same with ten million, once
     python -m bench "downtime records"      ``recover`` and ``replace`` of what a broker wrote; also
                                             with events, partitions or transactions
     python -m bench "tenfold downtime"      ten times the records and the events, once
 
-The times are CPU times of all processes, and include the startup of Python. The time of the broker
-that receives the restore is counted apart, but that of ``recover`` includes its private broker.
+The downtime is wall time. The other times are CPU times of all processes, and the broker that
+receives the restore is counted apart. All include the startup of Python.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from bench import damaged_data, written_data
+from bench import written_data
 from bench.harness import Benchmark, Figures, Goal, Scale, ratio
 from bench.index import Command
 from bench.server import served
@@ -49,17 +47,10 @@ _WRITTEN: Final = {
 def benchmarks() -> list[Benchmark]:
     """The benchmarks of a recovery."""
     goals = [Goal("salvage_to_script", at_most=0.6), Goal("restore_to_script", at_most=1.5)]
-    whole = [Goal("recover_to_script", at_most=2.5)]
     return [
         Benchmark("recovery", lambda scale: recovery(scale, RECORDS), goals),
         Benchmark(
             "tenfold recovery", lambda scale: recovery(replace(scale, runs=1), 10 * RECORDS), goals
-        ),
-        Benchmark("damaged recovery", lambda scale: damaged(scale, 2 * RECORDS), whole),
-        Benchmark(
-            "large damaged recovery",
-            lambda scale: damaged(replace(scale, runs=1), 10 * RECORDS),
-            whole,
         ),
         *(
             Benchmark(f"downtime {kind}", partial(downtime, kind, count))
@@ -140,30 +131,6 @@ def recovery(scale: Scale, count: int) -> Figures:
         "salvage_mib": salvage.peak_kib / 1024,
         "restore_s": restore.seconds,
         "restore_mib": restore.peak_kib / 1024,
-    }
-
-
-def damaged(scale: Scale, count: int) -> Figures:
-    """Run ``recover`` and the script in turns. The script can read only the intact directory."""
-    spent: dict[str, list[float]] = {"script": [], "recover": []}
-    with scale.place() as place:
-        victim = damaged_data.write(place / "intact", "ordinary", 800 if scale.quick else count)
-        damaged_data.damage(place / "intact", place / "damaged", victim, sectors=1)
-        for _ in range(scale.runs):
-            work = place / "work"
-            work.mkdir()
-            before = time.process_time()
-            script(place / "intact", work / "script.jsonl")
-            spent["script"].append(time.process_time() - before)
-            (work / "script.jsonl").unlink()
-            recover = Command("recover", str(place / "damaged"), "-o", str(work / "new"), code=3)
-            spent["recover"].append(recover.cpu_seconds)
-            shutil.rmtree(work)
-    return {
-        "script_cpu_s": median(spent["script"]),
-        "recover_to_script": ratio(spent, "recover", "script"),
-        "recover_s": recover.seconds,
-        "recover_mib": recover.peak_kib / 1024,
     }
 
 

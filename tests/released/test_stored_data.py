@@ -6,12 +6,12 @@ The tests of all fixtures hold each ``fixtures/written-by-*`` to its ``case.json
 import json
 import shutil
 import subprocess
-import sys
 import tarfile
 from pathlib import Path
 
 import pytest
 from server.running import RunningBroker
+from support.warm_commands import warm_commands
 
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
@@ -79,7 +79,7 @@ def test_expectations_and_salvage_fill_a_new_broker(release, tmp_path):
             ["group", "register", "--from", kept / "expectations.json"],
             ["produce", "--jsonl"],
         ):
-            command = [Path(sys.executable).with_name("cursus"), *words]
+            command = [warm_commands() / "cursus", *words]
             subprocess.run([*command, f"--broker=127.0.0.1:{broker.port}"], input=lines, check=True)
     with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
         assert parcels(runtime.storage) == PARCELS
@@ -93,7 +93,7 @@ def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path
     kept = HERE / release
     # A restore writes its positions.json into the salvage, which would replace the recorded one.
     salvage = shutil.copytree(kept / "salvage", tmp_path / "salvage")
-    program, positions = Path(sys.executable).with_name("cursus"), kept / "salvage/positions.json"
+    program, positions = warm_commands() / "cursus", kept / "salvage/positions.json"
     command = [program, "restore", salvage, "--execute"]
     command += ["--expect", kept / "expectations.json"] * expect
     with RunningBroker(tmp_path / "logs") as broker:
@@ -119,7 +119,7 @@ def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path
 def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
     with tarfile.open(HERE / release / "exports.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
-    program, exports = Path(sys.executable).with_name("inspect-db"), tmp_path / "exports"
+    program, exports = warm_commands() / "inspect-db", tmp_path / "exports"
     log_dir = fixtures.materialise(written_by(release), tmp_path / "again")
     subprocess.run([program, "export", log_dir, "-o", exports, "--broker", "node2"], check=True)
     sql = """select broker, count(*) as records, max(unread) as unread
@@ -139,7 +139,7 @@ def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
 def test_the_checksum_list_of_a_backup_still_guards_it(release, tmp_path):
     with tarfile.open(HERE / release / "backup.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
-    program, backup = Path(sys.executable).with_name("cursus-storage"), tmp_path / "backup"
+    program, backup = warm_commands() / "cursus-storage", tmp_path / "backup"
     command = [program, "backup", "validate", "--log-dir", backup]
     assert subprocess.run(command, capture_output=True, check=False).returncode == 0
     log = backup / "parcels" / "partition_1_segment_00000000000000000000.log"
@@ -155,7 +155,7 @@ def test_a_recovery_has_its_report_and_goes_into_service(release, tmp_path):
     assert (report.complete, report.records) == (True, 5)
     (tmp_path / "logs").mkdir()
     words = ["replace", "--log-dir", "logs", "--with", "recovery/new", "--archive", "old"]
-    program = Path(sys.executable).with_name("cursus")
+    program = warm_commands() / "cursus"
     subprocess.run([program, *words, "--execute"], cwd=tmp_path, check=True)
     with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
         assert parcels(runtime.storage) == PARCELS

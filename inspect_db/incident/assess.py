@@ -247,7 +247,8 @@ class _Case:
             # The startup check has not compared the logs with the definitions that a salvage finds.
             undefined = set(self.salvage.undefined)
             for key in (key for key in self.keys if key[0] not in undefined):
-                if (found := self.plan.partitions.get(key)) is None or found.log.log_start:
+                found = self.plan.partitions.get(key)
+                if found is None or found.log.log_start or not found.log.segments:
                     troubled.add(Part(*key))
         orphans = set(self.plan.topics.undeclared)
         keys = [k for k in self.keys if overlap([Part(*k)], troubled) and k[0] not in orphans]

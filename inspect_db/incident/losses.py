@@ -197,8 +197,11 @@ def _beyond(log: Log, loss: Loss, *, stale: bool) -> Count:
         more = -(-tail.length // smallest) - max(0, loss.end - tail.start)
         return Count(0, more) if more >= 0 else UNKNOWN
     ahead = any(it.code == "producer_checkpoint_ahead_of_log" for it in checked.producers.findings)
-    own_end = max(active.expected_next, *(run.last_offset + 1 for run in active.unreachable), 0)
-    return UNKNOWN if ahead or (loss.end > own_end and active.end != "damaged") else Count()
+    last = log.good[log.good["segment"] < len(log.own)][-1:]  # a salvage may have repaired it
+    ends = [run.last_offset + 1 for run in active.unreachable]
+    own_end = max(active.expected_next, *ends, *(last["offset"] + last["size"]).tolist(), 0)
+    # Damage before the last record does not explain why the log ends too early.
+    return UNKNOWN if ahead or loss.end > own_end else Count()
 
 
 def _unwritten(checked: Partition, commits: Commits) -> int:

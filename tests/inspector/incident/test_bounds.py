@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from support.rides import CARTS, PAYMENTS, assessed, figures, kinds, swap, zero
+from support.rides import ACTIVE, CARTS, PAYMENTS, assessed, figures, kinds, swap, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -88,3 +88,25 @@ def test_a_folder_from_before_a_truncation_may_lack_any_records(logs, history):
     document = assessed(logs, history / "new")
     assert figures(document) == {("rides", "possibly_missing"): ("unknown", None)}
     assert [(it["topic"], it["records"]) for it in document["offers"]] == [("rides", 10)]
+
+
+def test_a_byte_order_mark_in_the_manifest_does_not_hide_a_lost_log(logs):
+    (logs / layout.MANIFEST).write_bytes(b"\xef\xbb\xbf" + (logs / layout.MANIFEST).read_bytes())
+    for path in (logs / CARTS, (logs / CARTS).with_suffix(".index")):
+        path.unlink()
+    assert figures(assessed(logs))["carts", "destroyed"] == ("at_least", 10)
+
+
+def test_damage_in_the_middle_gives_a_lost_end_no_upper_bound(logs):
+    data = (logs / ACTIVE).read_bytes()
+    (logs / ACTIVE).write_bytes(data[: len(data) // 10 * 6])  # rides 26 to 29 are gone
+    (logs / "rides" / layout.hwm(0)).write_text("28")
+    zero(logs / ACTIVE, 1, 1)
+    assert figures(assessed(logs))["rides", "destroyed"] == ("at_least", 1 + 2)
+
+
+def test_a_repaired_last_record_is_no_lost_end(logs):
+    data = bytearray((logs / ACTIVE).read_bytes())
+    data[len(data) // 10 * 9 + 3] ^= 2  # the length of the last ride
+    (logs / ACTIVE).write_bytes(data)
+    assert ("rides", "possibly_missing") not in figures(assessed(logs))

@@ -33,10 +33,22 @@ _RESCUE: Final = "Copy the archive to a persistent disk now."
 def access_warnings(found: Replacement) -> Iterator[str]:
     """The first lines of the plan. They repeat those of a recovery, which has read more sources."""
     source = found.paths.source
-    reported, borrowed = recovered.about_access(source) if source else ((), ())
+    report = recovered.about_access(source) if source else None
+    if report is None and (names := _unproven(found.old, found.new)):
+        yield f"OPEN TO EVERYONE: {listed(names)}, as {source} says. The stored settings are lost."
+    reported, borrowed = report or ((), ())
     named = {(item.topic, item.kind): item for item in (*reported, *_risks(found.old, found.new))}
     yield from (f"{text}." for text in warnings(named.values()))
     yield from (f"CHECK WHO HAS ACCESS: {text}." for text in borrowed)
+
+
+def _unproven(old: Plan | None, new: Plan | None) -> list[str]:
+    """Open topics whose old settings are lost. Only a report tells a backup's from guessed ones."""
+    if old is None or new is None:
+        return []
+    lost = {topic for topic, _ in old.partitions}.difference(old.manifest.by_name)
+    found = risks(policies(new.manifest.by_name.values()), {}, lost)
+    return [item.topic for item in found if item.open]
 
 
 def _risks(old: Plan | None, new: Plan | None) -> tuple[Risk, ...]:

@@ -45,13 +45,13 @@ def is_outdated(new_dir: str, evidence: Evidence) -> bool:
     return False
 
 
-def about_access(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]]:
-    """The members ``access`` and ``borrowed`` of the report about ``new_dir``."""
+def about_access(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | None:
+    """The members ``access`` and ``borrowed`` of the report about ``new_dir``, if it has one."""
     with suppress(*_UNUSABLE):
         report = _report(new_dir)
         members = report.get("access", ()), report["borrowed"]
         return msgspec.convert(members, tuple[tuple[Risk, ...], tuple[str, ...]])
-    return (), ()
+    return None
 
 
 def _report(new_dir: str) -> dict[str, Any]:

@@ -118,6 +118,23 @@ def test_markers_show_a_lost_compaction_and_replace_repeats_the_warnings(logs, t
         ]
 
 
+@pytest.mark.parametrize("loss", ["manifest", "entry"])
+def test_replace_warns_of_lost_settings_although_the_report_is_gone(logs, tmp_path, loss):
+    backup = shutil.copytree(logs, tmp_path / "backup")
+    if loss == "manifest":
+        (logs / layout.MANIFEST).unlink()
+    else:
+        shutil.rmtree(logs / layout.INTERNAL_TOPIC)
+        (logs / layout.MANIFEST).write_text('{"version": 3, "topics": []}')
+    run(["recover", str(logs), "-o", str(tmp_path / "new")])
+    moved = (tmp_path / "new").rename(tmp_path / "moved")
+    words = ["--log-dir", logs, "--archive", tmp_path / "archive", "--with"]
+    assert replace(*words, moved).splitlines()[0] == (
+        f'OPEN TO EVERYONE: "pay", as {moved} says. The stored settings are lost.'
+    )
+    assert replace(*words, backup).startswith("The command will move")
+
+
 @pytest.mark.parametrize(
     ("report", "first"),
     [

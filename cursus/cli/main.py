@@ -7,7 +7,6 @@ imported when the command runs, so that help and completion are fast.
 
 from __future__ import annotations
 
-import os
 import sys
 from importlib import import_module
 from typing import Final
@@ -16,7 +15,7 @@ import click
 
 from cursus import __version__
 from cursus.cli.commands import Commands
-from cursus.cli.output import ReaderGoneError
+from cursus.cli.output import ReaderGoneError, silence
 
 #: The commands and their help lines, by task. Each command has the same name as its module.
 TASKS: Final = {
@@ -74,19 +73,12 @@ def run() -> int:
     except (KeyboardInterrupt, click.Abort):
         return _INTERRUPTED
     except (ReaderGoneError, BrokenPipeError):
-        _silence()
+        silence()
         return _PIPE_CLOSED
     except OSError as error:
-        _silence()
+        silence()
         click.echo(f"error: cannot write: {error.strerror or error}", err=True)
         return 1
-
-
-def _silence() -> None:
-    """Prevent an error when the interpreter flushes a broken stdout at exit."""
-    sink = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(sink, 1)
-    os.close(sink)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ it is one JSON value. A terminal gets data escaped and shortened, and a pipe get
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -144,6 +145,13 @@ def _cell(value: Any) -> str:
 
 def _bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
+
+
+def silence() -> None:
+    """Prevent an error when the interpreter flushes a broken stdout at exit."""
+    sink = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(sink, 1)
+    os.close(sink)
 
 
 def write(data: bytes) -> None:

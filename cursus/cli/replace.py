@@ -13,7 +13,7 @@ import click
 from cursus.backup import replace_plan
 from cursus.backup.moving import ReplaceError
 from cursus.backup.replacing import Replacement, replacement
-from cursus.cli.output import say
+from cursus.cli.output import say, silence
 from cursus.cli.progress import show_on_terminal
 from cursus.formats.display import safe_line
 from cursus.settings.load import load_to_predict
@@ -77,11 +77,10 @@ def replace(
             config=None if config is None else _configuration(config),
             config_file=config_file,
         ) as found:
-            if not (repeated := found.stage == "done"):
-                _show(replace_plan.access_warnings(found))
-                _show(replace_plan.steps(found))
-                _show(replace_plan.consequences(found, time.time_ns()))
+            repeated = found.stage == "done"
+            plan = [] if repeated else _plan(found)
             if execute:
+                _announce(plan)
                 begun = found
                 found.execute()
     except ReplaceError as error:
@@ -94,7 +93,7 @@ def replace(
     if execute or repeated:
         _show(replace_plan.result(found, repeated=repeated))
     else:
-        _show(replace_plan.directory_correction(found))
+        _show([*plan, *replace_plan.directory_correction(found)])
         _show(["Nothing was changed. To do this, add --execute."])
     paths = found.paths
     for warning in (*found.archived.warnings(paths.archive), *found.placed.warnings(paths.log_dir)):
@@ -109,6 +108,23 @@ def _configuration(file: str) -> Config:
     for warning in loaded.warnings:
         say(f"warning: {warning}")
     return loaded.config
+
+
+def _plan(found: Replacement) -> list[str]:
+    return [
+        *replace_plan.access_warnings(found),
+        *replace_plan.steps(found),
+        *replace_plan.consequences(found, time.time_ns()),
+    ]
+
+
+def _announce(plan: Iterable[str]) -> None:
+    """The replacement would take an error of stdout for one of the log directory."""
+    try:
+        _show(plan)
+    except OSError as error:
+        silence()
+        raise ReplaceError(f"cannot print the plan: {error.strerror}") from None
 
 
 def _show(lines: Iterable[str]) -> None:

@@ -193,6 +193,24 @@ def test_ctrl_c_ends_a_question(client):
     assert "t" in client.topics()
 
 
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        ([], b""),
+        (["--execute"], b"error: cannot print the plan: Broken pipe\nNothing was changed.\n"),
+    ],
+)
+def test_a_plan_that_nobody_reads_is_no_fault_of_the_log_directory(tmp_path, flags, said):
+    (logs := tmp_path / "logs").mkdir()
+    reading, writing = os.pipe()
+    os.close(reading)
+    words = ("replace", "--log-dir", logs, "--archive", tmp_path / "archive", *flags)
+    with program(*words, stdout=writing) as process:
+        os.close(writing)
+        assert (process.stderr.read(), process.wait(60)) == (said, 1)
+    assert list(tmp_path.rglob("*")) == [logs]
+
+
 def test_a_closed_input_is_no_traceback(client):
     closing = ["sh", "-c", 'exec "$@" <&-', "sh", sys.executable, "-m", "cursus.cli.main"]
     done = subprocess.run([*closing, "produce", "t"], capture_output=True, check=False)

@@ -6,6 +6,8 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from cursus import layout
+from cursus.evidence.checksums import changed_backup
 from cursus.formats import positions
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
@@ -76,7 +78,7 @@ def _can_serve(copy: Copy, at: CommandContext) -> bool:
     """Would ``cursus replace`` take the copy, and would a broker open all its logs?"""
     source, plan = copy.source, copy.plan
     on_disk = source is not None and source.kind == "directory" and source.archive is None
-    intact = not weighty(plan.findings) and not plan.in_use
+    intact = not (weighty(plan.findings) or changed_backup(plan.findings) or plan.in_use)
     # A broker finishes an interrupted truncation, which deletes the records that the copy shows.
     opened = all(item.live or not item.log.record_count for item in plan.partitions.values())
     return on_disk and intact and opened and not at.archived
@@ -95,6 +97,9 @@ def _replacement(
         command = route.replace_command(at.log_dir, copy.name, archive, at.config, execute=not risk)
     except places.NoPlace as error:
         then = f"{error} {_AGAIN}"
+    if any(item.code == "backup_checksum_mismatch" for item in copy.plan.findings):
+        stale = f"delete {layout.CHECKSUM_LIST} there if a broker has run on it"
+        command, then = None, f"But it differs from its checksum list, so {stale}. {_AGAIN}"
     if directory.plan.in_use:
         command, then = None, f"The broker can add records at any time, so stop it. {_AGAIN}"
     return Offer(

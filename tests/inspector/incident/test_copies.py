@@ -8,10 +8,12 @@ import shutil
 import time
 
 import pytest
+from click.testing import CliRunner
 from support.rides import ACTIVE, CARTS, FIRST, SECOND, assessed, copy, figures, follow, work, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.cli.main import main as cursus
 from cursus.formats.record import Record
 from inspect_db import bootstrap, sources, verdict
 from inspect_db.cli.program import run
@@ -200,6 +202,33 @@ def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, stat
     assert (document["way_out"], [it["kind"] for it in document["offers"]]) == ([], ["newer_copy"])
     follow({"way_out": document["offers"]})
     assert save(directory)[1] == RIDES
+
+
+def backed_up(logs):
+    words = ["backup", "--log-dir", str(logs), "-o", str(newer := logs.parent / "newer")]
+    assert CliRunner().invoke(cursus, words, catch_exceptions=False).exit_code == 0
+    (empty := logs.parent / "new disk").mkdir()
+    return newer, empty
+
+
+def test_a_changed_backup_is_not_offered_whole(logs):
+    newer, empty = backed_up(logs)
+    (newer / FIRST).write_bytes((newer / FIRST).read_bytes().replace(b"ride-3", b"ride-x"))
+    found = offered(assessed(empty, newer))
+    assert ("absent", "rides", 30) in found
+    assert "newer_copy" not in [kind for kind, _, _ in found]
+
+
+def test_a_backup_on_which_a_broker_has_run_must_first_lose_its_checksum_list(logs):
+    newer, empty = backed_up(logs)
+    with BlockingRuntime.start(str(newer)) as runtime:
+        runtime.storage.publish("rides", 0, [Record(payload=b"other")])
+    (offer,) = assessed(empty, newer)["offers"]
+    assert offer["command"] is None
+    assert f"delete {layout.CHECKSUM_LIST} there" in offer["text"]
+    (newer / layout.CHECKSUM_LIST).unlink()
+    follow({"way_out": assessed(empty, newer)["offers"]})
+    assert save(empty)[1] == [*RIDES, "other"]
 
 
 def test_histories_that_have_diverged_are_never_merged(logs, backup, tmp_path):

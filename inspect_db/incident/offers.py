@@ -33,7 +33,8 @@ _THEN: Final = {
     f"topic has new records, send them with {_SEND} instead:",
     "other_history": "Whether the directory has them under other offsets, as after a recovery, is "
     f"unknown. So save them, and compare before you send any with {_SEND}:",
-    "more_records": f"Save them, and send those that you need with {_SEND}:",
+    "more_records": "This saves the whole topic, with the records that the directory has too. Send "
+    f"only those that you need, with {_SEND}:",
     "settings": "This command saves them in salvage.json:",
 }
 

@@ -19,6 +19,7 @@ from cursus.backup.moving import Advance, Listing, ReplaceError
 from cursus.formats.replace_record import ReplaceRecord, Role
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes
+from cursus.host.threads import for_each_file
 from cursus.storage.durable import Durable
 
 _PRIVATE: Final = 0o700
@@ -142,8 +143,8 @@ class Archive:
             if moving.is_folder(status) or stat.S_ISREG(status.st_mode):
                 mode = _SEALED_FOLDER if moving.is_folder(status) else _SEALED_FILE
                 attributes.set_mode(path, mode if seal else self._mode_of(name, status))
-            if stat.S_ISREG(status.st_mode):
-                self._disk.sync_file(path)
+        files = [name for name, status in there.items() if stat.S_ISREG(status.st_mode)]
+        for_each_file(self._disk.sync_file, [os.path.join(self.path, name) for name in files])
         moving.sync_folders(self._disk, self.path, moving.folders_of(there))
         self._guard.remove()
         if seal:

@@ -23,6 +23,7 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from threading import Event
 from typing import Literal
 
 from cursus import layout
@@ -38,6 +39,7 @@ from cursus.formats.replace_record import ReplaceRecord
 from cursus.formats.shell import quote
 from cursus.host import access, room
 from cursus.host.attributes import Attributes
+from cursus.host.threads import for_each_file
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey import guard
@@ -392,9 +394,20 @@ class Replacement:
         for name in os.listdir(copying):
             moving.discard(disk, os.path.join(copying, name))
         moving.make_folders(disk, copying, folders, self.placed)
-        for path in moving.files_of(self.incoming):
-            original, copy = f"{self.paths.source}/{path}", os.path.join(copying, path)
-            moving.copy_file(disk, original, self.incoming[path], copy, self.placed, advance)
+
+        over = Event()
+
+        def go_on(count: int) -> None:
+            if over.is_set():
+                raise InterruptedError
+            advance(count)
+
+        def copy(path: str) -> None:
+            original, target = f"{self.paths.source}/{path}", os.path.join(copying, path)
+            moving.copy_file(disk, original, self.incoming[path], target, self.placed, go_on)
+
+        size = moving.space_of(self.incoming.values())
+        for_each_file(copy, moving.files_of(self.incoming), size, over)
         moving.sync_folders(disk, copying, folders)
         disk.rename(copying, self._guard.new)
         self._guard.sync()

@@ -18,7 +18,9 @@ from cursus.formats import checksum_list
 from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.host.access import owner_of
 from cursus.host.attributes import Attributes, Direct
+from cursus.host.threads import for_each_file
 from cursus.layout import FileClass, FileKind
+from cursus.replay.interfaces import Entry
 from cursus.replay.plan import Plan
 from cursus.restore.topics import settings_of
 from cursus.user_files import sync_folder
@@ -33,7 +35,8 @@ def seal(log_dir: str) -> None:
     """Remove the locks, which no backup has, and write the checksum list. All is durable then."""
     with LogDirectory.at(log_dir) as evidence:
         entries = evidence.entries
-    for entry in entries:
+
+    def settle(entry: Entry) -> None:
         path = os.path.join(log_dir, entry.path)
         if layout.file_class(entry.kind) is FileClass.LOCK:
             os.unlink(path)
@@ -42,6 +45,8 @@ def seal(log_dir: str) -> None:
                 if entry.kind is FileKind.SEGMENT_INDEX:
                     file.truncate(_used_by_index(file))
                 os.fsync(file.fileno())
+
+    for_each_file(settle, entries)
     for entry in entries:
         if entry.type == "directory":
             sync_folder(os.path.join(log_dir, entry.path))

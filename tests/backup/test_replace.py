@@ -12,6 +12,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -29,6 +31,7 @@ from cursus.cli.main import main
 from cursus.evidence.walk import LogDirectory
 from cursus.formats.record import Record
 from cursus.formats.replace_record import ReplaceRecord
+from cursus.host import threads
 from cursus.host.attributes import Attributes
 from cursus.host.room import Room
 from cursus.replay import startup
@@ -105,6 +108,42 @@ def interrupt(at, source="backup"):
     checked = replacement("log", source, "archive", disk=Durable(observe))
     with pytest.raises(KeyboardInterrupt), checked as found:
         found.execute()
+
+
+@pytest.mark.parametrize("trouble", [None, "full disk", "Ctrl-C", "no threads"])
+def test_many_files_are_copied_side_by_side(trouble, monkeypatch):
+    monkeypatch.setattr(threads, "MANY_FILES", 2)
+    old, copiers, meeting = files("log"), set(), threading.Barrier(2)
+
+    def observe(operation):
+        if operation.kind != "create" or f"/{layout.GUARD_COPYING}/" not in operation.path:
+            return
+        with lock:
+            first = len(copiers) < 2 and threading.current_thread() not in copiers
+            copiers.add(threading.current_thread())
+        if first and trouble != "no threads":
+            meeting.wait(60)
+        if trouble in errors and operation.path.endswith(LOG):
+            raise errors[trouble]
+
+    def refuse(_):
+        raise RuntimeError("can't start new thread")
+
+    lock = threading.Lock()
+    errors = {"full disk": OSError(errno.ENOSPC, "No space"), "Ctrl-C": KeyboardInterrupt()}
+    if trouble == "no threads":
+        monkeypatch.setattr(threading.Thread, "start", refuse)
+    expected = pytest.raises((moving.ReplaceError, KeyboardInterrupt))
+    with (
+        expected if trouble in errors else nullcontext(),
+        replacement("log", "backup", "archive", disk=Durable(observe)) as found,
+    ):
+        found.execute()
+    assert (len(copiers) > 1, found.unfinished) == (trouble != "no threads", trouble in errors)
+    assert {it for it in copiers if it.is_alive()} <= {threading.current_thread()}
+    assert replace(*WHOLE)[0] == 0
+    assert files("log", without=[LOCK]) == files("backup", without=[layout.CHECKSUM_LIST])
+    assert files("archive") == old
 
 
 def test_a_backup_goes_into_service_and_the_old_files_into_the_archive(way):

@@ -85,6 +85,7 @@ def serve() -> None:
     except FatalError as error:
         _say(parent, problem=str(error))
         sys.exit(1)
+    os._exit(0)  # all files are closed, and the parent would wait while Python frees its objects
 
 
 def _end_with(parent: socket.socket) -> None:

@@ -22,6 +22,7 @@ def found_by(name: str) -> int | None:
     return None
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_engine_is_found(name: str) -> None:
     number = found_by(name)

@@ -73,6 +73,7 @@ def caught(mutant: Mutant) -> Report:
         return examination.report
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", FAULT_MUTANTS)
 def test_a_broken_engine_is_caught_by_the_law_that_it_breaks(name: str) -> None:
     mutant = FAULT_MUTANTS[name]

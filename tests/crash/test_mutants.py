@@ -28,6 +28,7 @@ def caught(mutant: Mutant) -> Report:
         return examination.examine(states)
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_engine_is_caught_by_the_law_that_it_breaks(name: str) -> None:
     mutant = MUTANTS[name]

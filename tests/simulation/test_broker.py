@@ -36,6 +36,7 @@ def test_a_seed_repeats_itself() -> None:
     assert simulate_broker(7).trace == simulate_broker(7).trace
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.broken)
 def test_a_planted_bug_is_found(bug: Planted) -> None:
     with bug.planted():

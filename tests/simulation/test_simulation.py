@@ -90,6 +90,7 @@ def test_a_seed_gives_the_same_trace_in_any_process(size) -> None:
     assert len(set(traces)) == 1
 
 
+@pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_bug_is_found_by_a_law(name: str) -> None:
     with PLANTED[name].planted():

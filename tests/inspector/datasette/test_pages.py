@@ -624,6 +624,7 @@ def test_a_checkpoint_that_is_absent_has_no_link() -> None:
     assert [link for link in links if own.get(unescape(link)).status_code >= 400] == []
 
 
+@pytest.mark.full_size
 def test_no_list_is_longer_than_needed() -> None:
     name = "manifest-ten-thousand-topics"
     own = site(name)

@@ -13,6 +13,7 @@ from cursus.backup import forecast, moving
 from cursus.backup.replacing import Replacement
 from cursus.evidence import recovered
 from cursus.formats.access import Risk, policies, risks, warnings
+from cursus.formats.salvage_report import RESTORE_PRODUCER
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 from cursus.host import access, mounts
@@ -35,7 +36,8 @@ def access_warnings(found: Replacement) -> Iterator[str]:
     source = found.paths.source
     report = recovered.about_access(source) if source else None
     if report is None and (names := _unproven(found.old, found.new)):
-        yield f"OPEN TO EVERYONE: {listed(names)}, as {source} says. The stored settings are lost."
+        opened = f"OPEN TO EVERYONE: {listed(names)}, as {source} says."
+        yield f"{opened} Nothing shows the earlier settings."
     reported, borrowed = report or ((), ())
     named = {(item.topic, item.kind): item for item in (*reported, *_risks(found.old, found.new))}
     yield from (f"{text}." for text in warnings(named.values()))
@@ -43,11 +45,14 @@ def access_warnings(found: Replacement) -> Iterator[str]:
 
 
 def _unproven(old: Plan | None, new: Plan | None) -> list[str]:
-    """Open topics whose old settings are lost. Only a report tells a backup's from guessed ones."""
+    """The open topics whose settings a recovery may have guessed, as only its report would say."""
     if old is None or new is None:
         return []
-    lost = {topic for topic, _ in old.partitions}.difference(old.manifest.by_name)
-    found = risks(policies(new.manifest.by_name.values()), {}, lost)
+    after = policies(new.manifest.by_name.values())
+    checkpoints = (item.producers.checkpoint for item in new.partitions.values())
+    restored = {name for it in checkpoints if it for name in it.producers} == {RESTORE_PRODUCER}
+    doubted = set(after) if restored else {topic for topic, _ in old.partitions}
+    found = risks(after, {}, doubted.difference(old.manifest.by_name))
     return [item.topic for item in found if item.open]
 
 

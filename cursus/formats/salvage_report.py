@@ -29,6 +29,8 @@ from cursus.formats.access import Policies, Risk, policies, risks
 from cursus.formats.topic_manifest import Policy, TopicDefinition
 
 FILE_NAME: Final = "salvage.json"
+#: The producer ID of all restored records.
+RESTORE_PRODUCER: Final = "restore"
 
 #: ``expired`` means that retention deleted the record, ``later_release`` that this release cannot
 #: decode it, and ``missing`` that the reason is unknown.

@@ -25,6 +25,7 @@ from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record,
 from cursus.client.batches import Numbering, encode_columns
 from cursus.client.client import Shared
 from cursus.client.errors import unsendable
+from cursus.formats.salvage_report import RESTORE_PRODUCER
 from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.restore import columns
@@ -36,7 +37,6 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 from cursus.wire.record_columns import read_records
 
-_PRODUCER: Final = "restore"
 #: The fields of a consumer's record that a restore carries over.
 row_of: Final = attrgetter(*Content._fields)
 
@@ -82,7 +82,7 @@ async def compare(
             progress("comparing", len(page))
     if last is None or at < end:
         raise _other(log, f"the record at offset {end - 1} cannot be compared")
-    ours = last.producer_id == _PRODUCER.encode() and last.epoch + last.sequence == at
+    ours = last.producer_id == RESTORE_PRODUCER.encode() and last.epoch + last.sequence == at
     return Held(at, compared, last.epoch if ours else at)
 
 
@@ -183,7 +183,7 @@ async def _store(client: Client, shared: Shared, log: SavedLog, held: Held, batc
 async def _publish(client: Client, shared: Shared, log: SavedLog, held: Held, batch: Fields) -> int:
     """Return the offset of the last record. The sequence numbers make every repetition safe."""
     head = BatchHead(log.topic.encode(), log.partition, "all", True, 0, 0)
-    numbering = Numbering(_PRODUCER, held.epoch, held.end - held.epoch + 1)
+    numbering = Numbering(RESTORE_PRODUCER, held.epoch, held.end - held.epoch + 1)
     loop = asyncio.get_running_loop()
     deadline, doubt = loop.time() + client.timeout, None
     while True:

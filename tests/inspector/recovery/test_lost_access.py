@@ -128,10 +128,14 @@ def test_replace_warns_of_lost_settings_although_the_report_is_gone(logs, tmp_pa
         (logs / layout.MANIFEST).write_text('{"version": 3, "topics": []}')
     run(["recover", str(logs), "-o", str(tmp_path / "new")])
     moved = (tmp_path / "new").rename(tmp_path / "moved")
-    words = ["--log-dir", logs, "--archive", tmp_path / "archive", "--with"]
-    assert replace(*words, moved).splitlines()[0] == (
-        f'OPEN TO EVERYONE: "pay", as {moved} says. The stored settings are lost.'
-    )
+    (empty := tmp_path / "new volume").mkdir()
+    for log_dir in (logs, empty):
+        words = ["--log-dir", log_dir, "--archive", tmp_path / "archive", "--with"]
+        assert replace(*words, moved).splitlines()[0] == (
+            f'OPEN TO EVERYONE: "pay", as {moved} says. Nothing shows the earlier settings.'
+        )
+        assert replace(*words, backup).startswith("The command will move")
+    alter(backup, auth_policy="open")
     assert replace(*words, backup).startswith("The command will move")
 
 

@@ -32,7 +32,7 @@ from cursus.backup.archiving import Archive, ArchiveTakenError
 from cursus.backup.guarding import Guard
 from cursus.backup.moving import Listing, ReplaceError
 from cursus.evidence import forked_scan, ownership, progress, recovered
-from cursus.evidence.checksums import first_mismatch
+from cursus.evidence.checksums import changed_backup, first_mismatch
 from cursus.evidence.folder import recognise
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.replace_record import ReplaceRecord
@@ -182,9 +182,12 @@ class Replacement:
             if unfinished := guard.interrupted_replace(evidence):
                 raise ReplaceError(f"{source}: {guard.refusal(unfinished)}")
             if changed := first_mismatch(evidence):
+                advice = f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
+                if changed_backup([changed]):
+                    advice = "No broker has run on it, so its data may be wrong. Use another copy"
                 raise ReplaceError(
                     f"{source} differs from its checksum list: {changed.path}: {changed.message}. "
-                    f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
+                    f"{advice}"
                 )
             limits = StartupConfig.from_config(self.config) if self.config else None
             self.new = plan = forked_scan.plan(evidence, limits)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.checksums import changed_backup
+from cursus.evidence.checksums import changed_backup, has_changed
 from cursus.formats import positions
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
@@ -175,6 +175,9 @@ def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
             )
         except places.NoPlace as error:
             then = f"{error} {_AGAIN}"
+        if has_changed(item.copy.plan.findings, item.topic):
+            doubt = "In this topic, the copy differs from its checksum list"
+            then = f"{doubt}, so records may be wrong. {then}"
     return Offer(
         item.kind, f"{item}. {then}", command, item.copy.name, item.topic, item.group, item.records
     )

@@ -214,7 +214,13 @@ def backed_up(logs):
 def test_a_changed_backup_is_not_offered_whole(logs):
     newer, empty = backed_up(logs)
     (newer / FIRST).write_bytes((newer / FIRST).read_bytes().replace(b"ride-3", b"ride-x"))
-    found = offered(assessed(empty, newer))
+    document = assessed(empty, newer)
+    found = offered(document)
+    doubted = [it for it in document["offers"] if "differs from its checksum list" in it["text"]]
+    assert [item["topic"] for item in doubted] == ["rides"]
+    words = ["--log-dir", empty, "--with", newer, "--archive", logs.parent / "archive"]
+    refusal = CliRunner().invoke(cursus, ["replace", *map(str, words)]).output
+    assert ("No broker has run on it" in refusal, "delete" in refusal) == (True, False)
     assert ("absent", "rides", 30) in found
     assert "newer_copy" not in [kind for kind, _, _ in found]
 

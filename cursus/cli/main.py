@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -48,8 +48,16 @@ def _load(name: str) -> click.Command:
     return found
 
 
+class _Program(Commands):
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except BrokenPipeError as error:  # click would exit with 1, as if the command had failed
+            raise ReaderGoneError from error
+
+
 @click.group(
-    cls=Commands, tasks=TASKS, load=_load, context_settings={"help_option_names": ["-h", "--help"]}
+    cls=_Program, tasks=TASKS, load=_load, context_settings={"help_option_names": ["-h", "--help"]}
 )
 @click.version_option(__version__, prog_name="cursus")
 def main() -> None:

@@ -194,20 +194,20 @@ def test_ctrl_c_ends_a_question(client):
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "code", "said"),
     [
-        ([], b""),
-        (["--execute"], b"error: cannot print the plan: Broken pipe\nNothing was changed.\n"),
+        ([], 141, b""),
+        (["--execute"], 1, b"error: cannot print the plan: Broken pipe\nNothing was changed.\n"),
     ],
 )
-def test_a_plan_that_nobody_reads_is_no_fault_of_the_log_directory(tmp_path, flags, said):
+def test_a_plan_that_nobody_reads_is_no_fault_of_the_log_directory(tmp_path, flags, code, said):
     (logs := tmp_path / "logs").mkdir()
     reading, writing = os.pipe()
     os.close(reading)
     words = ("replace", "--log-dir", logs, "--archive", tmp_path / "archive", *flags)
     with program(*words, stdout=writing) as process:
         os.close(writing)
-        assert (process.stderr.read(), process.wait(60)) == (said, 1)
+        assert (process.stderr.read(), process.wait(60)) == (said, code)
     assert list(tmp_path.rglob("*")) == [logs]
 
 

@@ -42,6 +42,12 @@ EFFECT_ORDER: Final[tuple[Effect, ...]] = (
     "recovers",
     "ignores",
 )
+#: A broker does not start on the directory as it is, or starts without some data.
+NOT_CLEAN: Final = frozenset({"refuses", "unknown", "data_missing", "repairs"})
+#: The same without repairs, which an ordinary crash causes too.
+WORSE_THAN_A_CRASH: Final = NOT_CLEAN - {"repairs"}
+#: These claim that the files are faulty. A running broker's writes can look alike.
+CLAIMS_A_FAULT: Final = NOT_CLEAN - {"unknown"}
 
 
 @dataclass(frozen=True, slots=True)

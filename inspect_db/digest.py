@@ -22,9 +22,11 @@ from typing import Final
 
 import apsw
 
+from cursus.catalogue import Trait, codes_with
 from cursus.evidence.progress import tick
 from inspect_db.database import as_stored
 from inspect_db.schema import PACKED_TABLES, described, schema_objects
+from inspect_db.schema.columns import NOT_IN_DIGEST
 from inspect_db.schema.coverage import lacking
 from inspect_db.values import SqlValue
 
@@ -32,16 +34,10 @@ _NOT_EVIDENCE: Final = {
     *("build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"),
     *("incidents", "impact", "way_out"),
 }
-_LEFT_OUT: Final = {
-    "files": {
-        *("modified_at", "mtime_ns", "changed_at", "ctime_ns", "mode", "device", "inode"),
-        *("size", "sha256", "changed"),
-    },
-}
 #: Row IDs, which can differ between databases. They are used only for sorting.
 _ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id", "index_finding_id"}
 _CONDITIONS: Final = {
-    "findings": "code not in ('txn_expiry_due', 'file_changed_while_reading')",
+    "findings": f"code not in ({', '.join(map(repr, sorted(codes_with(Trait.NOT_IN_DIGEST))))})",
     "recovery_actions": "kind <> 'expire_transaction'",
 }
 
@@ -120,7 +116,7 @@ def _records(connection: apsw.Connection, columns: list[str]) -> Iterator[tuple[
 def _rows(
     connection: apsw.Connection, table: str, columns: list[str]
 ) -> Iterable[tuple[SqlValue, ...]]:
-    left_out = _LEFT_OUT.get(table, set()) | _ROW_NUMBERS
+    left_out = NOT_IN_DIGEST.get(table, set()) | _ROW_NUMBERS
     wanted = [column for column in columns if column not in left_out]
     shown = [_shown(table, column) for column in wanted]
     if table == "files":

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 import apsw
 
+from cursus.catalogue import Trait, codes_with
 from cursus.evidence.folder import require_log_directory
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
@@ -27,10 +28,6 @@ from inspect_db.values import from_name
 
 #: Maximum number of findings or topics to list. The others are only counted.
 NAMED: Final = 3
-#: Findings that depend on when the directory is read, not on damage in it.
-_OF_THE_READING: Final = frozenset(
-    {"file_changed_while_reading", "storage_in_use", "write_in_progress", "txn_expiry_due"}
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +58,7 @@ def read_state(path: str) -> State:
         Counter(
             _finding(str(code), from_name(cast(Any, where)), cast(Any, position))
             for code, where, position in found
-            if code not in _OF_THE_READING
+            if code not in codes_with(Trait.TRANSIENT, Trait.BY_CLOCK)
         ),
     )
 

@@ -29,7 +29,7 @@ from cursus.evidence.inventory import InventoryError
 from cursus.evidence.location import Archived, Location
 from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
-from cursus.findings import Finding, finding
+from cursus.findings import CLAIMS_A_FAULT, Finding, finding
 from cursus.layout import FileClass, FileKind
 from cursus.replay import partial
 from cursus.replay.interfaces import Entry
@@ -45,7 +45,6 @@ APART: Final = 1.0
 
 _CHANGED: Final = "file_changed_while_reading"
 _CHECKING: Final = "checking"
-_GRAVE: Final = {"refuses", "data_missing", "repairs"}
 
 T = TypeVar("T")
 
@@ -155,13 +154,18 @@ def settled(found: Plan, evidence: LogDirectory, looks: Looks) -> Plan:
         found = partial.of_one_topic(found, evidence.location.topic)
     if evidence.location.archived is not None:
         return _of_archive(found, evidence.location.archived)  # nobody changes an unpacked copy
-    concerns = {_concern(item) for step in found.steps for item in step.findings if _grave(item)}
+    concerns = {
+        _concern(item)
+        for step in found.steps
+        for item in step.findings
+        if _needs_confirmation(item)
+    }
     doubtful = looks.doubtful(evidence, concerns)
     if not doubtful:
         return found
 
     def doubt(item: Finding) -> Finding:
-        if not _grave(item) or item.code == _CHANGED or _concern(item) not in doubtful:
+        if not _needs_confirmation(item) or item.code == _CHANGED or _concern(item) not in doubtful:
             return item
         text = f"the last of {LOOKS} looks found {item.code}, but the directory kept changing"
         return finding(_CHANGED, item.path, message=text, step=item.step)
@@ -178,8 +182,8 @@ def _of_archive(found: Plan, archived: Archived) -> Plan:
     return replace(found, in_use=None, findings=(*found.findings, *signs))
 
 
-def _grave(item: Finding) -> bool:
-    return item.effect in _GRAVE or item.code == _CHANGED
+def _needs_confirmation(item: Finding) -> bool:
+    return item.effect in CLAIMS_A_FAULT or item.code == _CHANGED
 
 
 def _concern(item: Finding) -> Concern:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from cursus import layout
+from cursus.catalogue import Trait, codes_with
 from cursus.findings import Finding, FormatError
 from cursus.formats import topic_manifest
 from cursus.formats.terminal import counted, spanned
@@ -27,10 +28,7 @@ _TOPIC: Final = (
 _ONLY_IN_MANIFEST: Final = ("read_acl", "write_acl", "min_in_sync_replicas")
 _TRANSACTION: Final = "state producer producer_epoch revision staged_records staged_offsets"
 #: These findings describe the reading, the clock or an ignored file, and not the copy.
-_OF_THE_MOMENT: Final = {
-    *("file_unreadable", "file_changed_while_reading", "storage_in_use", "write_in_progress"),
-    *("txn_expiry_due", "backup_checksum_mismatch"),
-}
+_OF_THE_MOMENT: Final = codes_with(Trait.TRANSIENT, Trait.BY_CLOCK, Trait.NOT_COMPARED)
 _EFFECTS: Final = ("refuses", "data_missing", "repairs", "unknown", "recovers", "ignores")
 
 Table = dict[tuple[Any, ...], dict[str, Any]]

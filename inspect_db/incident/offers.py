@@ -12,7 +12,7 @@ from cursus.formats import positions
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 from cursus.replay.limited import listed
-from cursus.replay.losses import weighty
+from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap.steps import addresses
 from inspect_db.incident import places
@@ -79,7 +79,7 @@ def _can_serve(copy: Copy, at: CommandContext) -> bool:
     """Would ``cursus replace`` take the copy, and would a broker open all its logs?"""
     source, plan = copy.source, copy.plan
     on_disk = source is not None and source.kind == "directory" and source.archive is None
-    intact = not (weighty(plan.findings) or changed_backup(plan.findings) or plan.in_use)
+    intact = not (select_faults(plan.findings) or changed_backup(plan.findings) or plan.in_use)
     # A broker finishes an interrupted truncation, which deletes the records that the copy shows.
     opened = all(item.live or not item.log.record_count for item in plan.partitions.values())
     return on_disk and intact and opened and not at.archived

@@ -27,7 +27,7 @@ from cursus.layout import FileKind
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
-from cursus.replay.losses import weighty
+from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.survey.topics import MAX_MISSING, MAX_MISSING_IN_ALL, unreadable_entries
 from inspect_db import sources
@@ -238,7 +238,7 @@ class Directory:
             if not partitions:
                 return 0
             if key not in self._unused:
-                if ours is not None and ours.log.segments and not weighty(ours.log.findings):
+                if ours is not None and ours.log.segments and not select_faults(ours.log.findings):
                     theirs, limits = copy.plan.partitions[key].log, self._expiry(copy, key)
                     if not may_add(theirs, limits, ours.log.log_start, ours.log.log_end):
                         return 0

@@ -55,6 +55,13 @@ _LISTED: Final[dict[Kind, str]] = {
     # Numbers that can leave both 64-bit ranges.
     "wide": "change ctime_ns difference mtime_ns next_epoch",
 }
+#: Columns that differ between two copies of one directory, by table. The digest omits them.
+NOT_IN_DIGEST: Final = {
+    "files": {
+        *("modified_at", "mtime_ns", "changed_at", "ctime_ns", "mode", "device", "inode"),
+        *("size", "sha256", "changed"),
+    },
+}
 _DECLARED: Final[dict[str, Kind]] = {"text": "word", "integer": "signed", "blob": "bytes"}
 
 

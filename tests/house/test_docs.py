@@ -13,9 +13,9 @@ import pytest
 
 from cursus.broker.settings import UpkeepSettings
 from cursus.catalogue import FINDINGS, REFUSALS, FindingCode, Refusal
+from cursus.catalogue.traits import ACTION_KINDS
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import Lost, finding
-from cursus.replay.changes.planner import ACTION_KINDS
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.startup import plan
 from cursus.storage.log_settings import LogSettings

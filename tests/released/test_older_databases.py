@@ -40,6 +40,16 @@ def test_every_released_schema_has_stored_databases():
 
 
 @every_schema
+def test_it_has_every_current_column(schema):
+    """A new column needs a new schema version and a conversion."""
+    with reading(str(stored(schema, OLDER))) as old:
+        for table, item in schema_objects().items():
+            if schema == max(SCHEMAS) or table in OF_THE_BUILD:
+                cursor = old.execute(f"select {', '.join(item.columns)} from {table} limit 1")
+                assert all(len(row) == len(item.columns) for row in cursor), table
+
+
+@every_schema
 @pytest.mark.parametrize("name", FIXTURES)
 def test_it_has_the_rows_of_a_new_build(schema, name):
     with reading(str(stored(schema, name))) as old, reading(str(database_help.built(name))) as new:

@@ -14,12 +14,12 @@ import pytest
 from support.plan_help import plan_with_records
 
 from cursus import layout
+from cursus.catalogue.traits import ACTION_KINDS
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import EFFECT_ORDER, finding
 from cursus.formats import timestamps
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import Record, encode_frame
-from cursus.replay.changes.planner import ACTION_KINDS
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.openings import Replace
 from cursus.replay.plan import Plan

@@ -20,7 +20,7 @@ from support.rides import (  # noqa: F401
 import inspect_db
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.replay.losses import weighty
+from cursus.replay.losses import select_faults
 from cursus.replay.suspects import Part, damaged, in_doubt, involved
 from inspect_db.judging import examined
 
@@ -33,7 +33,7 @@ CONVERTED = (
 
 def parts(directory, which=in_doubt):
     with examined(str(directory)) as (_, plan):
-        return which(weighty(plan.findings), plan)
+        return which(select_faults(plan.findings), plan)
 
 
 def older_journal(directory, earlier):

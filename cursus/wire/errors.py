@@ -125,7 +125,9 @@ VIOLATIONS: Final[Mapping[str, str]] = MappingProxyType(
         "invalid_acks": "The acks of the batch are not one of 0, none, 1, -1, all.",
         "too_many_records": "The batch has more than 100,000 records.",
         "routing_conflict": "A record names another topic or partition than its batch.",
-        "unsupported_record_version": "A record has a version other than 2.",
+        "unsupported_record_version": (
+            "A record has a version other than 2 or 3, or version 3 with an event ID or a digest."
+        ),
         "unknown_presence_bits": "A record has fields that this version does not know.",
         "invalid_transaction_state": "A transaction state is not open, committed or aborted.",
         "invalid_transaction_marker": "A transaction marker is neither commit nor abort.",

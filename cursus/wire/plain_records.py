@@ -16,7 +16,7 @@ from typing import Final
 from cursus.formats.record import Record
 from cursus.wire.batch import BatchHead, encode_head
 from cursus.wire.reader import text
-from cursus.wire.record import KEY, PRODUCER, RECORD_VERSION
+from cursus.wire.record import KEY, PRODUCER, READ_VERSIONS, RECORD_VERSION
 
 #: The length, the version and the presence bits of a record.
 _START: Final = struct.Struct(">IHQ")
@@ -37,7 +37,7 @@ def plain_records(data: bytes, head: BatchHead, count: int, at: int) -> list[Rec
         for _ in range(count):
             length, version, bits = _START.unpack_from(data, at)
             end, at = at + 4 + length, at + _START.size
-            if version != RECORD_VERSION or bits & ~_PLAIN or not data.startswith(place, at):
+            if version not in READ_VERSIONS or bits & ~_PLAIN or not data.startswith(place, at):
                 return None
             begin = at + len(place) + 4
             at = begin + size(data, begin - 4)[0]

@@ -2,7 +2,7 @@
 
 ::
 
-    u16      record version    2
+    u16      record version    2; 3 is read in the same way
     u64      presence          one bit for each optional field
     string   topic
     i32      partition
@@ -27,10 +27,13 @@
 If a field is absent, its value is zero or empty. The control key and the control value are
 exceptions: for these two fields, absent and empty are different.
 
+Later releases mark every record as version 3, which only adds the bits 15 (event ID) and 16
+(payload digest). A stored record has no place for these two fields, so they are refused.
+
 A stored record (``CDM2``) has the same fields except the timestamp. Its text fields other than the
 payload can have at most 65,535 bytes.
 
-Source: docs/spec/wire-v2.md, section 5.
+Source: docs/spec/wire-v2.md, section 5; docs/spec/later-generations.md, section 7.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ from cursus.wire.errors import WireError
 from cursus.wire.reader import Reader, text
 
 RECORD_VERSION: Final = 2
+READ_VERSIONS: Final = (RECORD_VERSION, 3)
 
 TIMESTAMP: Final = 1 << 0
 PRODUCER: Final = 1 << 1
@@ -113,10 +117,13 @@ def decode_record(data: bytes, start: int = 0, end: int | None = None) -> WireRe
     """
     reader = Reader(data, start, end)
     version = reader.u16()
-    if version != RECORD_VERSION:
+    if version not in READ_VERSIONS:
         raise WireError("unsupported_record_version", f"record version {version}", start)
     bits = reader.u64()
     if bits > ALL_BITS:
+        if version != RECORD_VERSION:
+            message = f"record version {version} with presence bits {bits:#x}"
+            raise WireError("unsupported_record_version", message, start)
         raise WireError("unknown_presence_bits", f"presence bits {bits:#x}", start + 2)
     topic, partition, offset, payload = reader.text(), reader.i32(), reader.u64(), reader.text()
     timestamp = reader.number(_I64) if bits & TIMESTAMP else 0

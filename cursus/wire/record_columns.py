@@ -151,13 +151,13 @@ def _presence(heads: bytes, routing: bytes, count: int) -> UInt64s:
     first = heads[:size]
     if heads == first * count:
         bits = repeated(int.from_bytes(first[2:10], "big"), count, "u8")
-        good = first[:2] == _VERSION and first[10:] == routing
+        good = int.from_bytes(first[:2], "big") in scalar.READ_VERSIONS and first[10:] == routing
     else:
-        kind = np.dtype([("version", "V2"), ("bits", ">u8"), ("routing", f"V{len(routing)}")])
+        kind = np.dtype([("version", ">u2"), ("bits", ">u8"), ("routing", f"V{len(routing)}")])
         fields = np.frombuffer(heads, kind)
         bits = fields["bits"].astype(np.uint64)
         good = (
-            fields["version"].tobytes() == _VERSION * count
+            bool(np.isin(fields["version"], scalar.READ_VERSIONS).all())
             and fields["routing"].tobytes() == routing * count
         )
     if not good or int(bits.max()) > scalar.ALL_BITS:

@@ -27,7 +27,7 @@ from cursus.server.admission import Pace
 from cursus.server.answers import NO_ANSWER, AfterDisk, Answer, Streaming, TwoFrames
 from cursus.server.arrival import Arrival
 from cursus.server.clients import Clients
-from cursus.server.dispatch import DISCOVERY, failure, handle, has_acks_0, is_silent
+from cursus.server.dispatch import DISCOVERY, answer_refusal, failure, handle, has_acks_0
 from cursus.server.session import Session
 from cursus.wire.compression import Compression
 from cursus.wire.connection import (
@@ -388,8 +388,7 @@ class Connection(asyncio.BufferedProtocol):
         code = ""
         if isinstance(answer, ErrorReply):
             code = answer.code
-            if is_silent(request, answer):
-                answer = NO_ANSWER
+            answer = answer_refusal(self._clients.services, self.session, request, answer)
         self._clients.tally.command(request.command, code, now - slot.started)
         if slot.size:
             self._clients.admission.release(slot.size)

@@ -15,7 +15,7 @@ import traceback
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.server.answers import Outcome, RefusalError, Streaming, refuse
+from cursus.server.answers import NO_ANSWER, Answer, Outcome, RefusalError, Streaming, refuse
 from cursus.server.calls import Call
 from cursus.server.commands.publish import publish_batch
 from cursus.server.registry import COMMANDS, permissions
@@ -23,6 +23,7 @@ from cursus.server.services import Services
 from cursus.server.session import Session
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import arguments, command_line, expects_no_answer
+from cursus.wire.batch import decode_head
 from cursus.wire.connection import Request, batch_is_answered
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.frame import Command
@@ -57,12 +58,21 @@ async def _later(seconds: float, reply: ErrorReply) -> ErrorReply:
     return reply
 
 
-def is_silent(request: Request, reply: ErrorReply) -> bool:
-    """Is this refusal withheld from the client?
+def answer_refusal(
+    services: Services, session: Session, request: Request, reply: ErrorReply
+) -> Answer:
+    """Return what the client gets for a refusal, and log one that it will not read.
 
     With acks 0, the client gets a refusal only if a batch cannot be decoded.
     """
-    return reply.code != "batch_decode_failed" and has_acks_0(request)
+    if not has_acks_0(request):
+        return reply
+    if isinstance(request.payload, bytes):
+        topic = decode_head(request.payload)[0].topic.decode("utf-8", "surrogateescape")
+    else:
+        topic = arguments(request.command, request.payload).get("topic", "")
+    services.request_warnings.report_dropped(session.peer, topic, reply)
+    return reply if reply.code == "batch_decode_failed" else NO_ANSWER
 
 
 def has_acks_0(request: Request) -> bool:
@@ -91,6 +101,7 @@ def _command(services: Services, session: Session, request: Request) -> Outcome 
         services.refuse_if_ending(topic)
     if not given and entry.arguments == "needed":
         raise refuse("unknown_command", command=command.name)
+    services.request_warnings.check_fields(session.peer, command, found)
     return entry.handler(Call(services, session, command, payload, found))
 
 

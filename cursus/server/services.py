@@ -15,6 +15,7 @@ from cursus.formats.topic_manifest import TopicDefinition
 from cursus.server.admission import ResponseBudget
 from cursus.server.answers import refuse
 from cursus.server.group_warnings import GroupWarnings
+from cursus.server.request_warnings import RequestWarnings
 from cursus.server.security import Access, Security, may_use
 from cursus.server.session import Session
 from cursus.server.tally import Tally
@@ -57,6 +58,7 @@ class Services:
         self.address = config.advertised_address
         self.tally = Tally()
         self.warnings = GroupWarnings(storage, loop.time)
+        self.request_warnings = RequestWarnings(loop.time)
         machine = storage.machine
         session_ns = config.consumer_session_timeout_ms * 1_000_000
         self.members = Membership(

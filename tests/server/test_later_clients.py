@@ -1,0 +1,103 @@
+"""Clients of later releases: their records are stored, or the log says what was left undone."""
+
+from __future__ import annotations
+
+import pytest
+
+from cursus.client.sync import Client, Consumer
+from cursus.wire.batch import decode_head
+from cursus.wire.even_batch import even_frames
+from cursus.wire.frame import Command
+from cursus.wire.plain_records import plain_records
+from cursus.wire.record_columns import read_records
+from server.running import RefusedError, RunningBroker
+
+
+def sized(value):
+    return len(value).to_bytes(4) + value
+
+
+def record(value, version=3, bits=0, tail=b"", topic=b"rows"):
+    return version.to_bytes(2) + bits.to_bytes(8) + sized(topic) + bytes(12) + sized(value) + tail
+
+
+def batch(records, acks=b"1", topic=b"rows"):
+    head = b"CBV2\0\2\0\0" + sized(topic) + bytes(4) + sized(acks) + bytes(16)
+    return head + len(records).to_bytes(4) + b"".join(map(sized, records))
+
+
+@pytest.fixture
+def broker(tmp_path):
+    with RunningBroker(tmp_path / "logs") as running, running.client() as client:
+        client.ask("CREATE", topic="rows", partitions=1)
+        yield running
+
+
+def test_records_of_version_3_are_stored(broker):
+    even, uneven = [b"%03d" % n for n in range(300)], [b"%d" % n for n in range(300)]
+    batches = [
+        [record(b"one")],
+        [record(b"typed", bits=8, tail=sized(b"Opened"))],
+        [record(value) for value in even],
+        [record(value) for value in uneven],
+        [record(value, 2 + int(value) % 2) for value in even],
+    ]
+    with broker.client() as client:
+        for records in batches:
+            client.send(Command.PUBLISH, batch(records))
+            client.reply()
+    with Client(f"127.0.0.1:{broker.port}") as c, Consumer(c, "rows", until="end") as rows:
+        assert [row.value for row in rows] == [b"one", b"typed", *even, *uneven, *even]
+
+
+@pytest.mark.parametrize(("version", "is_read"), [(3, True), (1, False), (4, False)])
+def test_the_fast_decoders_read_version_3_themselves(version, is_read):
+    data = batch([record(b"same", version)] * 40)
+    head, count, at = decode_head(data)
+    found = [decode(data, head, count, at) for decode in (plain_records, even_frames)]
+    found.append(read_records(data, at, count, head))
+    assert [each is not None for each in found] == [is_read] * 3
+
+
+@pytest.mark.parametrize("count", [1, 300])
+@pytest.mark.parametrize("bit", [15, 16])
+def test_the_added_fields_are_refused(broker, bit, count):
+    with broker.client() as client:
+        client.send(Command.PUBLISH, batch([record(b"v", 3, 1 << bit, sized(b"id"))] * count))
+        with pytest.raises(RefusedError, match=r"batch_decode_failed.*record version 3"):
+            client.reply()
+        assert client.values("LIST_OFFSETS", topic="rows")["offsets"].count("leo=0") == 1
+
+
+def test_dropped_records_are_logged_once_for_each_cause(broker, caplog):
+    with broker.client() as client:
+        for _ in range(3):
+            client.begin("PUBLISH", topic="rows", acks=0, partition=7, producerId="p", message="m")
+        client.send(Command.PUBLISH, batch([record(b"v", topic=b"a\nb")], b"0", b"a\nb"))
+        client.refusal("PUBLISH", topic="rows", partition="x", producerId="p", message="m")
+    with broker.client() as client:
+        client.socket.sendall(
+            b"".join(client.wire.request(Command.PUBLISH, batch([record(b"v", 4)], b"0"))[1])
+        )
+        client.socket.recv(1)
+    expected = [
+        ("topic rows", "partition_not_found"),
+        ("topic a\\nb", "topic_not_found"),
+        ("topic rows", "batch_decode_failed: record version 4"),
+    ]
+    for message, parts in zip(caplog.messages, expected, strict=True):
+        assert all(part in message for part in ("dropped records", *parts)), message
+
+
+def test_ignored_fields_are_logged_once(broker, caplog):
+    with broker.client() as client:
+        client.ask("CREATE", topic="other", event_sourcing="true", aggregate_replay="false")
+        for version in (1, 2):
+            client.ask("CREATE", topic="events", event_sourcing="true", aggregate_replay="true")
+            client.ask(
+                "APPEND_STREAM", topic="events", key="k", version=version, event_id="e", message="m"
+            )
+    assert [message.split(" from ")[0] for message in caplog.messages] == [
+        "ignored aggregate_replay in CREATE for topic events",
+        "ignored event_id in APPEND_STREAM for topic events",
+    ]

@@ -13,10 +13,13 @@ from cursus.client.errors import (
     ConnectionFailed,
     CursusError,
     InvalidRequest,
+    NotFound,
     OutcomeUnknown,
     unsendable,
 )
 from cursus.client.link import Link
+from cursus.client.old_names import Names, has_members, is_name, text_to_send
+from cursus.formats.enum_names import old_name, plain_text
 from cursus.wire.arguments import command_payload
 from cursus.wire.command import CommandPayload
 from cursus.wire.errors import WireError
@@ -48,6 +51,8 @@ class Caller(Protocol):
     timeout: float
     #: Connections that no transaction is using.
     spare: list[Shared]
+    #: The connection for all requests that need none of their own.
+    shared: Shared
 
     async def connect(self, deadline: float) -> Link:
         """Open a connection."""
@@ -68,6 +73,8 @@ class Shared:
         self._connecting: asyncio.Task[Link] | None = None
         #: Replaced connections on which calls still wait.
         self._retired: set[Link] = set()
+        #: All connections of a client use the names of its general connection.
+        self._names = Names()
 
     async def link(self, deadline: float) -> Link:
         """Return the open connection.
@@ -100,10 +107,22 @@ class Shared:
 
     async def ask(self, command: Command, payload: CommandPayload, deadline: float) -> bytes:
         """Send a request once, and return its answer. Raises a :class:`CursusError`."""
+        if has_members(payload.fields):
+            payload = await self.named(payload, deadline)
         link = await self.link(deadline)
         answer = await link.ask(command, payload, deadline)
         self._client.backoff.served()
         return answer
+
+    async def named(self, payload: CommandPayload, deadline: float) -> CommandPayload:
+        """Replace enum members with names (:mod:`cursus.client.old_names`), as :meth:`ask` does."""
+        if not has_members(payload.fields):
+            return payload
+
+        async def ask(command: Command, fields: Mapping[str, object]) -> bytes:
+            return await self.ask(command, sendable(command, fields), deadline)
+
+        return CommandPayload(await self._client.shared._names.choose(payload.fields, ask))
 
     def _retire(self, link: Link) -> None:
         self._link = None
@@ -161,6 +180,32 @@ class Attempts:
                     raise
 
 
+async def name_of(client: Caller, field: str, name: str, timeout: float | None) -> str:
+    """Return what the client sends for the name of a ``topic`` or ``group``."""
+    attempts = Attempts(client, timeout)
+    while True:
+        try:
+            named = await client.shared.named(CommandPayload({field: name}), attempts.deadline)
+        except CursusError as error:
+            if not await attempts.again(error):
+                raise
+        else:
+            return named.fields[field]
+
+
+async def topic_to_publish(client: Caller, topic: str, timeout: float | None) -> str:
+    """Return the name under which a producer sends to a topic."""
+    if old_name(topic) is None:
+        return topic
+    value = plain_text(topic)
+    try:
+        payload = sendable(Command.DESCRIBE, {"topic": value})
+        await Attempts(client, timeout).repeat(client.shared, Command.DESCRIBE, payload)
+    except (NotFound, InvalidRequest):
+        return await name_of(client, "topic", topic, timeout)
+    return value
+
+
 async def overlapped(
     call: Callable[[_Item], Coroutine[Any, Any, _Result]], items: Sequence[_Item]
 ) -> list[_Result]:
@@ -188,9 +233,12 @@ def closed() -> ClientClosed:
 def sendable(command: Command, fields: Mapping[str, object]) -> CommandPayload:
     """Encode the fields of a command. Fields that are ``None`` are left out.
 
-    Raises :class:`cursus.client.errors.InvalidRequest` if a value cannot be encoded.
+    A name that is an enum member stays one, for :meth:`Shared.named`. Raises
+    :class:`cursus.client.errors.InvalidRequest` if a value cannot be encoded.
     """
-    given = {name: _text(value) for name, value in fields.items() if value is not None}
+    given = {
+        name: _text(command, name, value) for name, value in fields.items() if value is not None
+    }
     try:
         return command_payload(command, given)
     except WireError as error:
@@ -213,11 +261,16 @@ def exact(value: bytes | str) -> bytes:
         raise TypeError(f"a key or value must be bytes or str, not {kind}") from None
 
 
-def _text(value: object) -> str:
+def _text(command: Command, field: str, value: object) -> str:
+    if type(value) is str:
+        return value
+    if isinstance(value, str) and old_name(value):
+        text = text_to_send(field, value)
+        return value if is_name(command, field) and text == value else text
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list | tuple | set | frozenset):
-        return ",".join(map(str, value))
+        return ",".join(str(plain_text(item)) for item in value)
     return str(value)

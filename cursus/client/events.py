@@ -33,6 +33,7 @@ from cursus.client.errors import (
     refused,
 )
 from cursus.client.link import SEPARATOR
+from cursus.formats.enum_names import old_name, plain_text
 from cursus.wire.command import CommandPayload
 from cursus.wire.error_reply import refusal
 from cursus.wire.errors import WireError
@@ -122,7 +123,7 @@ class EventStore:
         """
         given = {
             "topic": self.topic,
-            "key": exact(key),
+            "key": _key(key),
             "version": version,
             "event_type": event_type or None,
             "schema_version": schema_version,
@@ -131,7 +132,8 @@ class EventStore:
         }
         payload = sendable(Command.APPEND_STREAM, given)
         attempts = Attempts(self.client, timeout)
-        content = (exact(value), event_type, schema_version or 1, exact(metadata))
+        sent_type = payload.fields.get("event_type", "")
+        content = (exact(value), sent_type, schema_version or 1, exact(metadata))
         while True:
             try:
                 return await self._append(payload, content, unique, attempts)
@@ -214,7 +216,7 @@ class EventStore:
         """
         given = {
             "topic": self.topic,
-            "key": exact(key),
+            "key": _key(key),
             "from_version": from_version,
             "snapshot": with_snapshot,
             "max_events": most,
@@ -229,7 +231,7 @@ class EventStore:
                 raise answers.unexpected(first.decode("utf-8", "replace"))
             raise refused(refusal(code, reason=details), str(self.client.address))
         try:
-            events = Fetched(batch, self.topic).records()
+            events = Fetched(batch, plain_text(self.topic)).records()
         except WireError as error:
             raise answers.unexpected(error.message) from error
         snapshot = None if head.snapshot is None else head.snapshot.snapshot()
@@ -239,7 +241,7 @@ class EventStore:
 
     async def version(self, key: bytes | str, *, timeout: float | None = None) -> int:
         """Return the version of an aggregate's last event, or 0 if it has no events."""
-        given = {"topic": self.topic, "key": exact(key)}
+        given = {"topic": self.topic, "key": _key(key)}
         answer = await self.client.ask(Command.STREAM_VERSION, given, timeout=timeout)
         return answers.converted(answers.fields(answer), _Version).version
 
@@ -258,7 +260,7 @@ class EventStore:
             raise InvalidRequest(text, code="invalid_field_value") from error
         given = {
             "topic": self.topic,
-            "key": exact(key),
+            "key": _key(key),
             "version": version,
             "message": exact(value),
         }
@@ -268,7 +270,7 @@ class EventStore:
         self, key: bytes | str, *, timeout: float | None = None
     ) -> AggregateSnapshot | None:
         """Return the newest snapshot of an aggregate, or ``None``."""
-        given = {"topic": self.topic, "key": exact(key)}
+        given = {"topic": self.topic, "key": _key(key)}
         return snapshot_in(await self.client.ask(Command.READ_SNAPSHOT, given, timeout=timeout))
 
 
@@ -281,6 +283,11 @@ def snapshot_in(answer: bytes) -> AggregateSnapshot | None:
 
 class _Version(msgspec.Struct, frozen=True):
     version: int
+
+
+def _key(key: bytes | str) -> bytes | str:
+    """Keep an enum member, whose aggregate may have an old name."""
+    return key if old_name(key) else exact(key)
 
 
 def _may_be_written(fields: Mapping[str, str]) -> bool:

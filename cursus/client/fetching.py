@@ -30,6 +30,7 @@ from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailabl
 from cursus.client.link import Link
 from cursus.client.subscription import Reading
 from cursus.client.turns import Turns
+from cursus.formats.enum_names import plain_text
 from cursus.wire.connection import STREAM_CONTROL
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -70,7 +71,7 @@ class Polls:
     def __init__(self, client: Client, given: Mapping[str, object], waits: bool) -> None:
         self._client = client
         self._given = given
-        self._topic = str(given["topic"])
+        self._topic = str(plain_text(given["topic"]))
         wait_ms = int(_WAIT_SECONDS * 1000) if waits else None
         self._continue = {"offset": 0, "wait_ms": wait_ms}
         self._shared = Shared(client)
@@ -87,7 +88,8 @@ class Polls:
         self.reconnected |= not continues
         given = {**self._given, **(self._continue if continues else {"offset": offset})}
         try:
-            answer = await link.ask(Command.CONSUME, sendable(Command.CONSUME, given), deadline)
+            payload = await self._client.shared.named(sendable(Command.CONSUME, given), deadline)
+            answer = await link.ask(Command.CONSUME, payload, deadline)
         except Unavailable as error:
             if error.code != "request_timeout":
                 raise
@@ -168,15 +170,16 @@ class Stream:
                 if not error.passing:
                     raise
         await self.close()
-        self._link, self.reconnected = await self._client.connect(deadline), True
         payload = sendable(Command.STREAM, {**self._given, "offset": offset})
+        payload = await self._client.shared.named(payload, deadline)
+        self._link, self.reconnected = await self._client.connect(deadline), True
         return self._read(await self._link.ask(Command.STREAM, payload, deadline), offset)
 
     def _read(self, frame: bytes, offset: int) -> Fetched | None:
         self._next = None
         if frame.startswith(STREAM_CONTROL):
             raise answers.stream_end(frame, str(self._client.address))
-        found = Fetched(frame, str(self._given["topic"])) if frame else None
+        found = Fetched(frame, str(plain_text(self._given["topic"]))) if frame else None
         self._next = offset if found is None else found.next
         return found
 

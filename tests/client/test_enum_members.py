@@ -1,0 +1,69 @@
+"""Members of ``class Kind(str, Enum)`` are their values, unless data has their old names."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+import pytest
+from server.running import RunningBroker
+
+from cursus.client.sync import Client, Consumer, EventStore, Producer
+
+
+class Name(str, Enum):  # noqa: UP042
+    TOPIC = "orders"
+    GROUP = "mail"
+    ID = "billing"
+    KEY = "alice"
+    TYPE = "Opened"
+    SENTENCE = "Account closed"
+
+
+@pytest.fixture
+def client(tmp_path):
+    with RunningBroker(tmp_path / "logs") as broker, Client(f"127.0.0.1:{broker.port}") as found:
+        yield found
+
+
+def values(client, topic, **options):
+    with Consumer(client, topic, until="end", **options) as records:
+        return [record.value for record in records]
+
+
+def test_events_are_stored_with_the_values(client, caplog):
+    created = client.create_topic(Name.TOPIC, 1, event_sourcing=True, read_acl=[Name.KEY])
+    assert (created.topic, created.read_acl) == ("orders", ("alice",))
+    EventStore(client, Name.TOPIC).append(Name.KEY, Name.ID, version=1, event_type=Name.TYPE)
+    (event,) = EventStore(client, "orders").read("alice").events
+    assert (event.event_type, event.value) == ("Opened", b"billing")
+    assert not caplog.records
+
+
+def test_a_type_that_the_protocol_cannot_carry_keeps_its_old_name(client, caplog):
+    client.create_topic("orders", 1, event_sourcing=True)
+    store = EventStore(client, "orders")
+    store.append("alice", "1", version=1, event_type=Name.SENTENCE)
+    assert store.read("alice").events[0].event_type == "Name.SENTENCE"
+    assert "cannot carry 'Account closed'" in caplog.text
+
+
+def test_an_aggregate_is_found_under_its_old_names(client, caplog):
+    client.create_topic("Name.TOPIC", 1, event_sourcing=True)
+    EventStore(client, "Name.TOPIC").append("Name.KEY", "1", version=1)
+    client.create_topic("orders", 1, event_sourcing=True)
+    store = EventStore(client, Name.TOPIC)
+    store.append(Name.KEY, "2", version=2)
+    assert [event.value for event in store.read(Name.KEY).events] == [b"1", b"2"]
+    assert EventStore(client, "orders").version("alice") == 0
+    assert [record.getMessage().split(" is used")[0] for record in caplog.records] == [
+        "the topic 'Name.TOPIC'",
+        "the aggregate 'Name.KEY'",
+    ]
+
+
+def test_an_unused_old_topic_gives_way_to_the_value(client):
+    client.create_topic("Name.TOPIC", 1)
+    client.create_topic("orders", 1)
+    with Producer(client) as producer:
+        producer.send("orders", "one")
+    assert values(client, Name.TOPIC) == [b"one"]

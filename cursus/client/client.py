@@ -38,7 +38,7 @@ from cursus.client.answers import (
     Truncated,
 )
 from cursus.client.backoff import Backoff
-from cursus.client.calls import Attempts, closed
+from cursus.client.calls import Attempts, closed, name_of
 from cursus.client.calls import Part as Part
 from cursus.client.calls import Shared as Shared
 from cursus.client.calls import sendable as sendable
@@ -303,6 +303,7 @@ class Client:
 
     async def group(self, group: str, *, timeout: float | None = None) -> GroupStatus:
         """Return the status of a consumer group. Raises :class:`NotFound`."""
+        group = await name_of(self, "group", group, timeout)
         if group not in await self.groups(timeout=timeout):
             text = f"there is no group {group}"
             raise NotFound(text, code="group_not_found", host=str(self.address))

@@ -111,6 +111,8 @@ class Sending(msgspec.Struct, frozen=True):
     timeout: float
     losses: Losses
     answered: Callable[[Batch], None]
+    #: The name at the broker of each topic, which differs for some enum members.
+    names: dict[str, str] = {}
 
 
 class Lane:
@@ -284,7 +286,8 @@ class Lane:
 
     def _encode(self, batch: Batch) -> Payload:
         sending = self._sending
-        head = BatchHead(self.topic.encode(), self.partition, sending.acks, sending.idempotent)
+        topic = sending.names.get(self.topic, self.topic)
+        head = BatchHead(topic.encode(), self.partition, sending.acks, sending.idempotent)
         try:
             return encode(batch, head, Numbering(sending.producer, self._epoch, self._next))
         except WireError as error:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from cursus.client import answers
 from cursus.client.answers import Assignment
-from cursus.client.calls import Shared
+from cursus.client.calls import Shared, name_of
 from cursus.client.client import Client
 from cursus.client.errors import CursusError, Fenced, OutcomeUnknown
 from cursus.wire.arguments import format_offsets
@@ -76,7 +76,8 @@ class Membership:
 
     async def start(self) -> None:
         """Join the group and start to send heartbeats."""
-        is_new = self._given["group"] not in await self._client.groups()
+        group = await name_of(self._client, "group", self._given["group"], None)
+        is_new = group not in await self._client.groups()
         self._run(self._beat())
         await self.join(is_new)
         self._run(self._stay())

@@ -28,7 +28,7 @@ from weakref import WeakSet
 
 from cursus.client.backoff import log
 from cursus.client.batches import Extras
-from cursus.client.calls import exact
+from cursus.client.calls import exact, topic_to_publish
 from cursus.client.client import Client, Shared
 from cursus.client.errors import CursusError, RecordsLost
 from cursus.client.lane import Batch, Delivery, Lane, Receipt, Sending
@@ -285,7 +285,10 @@ class Producer:
         return batch
 
     async def _look_up(self, topic: str) -> None:
-        definition = await self.client.topic(topic, timeout=self._sending.timeout)
+        names, timeout = self._sending.names, self._sending.timeout
+        name = names.get(topic) or await topic_to_publish(self.client, topic, timeout)
+        definition = await self.client.topic(name, timeout=timeout)
+        names[topic] = name
         self._counts[topic] = definition.partitions
 
     async def _refresh(self) -> None:

@@ -313,9 +313,10 @@ class Transaction:
                 await link.until(answer, deadline)
                 self._client.backoff.served()
             elif unsent:
-                link = await self._connection().link(deadline)
                 command, fields = self._steps[self._sent]
-                waiting.append((link, link.send(command, self._payload(fields))))
+                payload = await self._client.shared.named(self._payload(fields), deadline)
+                link = await self._connection().link(deadline)
+                waiting.append((link, link.send(command, payload)))
                 self._sent += 1
             else:
                 return

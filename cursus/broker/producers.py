@@ -4,10 +4,15 @@ The next request is checked against the accepted state (``state``). The checkpoi
 durable state. If the checkpoint were ahead of the log, a retry could be dropped as a duplicate of a
 lost record. A retry of a record that is not on disk yet waits for the original write.
 
+Startup cannot tell a forgotten producer from one that began just before a crash, because the
+checkpoint lacks both. So it knows both again, but they stay *unlisted*: the checkpoint omits them
+while the log can speak for them.
+
 The cost of a batch does not depend on the number of producers, because a batch is checked with a
 small table of changes on top of the complete table.
 
-Source: docs/spec/journal.md, sections 6.2 and 6.3; docs/spec/broker.md, section 8.2.
+Source: docs/spec/journal.md, sections 6.2 and 6.3; docs/spec/broker.md, section 8.2;
+docs/spec/README.md, decision 96.
 """
 
 from __future__ import annotations
@@ -53,14 +58,20 @@ class Producers(Idempotence):
     """The producers of one partition of ``topic``.
 
     ``known`` is the state from the log and the checkpoint at startup. ``durable`` is the current
-    state on disk.
+    state on disk. ``unlisted`` names those in ``known`` that the checkpoint lacks.
     """
 
     def __init__(
-        self, topic: str, clock: MonotonicClock, known: Mapping[str, ProducerEntry] = _NOTHING
+        self,
+        topic: str,
+        clock: MonotonicClock,
+        known: Mapping[str, ProducerEntry] = _NOTHING,
+        unlisted: Iterable[str] = (),
     ) -> None:
         super().__init__(dict(known))
         self.durable = dict(known)
+        #: The offset of the last record of each unlisted producer.
+        self._unlisted = {name: at for name in unlisted if (at := known[name].offset) is not None}
         self._topic = topic
         self._clock = clock
         self._written: deque[tuple[int, str, ProducerEntry]] = deque()
@@ -210,11 +221,25 @@ class Producers(Idempotence):
         return more
 
     def _raise(self, name: str, entry: ProducerEntry) -> bool:
-        held = self.durable.get(name)
+        held, was_unlisted = self.durable.get(name), self._unlisted.pop(name, None) is not None
         if held is not None and (held.epoch, held.sequence) >= (entry.epoch, entry.sequence):
-            return False
+            return was_unlisted
         self.durable[name] = entry
         return True
+
+    def listed(self) -> dict[str, ProducerEntry]:
+        """Return the contents of the checkpoint."""
+        found = dict(self.durable)
+        for name in self._unlisted:
+            del found[name]
+        return found
+
+    def list_below(self, end: int) -> bool:
+        """List the producers whose last record is below ``end``. Return True if there are any."""
+        names = [name for name, offset in self._unlisted.items() if offset < end]
+        for name in names:
+            del self._unlisted[name]
+        return bool(names)
 
     # -- forgetting ----------------------------------------------------------------------
 
@@ -236,11 +261,11 @@ class Producers(Idempotence):
         return self._heard.get(name, self._opened)
 
     def without(self, names: set[str]) -> dict[str, ProducerEntry]:
-        """Return all durable producers except ``names``.
+        """Return all listed producers except ``names``.
 
         The checkpoint is written with this list before ``names`` are forgotten.
         """
-        return {name: item for name, item in self.durable.items() if name not in names}
+        return {name: item for name, item in self.listed().items() if name not in names}
 
     def forget(self, names: set[str]) -> None:
         """Forget these producers. Before this call, the checkpoint must be written without them."""
@@ -249,6 +274,7 @@ class Producers(Idempotence):
             self.durable.pop(name, None)
             self._heard.pop(name, None)
             self._runs.pop(name, None)
+            self._unlisted.pop(name, None)
 
 
 def producer_of(record: Record) -> tuple[str, int, int]:

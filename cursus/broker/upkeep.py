@@ -1,10 +1,10 @@
 """The regular maintenance of the storage.
 
     checkpoint   write changed checkpoints, 250 ms after the first change
-    roll         close active segments that are old enough, checked at least every minute
+    roll         close active segments that are old enough, at the start and every minute
     producers    forget producers that have been inactive for a long time
     retention    delete the oldest closed segments if they are too old or the log is too large
-    compaction   remove superseded records from closed segments
+    compaction   remove superseded records from closed segments, and the emptied segments
     transactions abort overdue transactions, retry unfinished commits, expire old IDs
     rest         close the files of logs that have been unused for a minute
 
@@ -21,16 +21,24 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Literal, Self
 
 from cursus import layout
+from cursus.broker.machine import Machine
 from cursus.broker.partition import Key
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
+from cursus.formats.display import safe_text
+from cursus.formats.terminal import counted
+from cursus.replay.lifetime import ActiveLog, describe_overdue, has_to_close, roll_check_ms
 from cursus.storage.errors import StoreError
-from cursus.storage.retention import roll_check_ms
+from cursus.storage.log_settings import LogSettings
+from cursus.storage.retention import read_segment
+from cursus.storage.segment_files import PartitionPaths
 
 Work = Literal["checkpoint", "roll", "producers", "retention", "compaction", "transactions"]
 #: The kind of work, the topic and the partition.
@@ -42,6 +50,8 @@ REST_SECONDS: Final = 60.0
 #: Transactions are checked four times in their time-out, but within these limits in seconds.
 MONITOR_SECONDS: Final = (1.0, 30.0)
 _MS: Final = 1_000_000
+#: The number of topics with an overdue segment that get a warning of their own.
+_NAMED_TOPICS: Final = 100
 _NO_CHECKPOINT: Final = "the checkpoint of its producers cannot be written; nothing is removed"
 _logger = logging.getLogger(__name__)
 
@@ -105,6 +115,7 @@ class Upkeep:
         if self._storage.topics.moved:
             self._checkpoint_soon()
         if roll_ms > 0:
+            self._tasks.append(self._loop.create_task(self._roll_at_start()))
             self._every(roll_ms / 1000, self.roll)
         self._every(SWEEP_SECONDS, self.forget_producers)
         self._every(settings.log_retention_check_interval_ms / 1000, self.retain)
@@ -177,6 +188,54 @@ class Upkeep:
     async def roll(self) -> None:
         """Close active segments that are old enough."""
         await self._each("roll", lambda closed, size: size > 0, self._roll)
+
+    async def _roll_at_start(self) -> None:
+        """Warn of long overdue segments, and close the old ones, in case the broker stops soon.
+
+        Only a birth time counts here. So a broker that runs on a restored copy for a moment leaves
+        its segments as they are.
+        """
+        logs, now_ns = await self._read_active_logs(), self._storage.machine.now_ns()
+        self._warn_of_overdue([text for _, text in describe_overdue(logs.values(), now_ns)])
+        if any(log.segment.size and log.segment.born_ns is None for log in logs.values()):
+            _logger.info(
+                "this file system has no birth times, so after each start the age of an active "
+                "segment counts from its last write; frequent restarts can delay retention"
+            )
+        for key, (_, settings, (size, _, born_ns)) in logs.items():
+            if born_ns is not None and has_to_close(settings, size, now_ns - born_ns):
+                await self._run(("roll", *key), self._roll)
+
+    async def _read_active_logs(self) -> dict[Key, ActiveLog]:
+        storage, topics = self._storage, self._storage.topics
+        wanted = {}
+        for topic, definition in topics.definitions.items():
+            settings = topics.settings_of(definition)
+            for partition in range(definition.partitions):
+                bases, size, _ = topics.segments((topic, partition))
+                if size:
+                    path = PartitionPaths(storage.log_dir, topic, partition).log(bases[-1])
+                    wanted[topic, partition] = settings, path
+        if not wanted:
+            return {}
+        found: dict[Key, ActiveLog] = await storage.beside(
+            partial(_read_segments, storage.machine, wanted)
+        )
+        return found
+
+    def _warn_of_overdue(self, texts: Sequence[str]) -> None:
+        if not texts:
+            return
+        for text in texts[:_NAMED_TOPICS]:
+            _logger.warning("%s", safe_text(text, 1000))
+        _logger.warning(
+            "the broker now closes the overdue segments of %s. Retention first checks in %g "
+            "seconds, and compaction in %g. To keep the records, stop the broker, or change the "
+            "topics with `cursus topic alter`",
+            counted(len(texts), "topic"),
+            self._settings.log_retention_check_interval_ms / 1000,
+            self._settings.log_compaction_check_interval_ms / 1000,
+        )
 
     async def forget_producers(self) -> None:
         """Forget producers that have been inactive for a long time."""
@@ -265,4 +324,17 @@ class Upkeep:
             raise _NotDoneError(_NO_CHECKPOINT)
         if result.warning is not None:
             raise _NotDoneError(result.warning)
+        if result.skipped_reason not in {"active_readers", "policy_disabled"}:
+            await self._storage.topics.partition(*key).log.remove_remains()
         return result.skipped_reason or "rewritten"
+
+
+def _read_segments(
+    machine: Machine, wanted: Mapping[Key, tuple[LogSettings, str]]
+) -> dict[Key, ActiveLog]:
+    found = {}
+    for key, (settings, path) in wanted.items():
+        with suppress(OSError):  # the regular check reports it
+            segment = read_segment(machine.files, path, machine.now_ns())
+            found[key] = ActiveLog(key[0], settings, segment)
+    return found

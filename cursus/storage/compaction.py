@@ -3,25 +3,28 @@
     survey    read every closed segment once, and find the superseded records and their size
     rewrite   copy each segment that has superseded records to a new file, without these records
     replace   rename the marker, then the log, then the index to their final names
+    tidy      remove the segments that have become empty, and outdated markers
 
 The remaining records keep their offsets, so a rewritten log has gaps. A marker with the exact size
 of the log permits these gaps. It is durable before the new log replaces the old one. An empty
 payload is an ordinary value here, not a tombstone. The latest record of each producer also remains,
 because it contains the producer's last sequence, until the broker has forgotten the producer.
 
-Source: docs/spec/segments.md, section 13; docs/spec/README.md, decision 93.
+Source: docs/spec/segments.md, section 13; docs/spec/README.md, decisions 93 and 97.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Final
 
 from cursus import layout
 from cursus.formats import compaction_marker, offset_index
 from cursus.formats.record import Record
+from cursus.layout import FileKind
 from cursus.storage.durable import FILE_MODE, FileSystem, WritableFile
 from cursus.storage.log_reading import Extent, segment_frames
 from cursus.storage.log_settings import LogSettings, dirty_ratio
@@ -45,6 +48,10 @@ class CompactionResult:
     ``active_readers``, ``no_closed_segments``, ``checkpoint_not_written``,
     ``no_superseded_records`` or ``dirty_ratio``. ``warning`` names a directory that could not be
     synced after a rename. A crash could then restore the old segment.
+
+    After a pass that had too little to do, ``removable_bytes`` is the size of the superseded
+    records. ``held_bytes`` has the size of those that stay only as the last record of a known
+    producer, by the producer's ID in hexadecimal.
     """
 
     skipped_reason: str = ""
@@ -55,6 +62,28 @@ class CompactionResult:
     bytes_before: int = 0
     bytes_after: int = 0
     warning: str | None = None
+    removable_bytes: int = field(default=0, compare=False, repr=False)
+    held_bytes: Mapping[str, int] = field(default_factory=dict, compare=False, repr=False)
+
+
+def repeat_skip(
+    last: CompactionResult, settings: LogSettings, known: Known
+) -> CompactionResult | None:
+    """Return the result of another pass over the segments that ``last`` has skipped.
+
+    The result is ``None`` if so many producers were forgotten since that there may be work.
+    """
+    held = last.held_bytes.items() if known is not None else ()
+    released = sum(size for name, size in held if bytes.fromhex(name) not in (known or ()))
+    reason = _reason_to_skip(last.removable_bytes + released, last.bytes_before, settings)
+    return replace(last, skipped_reason=reason) if reason else None
+
+
+def _reason_to_skip(removable: int, size: int, settings: LogSettings) -> str:
+    if not removable:
+        return "no_superseded_records"
+    clean = removable / size < dirty_ratio(settings.log_min_cleanable_dirty_ratio)
+    return "dirty_ratio" if clean else ""
 
 
 @dataclass(slots=True)
@@ -75,13 +104,14 @@ class Survey:
     """The result of reading the closed segments.
 
     ``size`` is the size of all frames, and ``removable`` contains the number of superseded bytes in
-    each segment.
+    each segment. ``held`` has the superseded bytes that stay for each known producer.
     """
 
     known: Known = None
     records: int = 0
     size: int = 0
     removable: dict[int, int] = field(default_factory=dict)
+    held: dict[bytes, int] = field(default_factory=dict)
     _keys: dict[bytes, tuple[int, int, int]] = field(default_factory=dict)
     _producers: dict[bytes, _Latest] = field(default_factory=dict)
 
@@ -109,9 +139,10 @@ class Survey:
 
     def finish(self) -> None:
         """Mark superseded records as removable, except the latest one of each known producer."""
-        for latest in self._producers.values():
+        for name, latest in self._producers.items():
             if latest.key is not None and self._keys[latest.key][0] != latest.offset:
                 self.removable[latest.base] -= latest.size
+                self.held[name] = latest.size
         self.removable = {base: size for base, size in self.removable.items() if size}
 
     def is_removable(self, record: Record) -> bool:
@@ -267,10 +298,9 @@ def compact_copies(
         bytes_after=found.size,
     )
     superseded = sum(found.removable.values())
-    if not superseded:
-        return replace(same, skipped_reason="no_superseded_records"), []
-    if superseded / found.size < dirty_ratio(settings.log_min_cleanable_dirty_ratio):
-        return replace(same, skipped_reason="dirty_ratio"), []
+    if reason := _reason_to_skip(superseded, found.size, settings):
+        held = {name.hex(): size for name, size in found.held.items()}
+        return replace(same, skipped_reason=reason, removable_bytes=superseded, held_bytes=held), []
     copies: list[Rewritten] = []
     sizes = IndexSizes(settings.log_index_size_bytes, settings.log_index_interval_bytes)
     try:
@@ -328,6 +358,47 @@ def replace_segment(
     except OSError as error:
         return f"{log}: compacted, but its directory could not be synced: {error}"
     return None
+
+
+def remove_remains(
+    fs: FileSystem, paths: PartitionPaths, extent: Extent, removed: Callable[[int], None]
+) -> None:
+    """Remove emptied segments and outdated markers, which would otherwise grow with every roll.
+
+    An empty segment goes only after a compacted one, whose marker then explains its offsets. So the
+    first segment stays, and shows that the log has not lost its beginning. ``removed`` is called
+    with the base offset of each removed segment. Raises ``OSError``.
+    """
+    # After a failed sync, a crash could restore a log that needs its outdated marker.
+    fs.sync_directory(paths.directory)
+    sizes = {base: it.size for base in extent.gaps if (it := fs.status(paths.log(base)))}
+    emptied = [
+        base for before, base in pairwise(extent.bases) if before in sizes and sizes.get(base) == 0
+    ]
+    # Each step is durable before the next, because an index needs its log, and a log its marker.
+    _remove_files(fs, paths, [paths.index(base) for base in emptied])
+    for base in emptied:
+        fs.unlink(paths.log(base))
+        removed(base)
+        del sizes[base]
+    if emptied:
+        fs.sync_directory(paths.directory)
+    compacted = {*sizes, *emptied}
+    outdated = []
+    for name in fs.list_directory(paths.directory):
+        file = layout.classify((paths.topic, name), directory=False)
+        ours = file.kind is FileKind.COMPACTION_MARKER and file.partition == paths.partition
+        if ours and file.base in compacted and sizes.get(file.base or 0) != file.number:
+            outdated.append(paths.file(name))
+    _remove_files(fs, paths, outdated)
+
+
+def _remove_files(fs: FileSystem, paths: PartitionPaths, files: Sequence[str]) -> None:
+    present = [path for path in files if (it := fs.status(path)) and it.type == "file"]
+    for path in present:
+        fs.unlink(path)
+    if present:
+        fs.sync_directory(paths.directory)
 
 
 def remove_temporaries(fs: FileSystem, paths: PartitionPaths, base: int) -> None:

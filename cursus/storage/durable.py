@@ -30,8 +30,10 @@ import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol, Self
+
+from cursus.host.birth import read_birth_ns
 
 Kind = Literal[
     "create",
@@ -95,7 +97,8 @@ class WriteUnavailableError(OSError):
 class FileStatus:
     """The result of ``lstat``, which does not follow links.
 
-    ``device`` and ``inode`` identify a file.
+    ``device`` and ``inode`` identify a file. ``born_ns`` is the time of its creation, or ``None``
+    if the file system does not say.
     """
 
     type: FileType
@@ -104,6 +107,7 @@ class FileStatus:
     mode: int
     device: int = 0
     inode: int = 0
+    born_ns: int | None = field(default=None, compare=False)
 
 
 class ReadableFile(Protocol):
@@ -459,6 +463,7 @@ class Durable:
             stat.S_IMODE(found.st_mode),
             found.st_dev,
             found.st_ino,
+            read_birth_ns(path),
         )
 
     def free_bytes(self, path: str) -> int:

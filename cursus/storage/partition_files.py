@@ -23,14 +23,15 @@ from typing import Final
 from cursus import layout
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
-from cursus.storage.compaction import Rewritten, remove_temporaries, replace_segment
+from cursus.replay.lifetime import Segment, count_expired
+from cursus.storage.compaction import Rewritten, remove_remains, remove_temporaries, replace_segment
 from cursus.storage.durable import FileSystem, discard
 from cursus.storage.errors import OpenFailedError, RefusedError, WriteRefusedError, reason
 from cursus.storage.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.log_reading import Extent, end_before
 from cursus.storage.log_settings import LogSettings
 from cursus.storage.open_logs import OpenLogs
-from cursus.storage.retention import RetentionResult, retain
+from cursus.storage.retention import RetentionResult, read_segment, retain
 from cursus.storage.segment_files import (
     ActiveSegment,
     Frames,
@@ -100,6 +101,9 @@ class PartitionFiles:
         found = found or LogState(paths.topic, paths.partition)
         self._bases, self._gaps = found.bases, found.gaps
         self._next, self._size = found.next_offset, found.size
+        #: When the active segment began, or ``None`` until it is first opened. A file system may
+        #: not know this time, so it is kept while the files are closed.
+        self._began_ns: int | None = None
 
     # -- opening and closing ---------------------------------------------------------------
 
@@ -114,16 +118,25 @@ class PartitionFiles:
             self._size = self._active.log.size
         return Extent(self._bases, self._gaps, self._size)
 
-    def created_ns(self) -> int:
+    def began_ns(self) -> int:
         """Return the time from which the age of the active segment is measured.
 
-        This method does not open any files.
+        This method does not open any files, and can run beside a job.
         """
-        active = self._active
-        if active is not None:
-            return active.created_ns
-        status = self.fs.status(self.paths.log(self._bases[-1]))
-        return status.mtime_ns if status is not None else self._clock()
+        known = self._began_ns
+        if known is not None and self._active is not None:
+            return known
+        shown = self._segment(self._bases[-1]).began_ns
+        return shown if known is None else min(known, shown)
+
+    def first_kept(self) -> int:
+        """Return the log start that retention would leave now. This can run beside a job."""
+        bases = self._bases
+        segments = [self._segment(base) for base in bases]
+        return bases[count_expired(self.settings, self.paths.topic, segments, self._clock())]
+
+    def _segment(self, base: int) -> Segment:
+        return read_segment(self.fs, self.paths.log(base), self._clock())
 
     def open(self) -> None:
         """Take the lock and open the active segment, unless it is already open.
@@ -174,7 +187,8 @@ class PartitionFiles:
         base = self._bases[-1]
         status = self.fs.status(self.paths.log(base))
         if status is None and self._new:
-            return create_segment(self.fs, self.paths, base, self.sizes, self._clock())
+            self._began_ns = self._clock()
+            return create_segment(self.fs, self.paths, base, self.sizes)
         if status is None or status.size != self._size:
             raise RefusedError(
                 "file_changed_while_reading",
@@ -199,6 +213,7 @@ class PartitionFiles:
         self._settled = True
 
     def _reopened(self, base: int) -> ActiveSegment:
+        self._began_ns = self.began_ns()
         return open_segment(self.fs, self.paths, base, self.sizes)
 
     def _release(self) -> None:
@@ -243,6 +258,8 @@ class PartitionFiles:
                 self._active.add(unit)
                 self._next = unit.first + unit.count
             self._active.sync_log()
+            # If the clock was set back, the age counts from now instead of from the future.
+            self._began_ns = min(self.began_ns(), self._clock())
             if self._internal:
                 self._active.sync_index()
         if self._open_logs.crowded:
@@ -269,14 +286,14 @@ class PartitionFiles:
             discard(self.fs, self.paths.log(base))
         self._rolling = True
         with self._retryable(_NOT_NOW):
-            new = create_segment(self.fs, self.paths, base, self.sizes, self._clock())
+            new = create_segment(self.fs, self.paths, base, self.sizes)
         try:
             with self._retryable(_NO_DESCRIPTOR):
                 self.fs.sync_directory(self.paths.directory)
         except BaseException:
             new.close()
             raise
-        self._active, self._rolling = new, False
+        self._active, self._rolling, self._began_ns = new, False, self._clock()
         self._bases = (*self._bases, base)
         old.close()
 
@@ -305,6 +322,11 @@ class PartitionFiles:
             remove_temporaries(self.fs, self.paths, new.base)
             return None
         return replace_segment(self.fs, self.paths, new, partial(self._holes, new.base))
+
+    def remove_remains(self) -> None:
+        """Remove the segments that compaction has emptied, and its outdated markers."""
+        self.open()
+        remove_remains(self.fs, self.paths, self.extent(), self._dropped)
 
     def _holes(self, base: int) -> None:
         self._gaps |= {base}

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,12 +30,15 @@ from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.record_frames import RecordFrames
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
+from cursus.replay.lifetime import has_to_close
 from cursus.storage.compaction import (
     CompactionResult,
     CompactionStoppedError,
     Known,
     Rewritten,
     Stopped,
+    remove_copies,
+    repeat_skip,
 )
 from cursus.storage.door import Door, Job, inline_door, through
 from cursus.storage.durable import FileSystem
@@ -55,7 +58,7 @@ from cursus.storage.log_reading import Extent, out_of_range, read
 from cursus.storage.log_settings import COMPACT, LogSettings
 from cursus.storage.open_logs import OpenLogs
 from cursus.storage.partition_files import PartitionFiles
-from cursus.storage.retention import RetentionResult, Segment, has_to_close
+from cursus.storage.retention import RetentionResult
 from cursus.storage.segment_files import Frames, PartitionPaths
 from cursus.storage.segment_reader import Frame
 
@@ -126,7 +129,12 @@ class PartitionLog:
         self._copying: asyncio.Future[None] | None = None
         self._ending = False
         #: The input and the result of the last compaction pass that had nothing to do.
-        self._surveyed: tuple[Extent, LogSettings, Known, CompactionResult] | None = None
+        self._surveyed: tuple[Extent, LogSettings, CompactionResult] | None = None
+        #: The value of ``compacted`` when the remains of compaction were last removed.
+        self._tidied: int | None = None
+        #: Called before retention or compaction removes records, which are all below the offset
+        #: that it gets. If it returns False, they stay.
+        self.before_removal: Callable[[int], Awaitable[bool]] | None = None
         #: Number of segments that compaction has replaced.
         self.compacted = 0
         self._stall, self._failed = Episode(), Episode()
@@ -416,9 +424,9 @@ class PartitionLog:
         """Begin a new segment if the active one is old enough."""
         if not (self.extent.active_bytes and self.writable):
             return False
-        created: int = await self.beside(self._files.created_ns)
-        active = Segment(self.extent.active_bytes, self._around.clock() - created)
-        return has_to_close(self._settings, active) and await self.roll()
+        began: int = await self.beside(self._files.began_ns)
+        size, age = self.extent.active_bytes, self._around.clock() - began
+        return has_to_close(self._settings, size, age) and await self.roll()
 
     async def retain(self, below: int | None = None) -> RetentionResult:
         """Run one retention pass (``cursus.storage.retention``).
@@ -426,6 +434,10 @@ class PartitionLog:
         Only segments whose base offset is lower than ``below`` can be removed.
         """
         end = layout.MAX_OFFSET if below is None else below
+        if self.before_removal is not None:
+            end = min(end, await self.beside(self._files.first_kept))
+            if not await self.before_removal(end):
+                return RetentionResult(skipped_reason="checkpoint_not_written")
         result: RetentionResult = await self._queue.alone(partial(self._files.retain, end))
         return result
 
@@ -453,10 +465,9 @@ class PartitionLog:
             return CompactionResult("no_closed_segments")
         extent = replace(self.extent, bases=bases)
         looked_at = (replace(extent, active_bytes=0), self._settings)
-        if self._surveyed is not None and self._surveyed[:2] == looked_at:
-            kept, result = self._surveyed[2:]
-            if known is None or (kept is not None and kept <= known):  # nobody was forgotten since
-                return result
+        last = self._surveyed
+        if last and last[:2] == looked_at and (same := repeat_skip(last[2], last[1], known)):
+            return same
         self._copying = self._around.loop.create_future()
         try:
             result, copies = await self._copies(extent, known)
@@ -465,8 +476,7 @@ class PartitionLog:
         finally:
             copying, self._copying = self._copying, None
             copying.set_result(None)
-        if result.skipped_reason:
-            self._surveyed = (*looked_at, known, result)
+        self._surveyed = (*looked_at, result) if result.skipped_reason else None
         for copy in copies:
             warning = await self._queue.alone(partial(self._files.replace, copy))
             self.compacted += 1
@@ -481,7 +491,23 @@ class PartitionLog:
             around.compact, around.fs, paths, extent, self._settings, lambda: self._ending, known
         )
         found: tuple[CompactionResult, Sequence[Rewritten]] = await self.beside(job)
+        changed = [copy.base for copy in found[1]]
+        if changed and self.before_removal is not None:
+            end = extent.bases[extent.bases.index(max(changed)) + 1]
+            if not await self.before_removal(end):
+                await self.beside(partial(remove_copies, around.fs, paths, changed))
+                return CompactionResult("checkpoint_not_written"), ()
         return found
+
+    async def remove_remains(self) -> None:
+        """Remove the segments that compaction has emptied, and its outdated markers.
+
+        Raises ``OSError``. The next call then tries again.
+        """
+        compacted = self.compacted
+        if self.extent.gaps and self._tidied != compacted and self._copying is None:
+            await self._queue.alone(self._files.remove_remains)
+            self._tidied = compacted
 
     async def truncate(self, offset: int) -> bool:
         """Remove every record from ``offset`` onwards. Return False if there is none.

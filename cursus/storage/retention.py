@@ -8,8 +8,7 @@ cause a gap.
 The compaction marker is removed after the rename is durable. Otherwise a crash could restore the
 compacted log without its marker, and the broker could not read it.
 
-The rules for closing and removing segments open no files, so that ``cursus replace`` can apply them
-in advance.
+``cursus.replay.lifetime`` decides which segments must go.
 
 Source: docs/spec/segments.md, sections 2 and 12.
 """
@@ -18,26 +17,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 from cursus import layout
 from cursus.layout import FileKind
+from cursus.replay.lifetime import Segment, count_expired, has_retention
 from cursus.storage.durable import FILE_MODE, FileSystem
-from cursus.storage.log_settings import DELETE, LogSettings
+from cursus.storage.log_settings import LogSettings
 from cursus.storage.segment_files import PartitionPaths
 
-_HOUR_NS: Final = 3600 * 1_000_000_000
-_ROLL_CHECK_MS: Final = 60_000
 #: Mode of a closed segment. Older versions used 0444, and such segments are not changed.
 CLOSED_MODE: Final = 0o400
 _OLDER_CLOSED_MODE: Final = 0o444
-
-
-class Segment(NamedTuple):
-    """What decides whether a segment is closed or removed. ``size`` is in bytes."""
-
-    size: int
-    age_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +61,7 @@ def retain(
     ``removed`` is called with the base offset of each segment that is removed from the log. Only
     segments whose base offset is lower than ``below`` can be removed.
     """
-    if not _applies(settings, paths.topic):
+    if not has_retention(settings, paths.topic):
         return RetentionResult(skipped_reason="policy_disabled")
     if len(bases) < 2:
         return RetentionResult(skipped_reason="no_closed_segments")
@@ -81,8 +72,8 @@ def retain(
         removed(base)
 
     try:
-        segments = [_segment(fs, paths.log(base), now_ns) for base in bases]
-        count = expired(settings, paths.topic, segments)
+        segments = [read_segment(fs, paths.log(base), now_ns) for base in bases]
+        count = count_expired(settings, paths.topic, segments, now_ns)
         for number, base in enumerate(bases[:-1]):
             _close_mode(fs, paths, base)  # also for the closed segments that remain
             if number < count and (below is None or base < below):
@@ -90,33 +81,6 @@ def retain(
     except OSError as error:
         return RetentionResult(tuple(gone), failure=error)
     return RetentionResult(tuple(gone))
-
-
-def roll_check_ms(settings: LogSettings) -> int:
-    """How often a broker asks :func:`has_to_close`. 0 means never."""
-    return max(min(settings.log_segment_roll_ms, _ROLL_CHECK_MS), 0)
-
-
-def has_to_close(settings: LogSettings, active: Segment) -> bool:
-    """Is the active segment so old that a new one must begin?"""
-    return active.size > 0 and 0 < settings.log_segment_roll_ms * 1_000_000 <= active.age_ns
-
-
-def expired(settings: LogSettings, topic: str, segments: Sequence[Segment]) -> int:
-    """How many of the oldest segments of a log must go? The last segment is active, and stays."""
-    if not _applies(settings, topic):
-        return 0
-    hours, limit = settings.log_retention_hours, settings.log_retention_bytes
-    total, count = sum(item.size for item in segments), 0
-    for item in segments[:-1]:
-        if not (0 < hours * _HOUR_NS < item.age_ns or 0 < limit < total):
-            break
-        total, count = total - item.size, count + 1
-    return count
-
-
-def _applies(settings: LogSettings, topic: str) -> bool:
-    return DELETE in settings.policies and topic != layout.INTERNAL_TOPIC
 
 
 def remove_segment(
@@ -166,6 +130,9 @@ def _close_mode(fs: FileSystem, paths: PartitionPaths, base: int) -> None:
             fs.change_mode(path, CLOSED_MODE)
 
 
-def _segment(fs: FileSystem, path: str, now_ns: int) -> Segment:
+def read_segment(fs: FileSystem, path: str, now_ns: int) -> Segment:
+    """Return the size and the times of a log file. A missing file counts as new and empty."""
     status = fs.status(path)
-    return Segment(0, 0) if status is None else Segment(status.size, now_ns - status.mtime_ns)
+    if status is None:
+        return Segment(0, now_ns)
+    return Segment(status.size, status.mtime_ns, status.born_ns)

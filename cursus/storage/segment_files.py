@@ -108,7 +108,7 @@ class ActiveSegment:
     """The active segment of a partition. Every method that writes raises ``OSError``.
 
     ``end`` is the size of the log, including collected frames. ``index_used`` is the size of the
-    index entries. The age of the segment is measured from ``created_ns``.
+    index entries.
     """
 
     def __init__(
@@ -118,14 +118,12 @@ class ActiveSegment:
         index: WritableFile,
         sizes: IndexSizes,
         *,
-        created_ns: int,
         index_used: int = 0,
         last_entry: tuple[int, int] = (0, 0),
     ) -> None:
         self.base = base
         self.log = log
         self.index = index
-        self.created_ns = created_ns
         self.end = log.size
         self.index_used = index_used
         self._last_offset, self._last_indexed = last_entry
@@ -218,7 +216,7 @@ class ActiveSegment:
 
 
 def create_segment(
-    fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes, now_ns: int
+    fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes
 ) -> ActiveSegment:
     """Create an empty segment.
 
@@ -230,30 +228,20 @@ def create_segment(
     except BaseException:
         log.close()
         raise
-    return ActiveSegment(base, log, index, sizes, created_ns=now_ns)
+    return ActiveSegment(base, log, index, sizes)
 
 
 def open_segment(
     fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes
 ) -> ActiveSegment:
     """Open the active segment. The index has zeros after its valid entries."""
-    path = paths.log(base)
-    status = fs.status(path)
-    log = fs.open(path)
+    log = fs.open(paths.log(base))
     try:
         index, used, last_entry = _open_index(fs, paths.index(base), log.size, sizes)
     except BaseException:
         log.close()
         raise
-    return ActiveSegment(
-        base,
-        log,
-        index,
-        sizes,
-        created_ns=status.mtime_ns if status else 0,
-        index_used=used,
-        last_entry=last_entry,
-    )
+    return ActiveSegment(base, log, index, sizes, index_used=used, last_entry=last_entry)
 
 
 def _empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> WritableFile:

@@ -19,7 +19,7 @@ from cursus.findings import FormatError
 from cursus.formats import consumer_metadata as cm
 from cursus.formats import transaction_journal as tj
 from cursus.formats.canonical_json import UINT64
-from cursus.formats.checkpoints import ProducerEntry
+from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.formats.consumer_keys import partition_of
 from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.formats.journal_copy import JournalCopy, require_writable_times
@@ -40,7 +40,8 @@ class LogState:
 
     ``bases`` contains the base offsets of the segments, in ascending order. ``gaps`` contains the
     base offsets of compacted segments. ``size`` is the size of the active segment in bytes. ``hwm``
-    is the value in the high-watermark checkpoint, or ``None``.
+    is the value in the high-watermark checkpoint, or ``None``. ``unlisted`` names the ``producers``
+    that only the log has: the broker had forgotten them, or a crash came before their checkpoint.
     """
 
     topic: str
@@ -51,11 +52,22 @@ class LogState:
     size: int = 0
     hwm: int | None = 0
     producers: dict[str, ProducerEntry] = field(default_factory=dict)
+    unlisted: frozenset[str] = frozenset()
 
     @classmethod
-    def of(cls, log: CheckedLog, hwm: int | None, producers: dict[str, ProducerEntry]) -> LogState:
+    def of(
+        cls,
+        log: CheckedLog,
+        hwm: int | None,
+        producers: dict[str, ProducerEntry],
+        checkpoint: ProducerCheckpoint | None = None,
+    ) -> LogState:
         """Create the state of a log after its torn tail has been removed."""
         active = log.segments[-1]
+        # Only in the other forms does the absence of a producer mean that it was forgotten.
+        listed = (
+            checkpoint.producers if checkpoint and checkpoint.form != "version_4" else producers
+        )
         return cls(
             log.topic,
             log.partition,
@@ -65,6 +77,7 @@ class LogState:
             active.segment.size if log.cut is None else log.cut[1],
             hwm,
             producers,
+            frozenset(producers.keys() - listed.keys()),
         )
 
     @property

@@ -1,0 +1,130 @@
+"""When a segment is closed, and when retention removes it.
+
+A segment has two ages. It is closed by the time since it began, and removed by the time since its
+last write. So closing it never lets retention remove a record that is younger than the limit.
+
+These rules open no files. The broker, the forecast of ``cursus replace`` and the verdict all use
+them. Times are in nanoseconds since 1970.
+
+Source: docs/spec/segments.md, sections 7 and 12; docs/spec/README.md, decision 95.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from cursus import layout
+from cursus.formats import timestamps
+from cursus.formats.terminal import counted
+from cursus.settings.logs import COMPACT, DELETE, LogSettings
+
+_MS: Final = 1_000_000
+_HOUR_NS: Final = 3600 * 1_000_000_000
+_ROLL_CHECK_MS: Final = 60_000
+_UNITS: Final = (("day", 24 * _HOUR_NS), ("hour", _HOUR_NS), ("minute", _HOUR_NS // 60))
+
+
+class Segment(NamedTuple):
+    """A log file of ``size`` bytes. ``born_ns`` is ``None`` if the file system does not say."""
+
+    size: int
+    written_ns: int
+    born_ns: int | None = None
+
+    @property
+    def began_ns(self) -> int:
+        """The earliest time at which the segment is known to have existed.
+
+        A copy is born after its last write. So if the true time is unknown, the result is later.
+        """
+        return self.written_ns if self.born_ns is None else min(self.born_ns, self.written_ns)
+
+
+def roll_check_ms(settings: LogSettings) -> int:
+    """How often a broker asks :func:`has_to_close`. 0 means never."""
+    return max(min(settings.log_segment_roll_ms, _ROLL_CHECK_MS), 0)
+
+
+def has_to_close(settings: LogSettings, size: int, age_ns: int) -> bool:
+    """Must a new segment begin, if the active one has ``size`` bytes and began ``age_ns`` ago?"""
+    return size > 0 and 0 < settings.log_segment_roll_ms * _MS <= age_ns
+
+
+def has_retention(settings: LogSettings, topic: str) -> bool:
+    """Does the policy of the topic let retention remove segments?"""
+    return DELETE in settings.policies and topic != layout.INTERNAL_TOPIC
+
+
+def count_expired(
+    settings: LogSettings, topic: str, segments: Sequence[Segment], now_ns: int
+) -> int:
+    """How many of the oldest segments of a log must go? The last segment is active, and stays."""
+    if not has_retention(settings, topic):
+        return 0
+    hours, limit = settings.log_retention_hours, settings.log_retention_bytes
+    total, count = sum(item.size for item in segments), 0
+    for item in segments[:-1]:
+        if not (0 < hours * _HOUR_NS < now_ns - item.written_ns or 0 < limit < total):
+            break
+        total, count = total - item.size, count + 1
+    return count
+
+
+# -- segments that earlier releases have left open -------------------------------------------
+
+
+class ActiveLog(NamedTuple):
+    """The active segment of one partition of ``topic``."""
+
+    topic: str
+    settings: LogSettings
+    segment: Segment
+
+
+def describe_overdue(logs: Iterable[ActiveLog], now_ns: int) -> Iterator[tuple[str, str]]:
+    """Yield each topic that will lose records when a long overdue segment is closed.
+
+    The text says what a broker that starts at ``now_ns`` does, and when. It is not escaped.
+    """
+    topics: dict[str, list[ActiveLog]] = {}
+    for log in logs:
+        if _is_long_overdue(log, now_ns):
+            topics.setdefault(log.topic, []).append(log)
+    for topic, found in sorted(topics.items()):
+        segments = [log.segment for log in found]
+        if fate := " ".join(_describe_removal(found[0].settings, segments, now_ns)):
+            age = _describe_age(now_ns - min(item.began_ns for item in segments))
+            yield topic, f'Topic "{topic}" has a segment that began {age} ago. {fate}'
+
+
+def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
+    """Has the segment missed a whole roll time? That cannot happen while a broker runs."""
+    if log.topic == layout.INTERNAL_TOPIC or log.settings.event_sourcing:
+        return False
+    slack = (log.settings.log_segment_roll_ms + roll_check_ms(log.settings)) * _MS
+    return has_to_close(log.settings, log.segment.size, now_ns - log.segment.began_ns - slack)
+
+
+def _describe_removal(
+    settings: LogSettings, segments: Sequence[Segment], now_ns: int
+) -> Iterator[str]:
+    hours, limit = settings.log_retention_hours, settings.log_retention_bytes
+    if DELETE in settings.policies:
+        # Older segments go first, so the limit of size removes this one only if it is too large.
+        too_large = 0 < limit < max(item.size for item in segments)
+        due_ns = min(item.written_ns for item in segments) + int(hours * _HOUR_NS)
+        if too_large or (hours > 0 and due_ns <= now_ns):
+            yield "Retention deletes its records at the first check after the start."
+        elif hours > 0 and timestamps.is_writable(due := timestamps.from_unix_ns(due_ns)):
+            minute = timestamps.canonical(due)[:16].replace("T", " ")
+            yield f"Retention deletes its records from {minute} UTC."
+        elif limit > 0:
+            yield f"Retention deletes its records when the partition exceeds {limit:,} bytes."
+    if COMPACT in settings.policies:
+        yield "From its first check, compaction may remove the older values of its keys."
+
+
+def _describe_age(age_ns: int) -> str:
+    unit, size = next((it for it in _UNITS if age_ns >= 2 * it[1]), ("second", 1000 * _MS))
+    return counted(age_ns // size, unit)

@@ -1,0 +1,115 @@
+"""The settings of partition logs. The configuration uses the same names.
+
+The storage accepts any value. A broker first calls :meth:`LogSettings.corrected` to replace invalid
+values (docs/spec/segments.md, section 21).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields, replace
+from typing import Any, Final, Self
+
+from cursus.compatibility import old_fields
+from cursus.formats.topic_manifest import TopicDefinition
+from cursus.settings.table import DEFAULTS, SETTINGS, checked_policy, corrected
+
+DELETE: Final = "delete"
+COMPACT: Final = "compact"
+
+
+@old_fields(
+    linger_ms=None,
+    disk_flush_batch_size=None,
+    disk_flush_interval_ms=None,
+    disk_write_timeout_ms=None,
+)
+@dataclass(frozen=True, slots=True)
+class LogSettings:
+    """The settings of a partition log. Sizes are in bytes. A limit of 0 or less means no limit.
+
+    The names of time settings contain the unit. The names ``min_free_bytes`` and
+    ``min_free_percent`` are specific to this project (docs/spec/segments.md, section 23). The log
+    of an ``event_sourcing`` topic is never compacted. ``channel_buffer_size`` is the maximum number
+    of records with ``acks=0`` that are waiting to be written. The other queue settings of the
+    original broker have no effect, because a write begins as soon as the previous one has ended.
+    """
+
+    log_segment_bytes: int = DEFAULTS.log_segment_bytes
+    log_segment_roll_ms: int = DEFAULTS.log_segment_roll_ms
+    log_index_size_bytes: int = DEFAULTS.log_index_size_bytes
+    log_index_interval_bytes: int = DEFAULTS.log_index_interval_bytes
+    log_cleanup_policy: str = DEFAULTS.log_cleanup_policy
+    log_retention_hours: float = DEFAULTS.log_retention_hours
+    log_retention_bytes: int = DEFAULTS.log_retention_bytes
+    log_min_cleanable_dirty_ratio: float = DEFAULTS.log_min_cleanable_dirty_ratio
+    channel_buffer_size: int = 1024
+    min_free_bytes: int = 0
+    min_free_percent: float = 0
+    event_sourcing: bool = False
+
+    @property
+    def policies(self) -> frozenset[str]:
+        """The cleanup policy as a set: ``delete``, ``compact`` or both."""
+        return frozenset(cleanup_policy(self.log_cleanup_policy).split(","))
+
+    def corrected(self) -> Self:
+        """Replace invalid values as the table of settings says, and return the result."""
+        shared = {item.name for item in fields(self)} & set(SETTINGS)
+        values = {name: corrected(name, getattr(self, name)) for name in shared}
+        if self.channel_buffer_size <= 0:
+            values["channel_buffer_size"] = 100_000
+        return replace(self, **values)
+
+    @classmethod
+    def from_settings(cls, settings: Mapping[str, Any]) -> Self:
+        """Take the settings of partition logs from a broker's configuration, and correct them.
+
+        Raises ``ValueError`` for an unknown cleanup policy, because the default deletes records.
+        """
+        checked_policy(settings.get("log_cleanup_policy") or DELETE)
+        known = {item.name for item in fields(cls)}
+        return cls(**{name: settings[name] for name in known & set(settings)}).corrected()
+
+    def for_topic(
+        self,
+        *,
+        retention_hours: int = 0,
+        retention_bytes: int = 0,
+        policy: str = "",
+        event_sourcing: bool = False,
+    ) -> Self:
+        """Return the settings of one topic.
+
+        If a setting of the topic is 0 or ``""``, the broker's setting is used.
+
+        An event-sourcing topic has no retention limits, because aggregates are built from all of
+        its events (docs/spec/manifest.md, section 2.4; docs/spec/segments.md, section 12).
+        """
+        unlimited = -1 if event_sourcing else 0
+        return replace(
+            self,
+            log_retention_hours=unlimited or retention_hours or self.log_retention_hours,
+            log_retention_bytes=unlimited or retention_bytes or self.log_retention_bytes,
+            log_cleanup_policy=policy or self.log_cleanup_policy,
+            event_sourcing=event_sourcing,
+        )
+
+
+def topic_settings(defaults: LogSettings, definition: TopicDefinition) -> LogSettings:
+    """The settings of a topic's logs on a broker that has these ``defaults``."""
+    policy = definition.policy
+    return defaults.for_topic(
+        retention_hours=policy.retention_hours,
+        retention_bytes=policy.retention_bytes,
+        policy=policy.cleanup_policy,
+        event_sourcing=definition.event_sourcing,
+    )
+
+
+def cleanup_policy(text: str) -> str:
+    """Normalize a policy to ``delete``, ``compact`` or ``delete,compact``.
+
+    Any other value means ``delete``.
+    """
+    return corrected("log_cleanup_policy", text)

@@ -14,8 +14,8 @@ Source: docs/spec/journal.md, section 5.
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left
-from collections.abc import Iterable
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Iterator
 
 from cursus.formats.record import Record
 from cursus.replay.checks.transaction_records import (
@@ -23,6 +23,7 @@ from cursus.replay.checks.transaction_records import (
     Marker,
     OpenRecords,
     TransactionIndex,
+    TransactionKey,
     is_visible,
     last_stable_offset,
     marker_is_valid,
@@ -44,7 +45,16 @@ class Visibility:
         self._waiting.markers = {k: m for k, m in index.markers.items() if k in index.open}
         #: The offset of the first record that a commit has added since startup.
         self._added_from: int | None = None
-        self._marker_offsets = array("Q", sorted(item.offset for item in index.markers.values()))
+        self._marker_offsets = array("Q", index.marker_offsets().tobytes())
+        doubtful = list(_doubtful(index))
+        self._doubtful_keys = frozenset(key for _, _, key in doubtful)
+        #: The first offset and the end of each range with records of these keys, in turns.
+        self._doubtful_bounds: list[int] = []
+        for first, end, _ in sorted(doubtful):
+            if self._doubtful_bounds and first <= self._doubtful_bounds[-1]:
+                self._doubtful_bounds[-1] = max(self._doubtful_bounds[-1], end)
+            else:
+                self._doubtful_bounds += first, end
 
     def added(self, records: Iterable[Record], first: int) -> None:
         """Record that a commit has added records to the log from offset ``first`` onwards."""
@@ -84,6 +94,17 @@ class Visibility:
                 self.committed(*key)
         return last_stable_offset(waiting, decide, first_offset=log_start, high=high)
 
+    def unsettled(self, first: int, end: int) -> Collection[TransactionKey]:
+        """The keys for which :meth:`shows` may refuse more than markers in a range of offsets.
+
+        The range excludes ``end``, which must not be above the last stable offset.
+        """
+        if self._added_from is not None:
+            end = min(end, self._added_from)
+        at = bisect_right(self._doubtful_bounds, first)
+        overlaps = at % 2 or at < bisect_left(self._doubtful_bounds, end)
+        return self._doubtful_keys if first < end and overlaps else ()
+
     def shows(self, record: Record, decide: Decide, high: int) -> bool:
         """Return whether read-committed consumers receive this record.
 
@@ -102,6 +123,19 @@ class Visibility:
         )
 
 
+def _doubtful(index: TransactionIndex) -> Iterator[tuple[int, int, TransactionKey]]:
+    """The first offset, the end and the key of all records that may be hidden.
+
+    If a commit marker contradicts the journal, the last stable offset is before its records.
+    """
+    for key, run in index.unindexed.items():
+        yield run.first_offset, run.last_offset + 1, key
+    for key, records in index.open.items():
+        if not index.is_committed(key):
+            end = index.markers[key].offset if records.decided else 1 << 64
+            yield records.first_offset, max(end, records.first_offset + 1), key
+
+
 def visible_after(plan: Plan) -> dict[Key, Visibility]:
     """Return the transactions that each partition will have when startup is complete.
 
@@ -110,7 +144,7 @@ def visible_after(plan: Plan) -> dict[Key, Visibility]:
     found = {
         key: Visibility(partition.transactions)
         for key, partition in plan.partitions.items()
-        if partition.transactions.open or partition.transactions.markers
+        if not partition.transactions.is_empty
     }
     for append in (item for commit in plan.commits for item in commit.appends):
         first = append.records[0]

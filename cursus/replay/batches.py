@@ -1,7 +1,8 @@
 """A scan delivers its records in two types of batches.
 
 ``Batch`` contains decoded records. ``ColumnBatch`` contains columns, and creates record objects
-only when a caller iterates over it. Both give the same ``RowBatch`` for the replay.
+only when a caller iterates over it. Both give a ``RowBatch`` with the same meaning for the replay,
+but only columns are searched for settled transactions.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from cursus.formats.record_columns import (
     RecordColumns,
 )
-from cursus.replay import replay_rows, snapshot_runs
+from cursus.replay import replay_rows, settled, snapshot_runs
 from cursus.replay.interfaces import RowBatch, SegmentRef
 from cursus.replay.replay_rows import (
     NO_EVENTS,
@@ -121,12 +122,14 @@ class ColumnBatch:
             markers = int(self._columns.transaction_marker.present.sum())
             return RowBatch(self.segment, False, len(self), consumers, unreachable_markers=markers)
         columns = self._columns.by_offset() if self.older else self._columns
+        others, finished = settled.split(columns)
         return RowBatch(
             self.segment,
             self.reachable,
             len(self),
             consumers,
-            tuple(replay_rows.transaction_rows(columns)),
+            tuple(replay_rows.transaction_rows(others)),
             replay_rows.producer_runs(columns),
             replay_rows.aggregate_events(columns) if aggregates else NO_EVENTS,
+            settled=finished,
         )

@@ -62,8 +62,7 @@ def highest_epochs(
     """
     found: dict[str, int] = {}
     for index in indexes:
-        marked = [key for key, marker in index.markers.items() if marker.kind == "commit"]
-        for name, epoch in marked if committed else (*index.open, *index.markers):
+        for name, epoch in index.highest_epochs(committed=committed).items():
             text = name.decode("utf-8", "surrogateescape")
             found[text] = max(epoch, found.get(text, epoch))
     return found

@@ -25,6 +25,7 @@ from cursus.replay.replay_rows import (
     ScannedRecord,
     TransactionRow,
 )
+from cursus.replay.settled import NONE_SETTLED, Settled
 from cursus.replay.snapshot_runs import ConsumerBatch
 
 EntryType = Literal["file", "directory", "symlink", "fifo", "socket", "device", "gone"]
@@ -228,6 +229,8 @@ class RowBatch:
     aggregates: AggregateEvents = NO_EVENTS
     #: The number of transaction markers in a batch that is not ``reachable``.
     unreachable_markers: int = 0
+    #: No ID and epoch is both here and in ``transactions``.
+    settled: Settled = NONE_SETTLED
     older: ClassVar[bool] = False
     estimated: ClassVar[bool] = False
 
@@ -237,14 +240,14 @@ class RowBatch:
     @property
     def is_empty(self) -> bool:
         """Can the replay skip this batch?"""
-        rows = self.transactions or len(self.producers) or len(self.aggregates)
+        rows = self.transactions or self.settled or len(self.producers) or len(self.aggregates)
         return self.consumers is None and not (rows or self.unreachable_markers)
 
     @property
     def markers(self) -> int:
         """The number of transaction markers, unless the segment is deleted."""
         reachable = sum(isinstance(row, MarkerRow) for row in self.transactions)
-        return reachable + self.unreachable_markers
+        return reachable + len(self.settled) + self.unreachable_markers
 
     def __iter__(self) -> Iterator[ScannedRecord]:
         raise TypeError("a reduced batch has no records")

@@ -47,7 +47,7 @@ def in_oldest_segments(partition: Partition, segments: int) -> int:
     if frames == sum(run.records for run in runs):
         return max(frames - markers - sum(records.count for records in aborted), 0)
     # Markers and aborted records are repeated too, and must be subtracted only once.
-    offsets = sorted(marker.offset for marker in index.markers.values())
+    offsets = index.marker_offsets().data
     seen = sum(bisect_left(offsets, run.stop) - bisect_left(offsets, run.start) for run in runs)
     markers -= max(seen - bisect_left(offsets, end), 0)
     for records in aborted:

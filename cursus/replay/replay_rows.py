@@ -15,7 +15,7 @@ Source: docs/spec/journal.md, sections 5, 6.2 and 7.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Final
 
 import msgspec
@@ -81,9 +81,21 @@ class MarkerRow(msgspec.Struct, frozen=True, tag=True, array_like=True):
     position: int
 
 
+class UnindexedRun(msgspec.Struct, tag=True, array_like=True):
+    """Records of one (transactional ID, epoch) that are neither markers nor ``open`` with an ID.
+
+    This broker writes none. They hold no consumer back, but a marker decides who receives them.
+    """
+
+    transactional_id: bytes
+    epoch: int
+    first_offset: int
+    last_offset: int
+
+
 #: The rows of each (ID, epoch) are in file order. The order of rows with different IDs or epochs
 #: has no meaning.
-TransactionRow = OpenRun | MarkerRow
+TransactionRow = OpenRun | MarkerRow | UnindexedRun
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -107,6 +119,21 @@ class ProducerRuns:
 
     def __len__(self) -> int:
         return len(self.producer)
+
+    def rows(self, chosen: Mask | NDArray[np.intp]) -> ProducerRuns:
+        """Return only the given runs."""
+        columns = (getattr(self, item.name)[chosen] for item in fields(self)[1:])
+        return ProducerRuns(self.producers, *columns)
+
+    def last_and_highest(self) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+        """For each producer, the runs with its last record and with its highest sequence."""
+        last, highest = np.zeros((2, len(self.producers)), np.intp)
+        # In each order, the last run of a producer overwrites the earlier runs.
+        order = np.argsort(self.last_row)
+        last[self.producer[order]] = order
+        order = np.lexsort((self.last_sequence, self.epoch))
+        highest[self.producer[order]] = order
+        return last, highest
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -134,6 +161,7 @@ def transaction_rows_of(items: Iterable[ScannedRecord]) -> list[TransactionRow]:
     """Create the transaction rows from single records."""
     rows: list[TransactionRow] = []
     runs: dict[tuple[bytes, int], OpenRun] = {}
+    unindexed: dict[tuple[bytes, int], UnindexedRun] = {}
     for item in items:
         record = item.record
         key = (record.transactional_id, record.epoch)
@@ -158,7 +186,17 @@ def transaction_rows_of(items: Iterable[ScannedRecord]) -> list[TransactionRow]:
             if len(run.addresses) < MAX_ADDRESSES:
                 run.addresses.append((item.position, item.length, record.offset))
             add_sequences(run.sequences, [(record.sequence, record.sequence)])
-    return rows
+        elif record.transaction_state or record.transactional_id:
+            add_unindexed(unindexed, UnindexedRun(*key, record.offset, record.offset))
+    return [*rows, *unindexed.values()]
+
+
+def add_unindexed(held: dict[tuple[bytes, int], UnindexedRun], run: UnindexedRun) -> None:
+    """Add a run, or widen the run of the same ID and epoch."""
+    key = (run.transactional_id, run.epoch)
+    known = held.get(key, run)
+    first, last = min(known.first_offset, run.first_offset), max(known.last_offset, run.last_offset)
+    held[key] = UnindexedRun(*key, first, last)
 
 
 def add_sequences(held: list[tuple[int, int]], more: Iterable[tuple[int, int]]) -> None:
@@ -238,11 +276,29 @@ NO_EVENTS: Final = aggregate_events_of(())
 def transaction_rows(columns: RecordColumns) -> list[TransactionRow]:
     """Create the same rows as :func:`transaction_rows_of`, but from columns."""
     marker, state = columns.transaction_marker, columns.transaction_state
-    if marker.all_empty and state.all_empty:
+    if marker.all_empty and state.all_empty and columns.transactional_id.all_empty:
         return []
-    marked = marker.present
-    is_open = state.equals(b"open") & columns.transactional_id.present & ~marked
-    chosen = np.flatnonzero(is_open | marked)
+    named = columns.transactional_id.present
+    indexed = marker.present | (state.equals(b"open") & named)
+    return [
+        *_indexed_rows(columns, np.flatnonzero(indexed)),
+        *_unindexed_runs(columns, np.flatnonzero((named | state.present) & ~indexed)),
+    ]
+
+
+def _unindexed_runs(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[UnindexedRun]:
+    if not len(chosen):
+        return []
+    ids, codes = columns.transactional_id.rows(chosen).distinct()
+    epochs = columns.epoch[chosen]
+    order, heads = grouped(codes, epochs)
+    offsets, firsts = columns.offset[chosen[order]], order[heads]
+    ends = np.minimum.reduceat(offsets, heads), np.maximum.reduceat(offsets, heads)
+    runs = zip(*(it.tolist() for it in (firsts, codes[firsts], epochs[firsts], *ends)), strict=True)
+    return [UnindexedRun(ids[code], *numbers) for _, code, *numbers in sorted(runs)]
+
+
+def _indexed_rows(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[TransactionRow]:
     if not len(chosen):
         return []
     ids, codes = columns.transactional_id.rows(chosen).distinct()
@@ -250,7 +306,7 @@ def transaction_rows(columns: RecordColumns) -> list[TransactionRow]:
     order, heads = grouped(codes, epochs)
     rows, codes, epochs = chosen[order], codes[order], epochs[order]
     # Each marker is a part of its own, and so are the records of a transaction between two markers.
-    marked = marked[rows]
+    marked = columns.transaction_marker.present[rows]
     begins = marked | np.append(True, marked[:-1])
     begins[heads] = True
     starts = np.flatnonzero(begins)
@@ -275,8 +331,8 @@ def _addresses(
     """The addresses of the first records of each part. ``begins`` marks the first of them."""
     places = np.arange(len(rows))
     kept = places - np.maximum.accumulate(places * begins) < MAX_ADDRESSES
-    fields = (columns.position, columns.length, columns.offset)
-    addresses = list(zip(*(field[rows[kept]].tolist() for field in fields), strict=True))
+    parts = (columns.position, columns.length, columns.offset)
+    addresses = list(zip(*(part[rows[kept]].tolist() for part in parts), strict=True))
     return [addresses[at:end] for at, end in spans(np.flatnonzero(begins[kept]), len(addresses))]
 
 

@@ -13,6 +13,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import groupby
 
+import numpy as np
+
 from cursus.findings import Effect, Finding, Step, finding
 from cursus.formats import offset_index
 from cursus.replay.index_check import load_index
@@ -64,9 +66,19 @@ def _scanned(evidence: Evidence, files: SegmentFiles) -> Scanned:
     def keep(batch: RecordBatch) -> None:
         left = batch.to_rows(aggregates=files.aggregates)
         if not left.is_empty:
-            rows.append(left)
+            rows.append(_for_startup(left))
 
     return Scanned(scan_segment(evidence, files, keep), rows)
+
+
+def _for_startup(batch: RowBatch) -> RowBatch:
+    """Drop the producer runs that only a database shows. Each transaction has two of them."""
+    runs = batch.producers
+    if len(runs) <= 2 * len(runs.producers):
+        return batch
+    needed = np.zeros(len(runs), np.bool_)
+    needed[np.concatenate(runs.last_and_highest())] = True
+    return replace(batch, producers=runs.rows(needed))
 
 
 def scan_segment(

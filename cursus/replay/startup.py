@@ -57,6 +57,7 @@ from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.checks.later_groups import LaterReplay
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog, judge_partition
+from cursus.replay.checks.settling import Settling, named_epochs
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay, replay_journal
 from cursus.replay.cross_checks import (
@@ -134,6 +135,7 @@ class _Judge:
         self.found: dict[int, list[Finding]] = {step: [] for step in STEP_NAMES}
         self.without_step: list[Finding] = []
         self.parts: dict[PartitionKey, _Part] = {}
+        self.settling: dict[PartitionKey, Settling] = {}
 
     def run(self, outline: bool) -> Plan:
         manifest, topics = self.survey.manifest, self.survey.topics
@@ -148,6 +150,7 @@ class _Judge:
         groups = self._consumers(manifest, consumers)
         self._at_stake()
         journal = replay_journal(self.evidence, outline=outline)
+        self._settle(journal)
         planner = self._planner(groups, journal)
         self._internal_topic(planner)
         self._journal(planner, journal, groups)
@@ -198,11 +201,12 @@ class _Judge:
         topic, partition = files.topic, files.partition
         start = files.segments[0].ref.base if files.segments else 0
         transactions = TransactionIndex(topic, partition)
+        settling = self.settling[topic, partition] = Settling(transactions)
         producers = ProducerIndex(topic, partition)
         aggregates = AggregateIndex(
             topic, partition, event_sourcing=files.aggregates, log_start=start
         )
-        visits = [transactions.visit, producers.visit, aggregates.visit]
+        visits = [settling.visit, producers.visit, aggregates.visit]
         if files.internal:
             visits.append(consumers.visit)
         reports: list[SegmentReport] = []
@@ -273,6 +277,12 @@ class _Judge:
         )
         self._add(result.findings, 3)
         return result
+
+    def _settle(self, journal: JournalReplay) -> None:
+        """Complete the transaction indexes, now that the journal says which epochs matter."""
+        named = named_epochs(journal)
+        for key, part in self.parts.items():
+            self.settling.pop(key).finish(named, part.log.next_offset)
 
     # -- what the broker does at startup ---------------------------------------------------
 

@@ -128,8 +128,8 @@ def unread(plan: Plan, key: PartitionKey, start: int, loss: Loss | None) -> int:
         for item in state.messages
     )
     found = plan.partitions.get(key)
-    markers = [item.offset for item in found.transactions.markers.values()] if found else []
-    later = sum(offset >= start for offset in markers)
+    index = found.transactions if found else None
+    later = index.count_markers() - index.count_markers(start) if index else 0
     if loss is not None:
         return min(loss.saved, max(0, loss.end - start - later - loss.offsets(start)) + due)
     if found is None:

@@ -170,7 +170,7 @@ def _markers(log: Log, loss: Loss, found: Salvaged, commits: Commits) -> Count:
     accounted = sum(committed.values()) + len(committed) == loss.end
     if committed and accounted and 0 <= lost <= loss.offsets() and found.lost == found.gaps:
         return Count(lost, lost)  # the journal still has every transaction of this log
-    if committed or found.markers or found.undecided or checked.transactions.open:
+    if committed or found.markers or found.undecided or checked.transactions.has_records:
         return UNKNOWN
     # A broker remembers the producer of each marker in its checkpoint.
     state = checked.producers
@@ -208,8 +208,6 @@ def _unwritten(checked: Partition, commits: Commits) -> int:
     """The records of the commits that follow the last commit of the same ID in the log."""
     if checked.log.damaged or not checked.log.is_whole:
         return 0
-    last: dict[str, int] = {}
-    for name, epoch in (*checked.transactions.markers, *checked.transactions.open):
-        last[os.fsdecode(name)] = max(epoch, last.get(os.fsdecode(name), 0))
+    last = {os.fsdecode(name): it for name, it in checked.transactions.highest_epochs().items()}
     found = commits.get((checked.log.topic, checked.log.partition), {})
     return sum(count for (name, epoch), count in found.items() if epoch > last.get(name, epoch))

@@ -45,7 +45,7 @@ def _is_plain(salvage: Directory, found: Partition) -> bool:
         found.live
         and salvage.plan.release.age == "current"
         and log.record_count == log.log_end - log.log_start
-        and sum(found.markers.values()) == len(index.markers)
+        and sum(found.markers.values()) == index.count_markers()
         and decided
         # Deleted segments and copies can add records before the start of the log.
         and not (log.deleted or (log.log_start and salvage.copies))
@@ -53,7 +53,7 @@ def _is_plain(salvage: Directory, found: Partition) -> bool:
 
 
 def _in_plain_log(found: Partition, offset: int) -> int:
-    markers = sum(item.offset < offset for item in found.transactions.markers.values())
+    markers = found.transactions.count_markers(offset)
     return max(0, min(offset, found.log.log_end) - found.log.log_start) - markers
 
 

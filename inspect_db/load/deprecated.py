@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import asdict
+from functools import partial
 
-from cursus.replay.plan import Plan
+from msgspec import structs
+
+from cursus.replay.plan import Partition, Plan
+from cursus.replay.replay_rows import ProducerRuns
+from inspect_db.load.producer_runs import whole_runs
+from inspect_db.load.scan_cache import KnownSegments
 from inspect_db.load.writer import Writer
-
-_PRODUCER_RUN = (
-    *("producer", "epoch", "first_sequence", "last_sequence", "first_offset", "last_offset"),
-    *("records", "gaps", "duplicates"),
-)
 
 
 def load_runs(writer: Writer, judged: Plan) -> None:
@@ -24,13 +26,15 @@ def load_runs(writer: Writer, judged: Plan) -> None:
             for run in scan.unreachable
         ),
     )
-    writer.insert(
-        "producer_runs",
-        (
-            {"topic": topic, "partition": number}
-            | {column: getattr(run, column) for column in _PRODUCER_RUN}
-            for (topic, number), partition in judged.partitions.items()
-            if partition.live
-            for run in partition.producers.runs
-        ),
-    )
+    for (topic, number), partition in judged.partitions.items():
+        if partition.producers.from_log:
+            runs = whole_runs(partial(_stored_runs, writer, partition))
+            place = {"topic": topic, "partition": number}
+            writer.insert("producer_runs", (structs.asdict(run) | place for run in runs))
+
+
+def _stored_runs(writer: Writer, partition: Partition) -> Iterator[ProducerRuns]:
+    known = KnownSegments(writer.connection)
+    for scan in partition.log.segments:
+        for batch in known.rows(writer.ids[scan.segment.path], scan.segment):
+            yield batch.producers

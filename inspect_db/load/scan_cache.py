@@ -25,11 +25,11 @@ from numpy.typing import NDArray
 from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch, SegmentRef, SegmentScan
 from cursus.replay.replay_rows import (
     AggregateEvents,
-    MarkerRow,
-    OpenRun,
     ProducerRuns,
+    TransactionRow,
 )
 from cursus.replay.scan import Scanned, SegmentReport
+from cursus.replay.settled import NONE_SETTLED, Settled
 from cursus.replay.snapshot_runs import ConsumerBatch
 from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.load.offset_runs import OffsetRuns, SequenceRun
@@ -88,10 +88,11 @@ class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):
     reachable: bool
     count: int
     consumers: ConsumerBatch | None
-    transactions: tuple[OpenRun | MarkerRow, ...]
+    transactions: tuple[TransactionRow, ...]
     producers: ProducerRuns
     aggregates: AggregateEvents
     unreachable_markers: int = 0
+    settled: Settled = NONE_SETTLED
 
 
 def _to_bytes(value: object) -> bytes:
@@ -139,6 +140,7 @@ def encode_rows(batch: RowBatch) -> bytes:
         batch.producers,
         batch.aggregates,
         batch.unreachable_markers,
+        batch.settled,
     )
     return _pack(_ENCODER.encode(rows))
 
@@ -150,6 +152,7 @@ def decode_rows(segment: SegmentRef, data: object) -> RowBatch:
     if not (
         _lead(runs.producer, runs.producers)
         and _lead(events.key, events.keys)
+        and rows.settled.is_valid()
         and np.all(runs.first_sequence <= runs.last_sequence)
         and np.all(runs.last_sequence - runs.first_sequence < np.uint64(max(rows.count, 0)))
     ):

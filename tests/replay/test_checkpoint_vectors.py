@@ -32,6 +32,7 @@ from cursus.replay.checks.checkpoints import HwmCheckpoint, judge_hwm
 from cursus.replay.checks.idempotence import Idempotence, rejected
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog
+from inspect_db.load.producer_runs import whole_runs
 
 OVERRIDES = {
     (item["match"]["decoded"], item["match"]["durable_tail"]): item
@@ -210,12 +211,12 @@ def test_a_checkpoint_counts_for_what_the_log_has_dropped(log_start: int, tmp_pa
     }
 
 
-def test_runs_count_gaps_and_repeated_sequences(tmp_path: Path) -> None:
+def test_runs_count_gaps_and_repeated_sequences() -> None:
     records = [
         Record(b"t", 0, offset, producer_id=b"p", epoch=0, sequence=sequence)
         for offset, sequence in enumerate([1, 2, 2, 5, 4, 6])
     ]
-    (run,) = producers_of(tmp_path, b"{}\n", log_of(6), records).runs
+    (run,) = whole_runs(lambda: [batch_of(records).to_rows().producers])
     assert (run.records, run.gaps, run.duplicates) == (6, 1, 2)
     assert (run.first_sequence, run.last_sequence) == (1, 6)
     assert (run.first_offset, run.last_offset) == (0, 5)

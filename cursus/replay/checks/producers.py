@@ -3,13 +3,12 @@
 The state is read from the log. The checkpoint is needed only for producers whose records were
 removed by retention or compaction. If the checkpoint is ahead of the log for any other reason,
 records are missing. The state from the log is then used, so that the producer can send the missing
-records again. The records of one producer in one epoch are a *run*. A valid run has no duplicates,
-and has gaps only after compaction.
+records again.
 
 A producer that the broker has forgotten stays forgotten if compaction may have released its last
 record. An earlier record would otherwise give it a sequence that is too low.
 
-Memory depends on the number of producers and epochs, not on the number of records.
+Memory depends on the number of producers, not on the number of their epochs or records.
 
 Source: docs/spec/journal.md, section 6.2; docs/spec/README.md, decisions 25 and 93.
 """
@@ -19,41 +18,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Final
-
-import numpy as np
 
 from cursus import layout
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats import checkpoints
 from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
-from cursus.formats.text_column import UInt64s
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, RowBatch, UnreadableError
 from cursus.replay.limited import listed, not_a_file
-from cursus.replay.replay_rows import ProducerRuns, grouped, spans
-
-#: If a run has more parts than this in one batch, arrays are faster than a loop.
-_MANY: Final = 8
-
-
-@dataclass(slots=True)
-class ProducerRun:
-    """The records of one producer in one epoch, in log order.
-
-    ``gaps`` is the number of places where sequences are missing. ``duplicates`` is the number of
-    records whose sequence is not above the highest earlier sequence.
-    """
-
-    producer: bytes
-    epoch: int
-    first_sequence: int
-    last_sequence: int
-    first_offset: int
-    last_offset: int
-    records: int = 1
-    gaps: int = 0
-    duplicates: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +43,6 @@ class ProducerState:
     from_log: dict[str, ProducerEntry]
     checkpoint: ProducerCheckpoint | None
     effective: dict[str, ProducerEntry]
-    runs: tuple[ProducerRun, ...]
     findings: tuple[Finding, ...]
     #: Producers whose last records are missing because the log has a gap. Another finding reports
     #: the gap.
@@ -81,7 +52,7 @@ class ProducerState:
     def of_none(cls, log: CheckedLog) -> ProducerState:
         """Return an empty result, for a partition that the broker does not open."""
         path = layout.topic_file(log.topic, layout.producers(log.partition))
-        return cls(log.topic, log.partition, path, False, {}, None, {}, (), ())
+        return cls(log.topic, log.partition, path, False, {}, None, {}, ())
 
     def missing(self, name: str) -> Iterator[tuple[int, int]]:
         """Return the records of a producer that the checkpoint covers but the log lacks.
@@ -96,34 +67,6 @@ class ProducerState:
             yield last.epoch, sequence
 
 
-def _join(run: ProducerRun, first: int, last: int) -> None:
-    """Extend a run with the records whose sequence numbers are ``first`` through ``last``."""
-    if first <= run.last_sequence:
-        # Sequences up to the previous highest sequence are duplicates. The others follow without a
-        # gap.
-        run.duplicates += min(last, run.last_sequence) - first + 1
-    elif first != run.last_sequence + 1:
-        run.gaps += 1
-    run.records += last - first + 1
-    run.last_sequence = max(run.last_sequence, last)
-
-
-def _join_many(run: ProducerRun, first: UInt64s, last: UInt64s) -> None:
-    """Add several ranges of consecutive sequence numbers to a run, like :func:`_join`."""
-    one = np.uint64(1)
-    highest = np.maximum.accumulate(np.append(np.uint64(run.last_sequence), last))
-    before = highest[:-1]
-    again = first <= before
-    run.duplicates += int((np.minimum(last, before)[again] - first[again] + one).sum())
-    run.gaps += int(np.count_nonzero(~again & (first - before != one)))
-    run.records += int((last - first + one).sum())
-    run.last_sequence = int(highest[-1])
-
-
-#: If a batch has at most this number of runs, they are added one by one.
-_FEW: Final = 48
-
-
 class ProducerIndex:
     """Collects the producers of one partition while its log is scanned."""
 
@@ -131,7 +74,8 @@ class ProducerIndex:
         self.topic = topic
         self.partition = partition
         self._last: dict[bytes, ProducerEntry] = {}
-        self._runs: dict[tuple[bytes, int], ProducerRun] = {}
+        #: The highest epoch and sequence, if a later record of the producer had a lower one.
+        self._above_last: dict[bytes, tuple[int, int]] = {}
 
     def visit(self, batch: RowBatch) -> None:
         """Add the records of a batch.
@@ -139,65 +83,24 @@ class ProducerIndex:
         There are no rows for deleted segments, or for records that follow a damaged part of a file.
         """
         found = batch.producers
-        for name in found.producers:  # preserves the order in which producers appear
-            self._last.setdefault(name, ProducerEntry(0, 0))
-        if len(found) <= _FEW:
-            self._take_few(found)
-        else:
-            self._take_many(found)
-
-    def _take_few(self, found: ProducerRuns) -> None:
-        """Add runs one by one. For a few runs, this is faster than using arrays."""
-        latest: dict[int, tuple[int, ProducerEntry]] = {}
-        for code, epoch, first, last, begin, end, row in zip(
-            found.producer.tolist(),
-            found.epoch.tolist(),
-            found.first_sequence.tolist(),
-            found.last_sequence.tolist(),
-            found.first_offset.tolist(),
-            found.last_offset.tolist(),
-            found.last_row.tolist(),
-            strict=True,
+        if not len(found):
+            return
+        last, highest = found.last_and_highest()
+        entries = (found.epoch[last], found.last_sequence[last], found.last_offset[last])
+        tops = (found.epoch[highest], found.last_sequence[highest])
+        for name, epoch, sequence, offset, top_epoch, top in zip(
+            found.producers, *(column.tolist() for column in (*entries, *tops)), strict=True
         ):
-            run = self._run(found.producers[code], epoch, first, begin)
-            _join(run, first, last)
-            run.last_offset = end
-            if code not in latest or latest[code][0] < row:
-                latest[code] = row, ProducerEntry(epoch, last, end)
-        for code, (_, entry) in latest.items():
-            self._last[found.producers[code]] = entry
+            before = self._highest(name)
+            self._last[name] = ProducerEntry(epoch, sequence, offset)
+            if (reached := max(before, (top_epoch, top))) > (epoch, sequence):
+                self._above_last[name] = reached
 
-    def _take_many(self, found: ProducerRuns) -> None:
-        latest = np.zeros(len(found.producers), np.intp)
-        by_last = np.argsort(found.last_row)
-        # The last run of each producer overwrites the earlier runs.
-        latest[found.producer[by_last]] = by_last
-        for name, at in zip(found.producers, latest.tolist(), strict=True):
-            entry = (found.epoch[at], found.last_sequence[at], found.last_offset[at])
-            self._last[name] = ProducerEntry(*map(int, entry))
-        order, heads = grouped(found.producer, found.epoch)
-        first, last = found.first_sequence[order], found.last_sequence[order]
-        firsts, lasts = first.tolist(), last.tolist()
-        codes, epochs = found.producer[order].tolist(), found.epoch[order].tolist()
-        begins, ends = found.first_offset[order].tolist(), found.last_offset[order].tolist()
-        for begin, end in spans(heads, len(order)):
-            name = found.producers[codes[begin]]
-            run = self._run(name, epochs[begin], firsts[begin], begins[begin])
-            if end - begin > _MANY:
-                _join_many(run, first[begin:end], last[begin:end])
-            else:
-                for at in range(begin, end):
-                    _join(run, firsts[at], lasts[at])
-            run.last_offset = ends[end - 1]
-
-    def _run(self, producer: bytes, epoch: int, sequence: int, offset: int) -> ProducerRun:
-        """Return the run of a producer and epoch. Create it if it does not exist."""
-        run = self._runs.get((producer, epoch))
-        if run is None:
-            # Start with the previous sequence, so that the first record is not counted as a gap.
-            run = ProducerRun(producer, epoch, sequence, sequence - 1, offset, offset, records=0)
-            self._runs[producer, epoch] = run
-        return run
+    def _highest(self, name: bytes) -> tuple[int, int]:
+        """The highest epoch and sequence of a producer, or zeros."""
+        last = self._last.get(name)
+        own = (0, 0) if last is None else (last.epoch, last.sequence)
+        return max(own, self._above_last.get(name, (0, 0)))
 
     def finish(self, evidence: Evidence, log: CheckedLog, *, openable: bool) -> ProducerState:
         """Combine the state from the log with the checkpoint.
@@ -237,7 +140,6 @@ class ProducerIndex:
                 continue
             if held is None or (item.epoch, item.sequence) >= (held.epoch, held.sequence):
                 effective[name] = item
-        runs = sorted(self._runs.values(), key=lambda run: (run.producer, run.epoch))
         return ProducerState(
             topic=self.topic,
             partition=self.partition,
@@ -246,7 +148,6 @@ class ProducerIndex:
             from_log=from_log,
             checkpoint=checkpoint,
             effective=effective,
-            runs=tuple(runs),
             findings=tuple(found),
             in_gap=tuple(in_gap),
         )
@@ -258,10 +159,9 @@ class ProducerIndex:
         """
         if log.was_compacted:
             return []
-        highest: dict[str, tuple[int, int]] = {}
-        for (name, epoch), run in self._runs.items():
-            text = name.decode("utf-8", "surrogateescape")
-            highest[text] = max((epoch, run.last_sequence), highest.get(text, (0, 0)))
+        highest = {
+            name.decode("utf-8", "surrogateescape"): self._highest(name) for name in self._last
+        }
         return [
             name
             for name, item in stored.items()

@@ -9,19 +9,36 @@ Source: docs/spec/journal.md, sections 3.1 and 5.
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Callable, Iterable
+import sys
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from operator import itemgetter
 from typing import Final
+
+import numpy as np
 
 from cursus.findings import Finding, Severity, finding
 from cursus.formats import canonical_json
 from cursus.formats.record import Record
 from cursus.formats.terminal import counted
+from cursus.formats.text_column import UInt64s
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import RowBatch
-from cursus.replay.replay_rows import MAX_ADDRESSES, MarkerRow, OpenRun, add_sequences
+from cursus.replay.replay_rows import (
+    MAX_ADDRESSES,
+    MarkerRow,
+    OpenRun,
+    TransactionRow,
+    UnindexedRun,
+    add_sequences,
+    add_unindexed,
+)
+
+#: Transactional ID and epoch.
+TransactionKey = tuple[bytes, int]
+_NO_OFFSETS: Final[UInt64s] = np.empty(0, np.uint64)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +50,7 @@ class Marker:
     coordinator_epoch: int
     path: str = ""
     position: int = 0
+    batch: int = 0  # see TransactionIndex.add_rows
 
 
 @dataclass(slots=True)
@@ -44,6 +62,7 @@ class OpenRecords:
     addresses: list[tuple[str, int, int, int]] = field(default_factory=list)
     sequences: list[tuple[int, int]] = field(default_factory=list)
     decided: bool = False  # True if a marker follows the last record
+    batch: int = 0  # of the last record
 
     def holds(self, sequences: Iterable[int]) -> set[int]:
         """Return the ``sequences`` that exist in the log."""
@@ -72,47 +91,118 @@ _CONTRADICTS: Final = {
 
 
 class TransactionIndex:
-    """The transactional records and markers of one partition (docs/spec/journal.md, section 5)."""
+    """The transactional records and markers of one partition (docs/spec/journal.md, section 5).
+
+    In a plan, ``open`` and ``markers`` lack the settled transactions: those that have one commit
+    marker after their records, and that the journal does not name. Only the offsets of their
+    markers and the highest epoch of each ID remain.
+    """
 
     def __init__(self, topic: str, partition: int) -> None:
         self.topic = topic
         self.partition = partition
-        self.open: dict[tuple[bytes, int], OpenRecords] = {}
-        self.markers: dict[tuple[bytes, int], Marker] = {}
+        self.open: dict[TransactionKey, OpenRecords] = {}
+        self.markers: dict[TransactionKey, Marker] = {}
+        #: The keys with several markers. Only other brokers use an epoch again.
+        self.reused: set[TransactionKey] = set()
+        self.unindexed: dict[TransactionKey, UnindexedRun] = {}
+        #: In ascending order.
+        self.settled_offsets = _NO_OFFSETS
+        self.settled_epochs: dict[bytes, int] = {}
 
     def visit(self, batch: RowBatch) -> None:
-        """Add the transactional records of a batch.
+        """Add the transactional records of a batch, all as objects. A plan uses ``Settling``.
 
         There are no rows for deleted segments, or for records that follow a damaged part of a file.
         """
-        path = batch.segment.path
-        for row in batch.transactions:
+        path, ids = batch.segment.path, batch.settled.ids
+        self.add_rows(batch.transactions, path, 0)
+        columns = (column.tolist() for column in batch.settled.columns())
+        for code, epoch, *numbers in zip(*columns, strict=True):
+            self.add_settled((ids[code], epoch), numbers, path, 0)
+
+    def add_rows(self, rows: Iterable[TransactionRow], path: str, batch: int) -> None:
+        """Add rows in file order. Those of a ``batch`` with a lower number may be added later."""
+        for row in rows:
             key = (row.transactional_id, row.epoch)
             if isinstance(row, MarkerRow):
-                self._marker(key, row, path)
+                self._marker(key, row, path, batch)
+            elif isinstance(row, OpenRun):
+                self._open(key, row, path, batch)
             else:
-                self._open(key, row, path)
+                add_unindexed(self.unindexed, row)
 
-    def _marker(self, key: tuple[bytes, int], row: MarkerRow, path: str) -> None:
+    def add_settled(
+        self, key: TransactionKey, numbers: Sequence[int], path: str, batch: int
+    ) -> None:
+        """Add a transaction with the last five fields of ``SettledColumns``."""
+        first, count, sequence, offset, position = numbers
+        run = OpenRun(*key, first, count, [], [(sequence, sequence + count - 1)])
+        self._open(key, run, path, batch)
+        self._marker(key, MarkerRow(*key, b"commit", offset, key[1], position), path, batch)
+
+    def _marker(self, key: TransactionKey, row: MarkerRow, path: str, batch: int) -> None:
         held = self.markers.get(key)
-        if held is None or row.offset > held.offset:
-            kind = row.kind.decode("utf-8", "replace")
-            self.markers[key] = Marker(kind, row.offset, row.coordinator_epoch, path, row.position)
-        if key in self.open:
-            self.open[key].addresses.clear()  # not needed after a marker
-            self.open[key].decided = True
+        if held is not None:
+            self.reused.add(key)
+        if held is None or (row.offset, held.batch) > (held.offset, batch):
+            kind = sys.intern(row.kind.decode("utf-8", "replace"))
+            marker = Marker(kind, row.offset, row.coordinator_epoch, path, row.position, batch)
+            self.markers[key] = marker
+        if records := self.open.get(key):
+            records.addresses.clear()  # not needed after a marker
+            records.decided |= batch >= records.batch
 
-    def _open(self, key: tuple[bytes, int], row: OpenRun, path: str) -> None:
+    def _open(self, key: TransactionKey, row: OpenRun, path: str, batch: int) -> None:
         records = self.open.get(key)
         if records is None:
             records = self.open[key] = OpenRecords(row.first_offset)
         records.first_offset = min(records.first_offset, row.first_offset)
         records.count += row.count
-        records.decided = False
+        if batch >= records.batch:
+            records.decided, records.batch = False, batch
         add_sequences(records.sequences, row.sequences)
         if key not in self.markers:
             room = MAX_ADDRESSES - len(records.addresses)
             records.addresses += [(path, *address) for address in row.addresses[: max(room, 0)]]
+
+    @property
+    def has_records(self) -> bool:
+        """Does the log have a record with the state ``open``?"""
+        return bool(self.open or self.settled_epochs)
+
+    @property
+    def is_empty(self) -> bool:
+        """Does the log have no record with a transaction field?"""
+        return not (self.has_records or self.markers or self.unindexed)
+
+    def marker_offsets(self) -> UInt64s:
+        """The offset of the last marker of each (transactional ID, epoch), in ascending order."""
+        own = np.fromiter((it.offset for it in self.markers.values()), np.uint64, len(self.markers))
+        offsets = np.append(self.settled_offsets, own)
+        offsets.sort(kind="stable")  # fast for values that are nearly sorted
+        return offsets
+
+    def count_markers(self, end: int = 1 << 64) -> int:
+        """The number of :meth:`marker_offsets` below ``end``."""
+        own = sum(marker.offset < end for marker in self.markers.values())
+        return own + bisect_left(self.settled_offsets.data, end)
+
+    def highest_epochs(self, *, committed: bool = False) -> dict[bytes, int]:
+        """The highest epoch of each ID. With ``committed``, only those with a commit marker."""
+        found = dict(self.settled_epochs)
+        marked = (key for key, marker in self.markers.items() if marker.kind == "commit")
+        for name, epoch in marked if committed else chain(self.open, self.markers):
+            found[name] = max(epoch, found.get(name, epoch))
+        return found
+
+    def is_settled(self, key: TransactionKey, offset: int) -> bool:
+        """Is this record of the log, whose state is ``open``, part of a settled transaction?"""
+        return (
+            key not in self.open
+            and key[0] in self.settled_epochs
+            and offset < int(self.settled_offsets[-1])
+        )
 
     def missing(self, records: Iterable[Record]) -> list[Record]:
         """Return the staged ``records`` that are missing from the log."""
@@ -268,9 +358,10 @@ def is_visible(
     if state == b"aborted":
         return False
     found = index.markers.get(key)
+    if found is None:
+        return state == b"open" and index.is_settled(key, offset)
     return (
-        found is not None
-        and found.kind == "commit"
+        found.kind == "commit"
         and offset < found.offset < high
         and marker_is_valid(found, decide(*key))
     )

@@ -240,6 +240,11 @@ class PartitionFiles:
 
     close = rest
 
+    def forsake(self) -> None:
+        """Close the files without a write or a sync, because another process owns them."""
+        self._broken = True
+        self.rest()
+
     # -- writing ---------------------------------------------------------------------------
 
     def write(self, units: Sequence[Frames]) -> None:

@@ -529,6 +529,11 @@ class PartitionLog:
         await self._queue.cut(partial(self._files.truncate, offset), offset)
         return True
 
+    def forsake(self) -> None:
+        """Close the log without a write, because another process owns its files."""
+        self._ending = self._queue.closed = True
+        self._files.forsake()
+
     def close_if_resting(self) -> bool:
         """Close the log at once if it has no open files and no work. Return False otherwise."""
         resting = self.idle and not self._files.is_open

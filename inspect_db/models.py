@@ -13,7 +13,9 @@ The tables are generated from the scripts that create a database. Example::
 
 Columns that refer to other tables are foreign keys, so ``findings.join(files)`` needs no condition.
 On :func:`engine`, a value in a condition means the same as in ``Database.sql()``, and a note on how
-it was read becomes a warning. Results contain the stored values.
+it was read becomes a warning. A ``datetime`` gets the form of what it is compared with. It needs a
+zone only beside a column, because SQLite's functions take a time without one as UTC.
+Results contain the stored values.
 :mod:`inspect_db.values` converts them to numbers and names.
 """
 
@@ -21,7 +23,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import apsw
@@ -39,8 +41,13 @@ from inspect_db.schema import (
     schema_objects,
 )
 from inspect_db.sql import parameters
-from inspect_db.sql.plain import for_statement
+from inspect_db.sql.plain import for_statement, plain
 from inspect_db.sql.words import tokens_of
+
+_NO_ZONE: Final = (
+    "a time without a zone was compared as text with a space after the date, but stored times have "
+    "a T there. To compare it with stored times, give it a zone."
+)
 
 
 class AnyValue(TypeDecorator[Any]):
@@ -145,7 +152,11 @@ def engine(path: str) -> sa.Engine:
 
 
 def _unconverted(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any]]:
-    return type(base.__name__, (base,), {"bind_processor": lambda *_: None})
+    methods = {
+        "bind_processor": lambda *_: None,
+        "literal_processor": lambda _, dialect: base().literal_processor(dialect),
+    }
+    return type(base.__name__, (base,), methods)
 
 
 def _prepared(
@@ -158,6 +169,9 @@ def _prepared(
         named, values = sql, dict(given)
     else:
         named, values = _with_names(sql), {str(at): it for at, it in enumerate(given, 1)}
+    if times := {key: it for key, it in values.items() if _is_time(it)}:
+        compared = parameters.compared_with(named, values)
+        values |= {key: _time_beside(it, compared.get(key, set())) for key, it in times.items()}
     values = {key: for_statement(key, value) for key, value in values.items()}
     statement, values = parameters.prepared(cursor.connection, named, values, typed=False)
     for note in statement.notes:
@@ -165,6 +179,24 @@ def _prepared(
     if statement.sql != named or isinstance(given, Mapping):
         return statement.sql, values
     return sql, tuple(values.values())
+
+
+def _is_time(value: object) -> bool:
+    return isinstance(value, datetime) and plain("", value) is not None  # pandas has NaT
+
+
+def _time_beside(value: datetime, others: set[parameters.Beside]) -> datetime | str:
+    """The text that compares correctly with ``others``, or a time that gets the stored form."""
+    naive = value.utcoffset() is None
+    if others == {"datetime"}:
+        return (value if naive else value.astimezone(UTC)).replace(tzinfo=None).isoformat(" ")
+    if not naive or "time" in others:
+        return value
+    if "word" in others:
+        return value.replace(tzinfo=UTC)
+    if others:
+        warnings.warn(_NO_ZONE, stacklevel=2)
+    return value.isoformat(" ", "microseconds")  # as SQLAlchemy writes it
 
 
 def _with_names(sql: str) -> str:

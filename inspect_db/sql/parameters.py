@@ -36,6 +36,9 @@ from inspect_db.sql.plain import Figure, as_number
 from inspect_db.sql.words import literals_of, tokens_of, words_of
 from inspect_db.values import DIGITS, SIGNED_MAX, number
 
+#: What a value is compared with. ``datetime`` is a time as SQLite writes it, with a space.
+Beside = Kind | Literal["datetime"] | None
+
 _PARAMETER: Final = re.compile(r"[:@$]\w[\w$]*")
 _NUMBER: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?", re.ASCII | re.IGNORECASE)
 #: Numbers that SQLite prints as they were typed, so that text functions still get the same text.
@@ -55,6 +58,7 @@ _CHOOSING: Final = frozenset(("min", "max", "coalesce", "ifnull", "nullif"))
 _TEXTUAL: Final = frozenset(
     ("date", "datetime", "time", "strftime", "substr", "substring", "lower", "upper", "trim")
 )
+_WRITING_TIMES: Final = frozenset(("datetime", "strftime", "replace"))
 #: After these words, a bracket is no call of a function.
 _BEFORE_BRACKET: Final = frozenset(
     ("and", "or", "not", "is", "where", "on", "having", "when", "then", "else", "select", "between")
@@ -136,6 +140,21 @@ def _uses(sql: str) -> dict[str, set[Literal["compared", "searched"]]]:
     return found
 
 
+def compared_with(sql: str, given: Mapping[str, Any]) -> dict[str, set[Beside]]:
+    """For each parameter that is one side of a comparison, the kinds of the other side."""
+    words, aliases = _padded_words(sql)
+    keys = {at: it[0][1:] for at, it in enumerate(tokens_of(sql)) if _PARAMETER.fullmatch(it[0])}
+    for at, key in keys.items():
+        if isinstance(given.get(key), str) and " " in given[key]:  # it can be a format
+            words[at] = "' '"
+    found: dict[str, set[Beside]] = {}
+    for at, key in keys.items():
+        beside = _compared_with(words, at, aliases)
+        if beside or _COMPARISON.intersection((words[_operator(words, at)], words[at + 1])):
+            found.setdefault(key, set()).add(beside)
+    return found
+
+
 def _padded_words(sql: str) -> tuple[list[str], dict[str, int]]:
     """The words of a statement, and for each alias the index of what it names."""
     # The empty words are the neighbours of the last tokens and, by negative index, of the first.
@@ -186,7 +205,7 @@ def adapted(sql: str, given: Mapping[str, Any], *, typed: bool = True) -> Adapte
 
 
 def _converted(
-    parameter: str, value: object, beside: Kind | None, typed: bool
+    parameter: str, value: object, beside: Beside, typed: bool
 ) -> tuple[str | None, bool]:
     """SQL for the other form of a value, if any, and whether it may replace it in any place."""
     match value:
@@ -247,10 +266,10 @@ def _operator(words: Sequence[str], at: int) -> int:
 # -- the other side of a comparison ------------------------------------------------------------
 
 
-def _compared_with(words: Sequence[str], at: int, aliases: Mapping[str, int]) -> Kind | None:
+def _compared_with(words: Sequence[str], at: int, aliases: Mapping[str, int]) -> Beside:
     """The kind of what the value at ``at`` is compared with, or ``None`` if this is unknown."""
     first = last = at
-    sibling: Kind | None = None
+    sibling: Beside = None
     for _ in range(8):
         if found := _across(words, first, last, aliases):
             return found
@@ -314,7 +333,7 @@ def _counterpart(words: Sequence[str], at: int) -> Sequence[str]:
     return ()
 
 
-def _across(words: Sequence[str], first: int, last: int, aliases: Mapping[str, int]) -> Kind | None:
+def _across(words: Sequence[str], first: int, last: int, aliases: Mapping[str, int]) -> Beside:
     """The kind of the other side, if the words from ``first`` to ``last`` are one side."""
     operator = _operator(words, first)
     if words[operator] in {*_COMPARISON, "in"} and _ends_operand(words[last + 1]):
@@ -325,7 +344,7 @@ def _across(words: Sequence[str], first: int, last: int, aliases: Mapping[str, i
     return None
 
 
-def _of_uses(words: Sequence[str], alias: int) -> Kind | None:
+def _of_uses(words: Sequence[str], alias: int) -> Beside:
     """The kind of what a value is compared with under another name, as in ``select :k as k``."""
     uses = [at for at, word in enumerate(words) if word == words[alias] and at != alias]
     found = {_across(words, at - 2 * (words[at - 1] == "."), at, {}) for at in uses[:_REACH]}
@@ -334,7 +353,7 @@ def _of_uses(words: Sequence[str], alias: int) -> Kind | None:
 
 def _in_row(
     words: Sequence[str], start: int, end: int, place: int, aliases: Mapping[str, int]
-) -> Kind | None:
+) -> Beside:
     """The kind of the counterpart in a comparison such as ``(topic, key) = (:t, :k)``."""
     other = -1
     if words[start - 1] in _COMPARISON and words[start - 2] == ")":
@@ -360,7 +379,7 @@ def _is_whole(words: Sequence[str], first: int) -> bool:
     return words[first + (3 if words[first + 1] == "." else 1)] in {",", ")"}
 
 
-def _kind_until(words: Sequence[str], last: int, aliases: Mapping[str, int]) -> Kind | None:
+def _kind_until(words: Sequence[str], last: int, aliases: Mapping[str, int]) -> Beside:
     """The kind of the operand that ends at ``last``."""
     first = _partner(words, last, -1) - 1 if words[last] == ")" else last
     while words[first - 1] == ".":
@@ -370,13 +389,15 @@ def _kind_until(words: Sequence[str], last: int, aliases: Mapping[str, int]) -> 
     return "word" if words[first - 1] == "||" else _kind_from(words, first, aliases)
 
 
-def _kind_from(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> Kind | None:
+def _kind_from(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> Beside:
     """The kind of the operand that begins at ``first``."""
     for at in range(first, min(first + _REACH, len(words) - 2), 2):
         word, call = words[at], words[at + 1] == "("
         last = _partner(words, at + 1, 1) if call else at
         if last < 0 or words[last + 1] in _ARITHMETIC:
             return None
+        if call and word in _WRITING_TIMES and _writes_space(words[at : last + 1]):
+            return "datetime"
         if words[last + 1] == "||" or (call and word in _TEXTUAL):
             return "word"
         if words[at + 1] == "." or (call and word in _CHOOSING):
@@ -391,6 +412,11 @@ def _kind_from(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> 
             return _kind_until(words, aliases[word], {}) or chosen
         return kind(word)
     return None
+
+
+def _writes_space(call: Sequence[str]) -> bool:
+    """Does this call put a space between date and time? Modifiers have spaces of their own."""
+    return call[0] == "datetime" or " " in call[2 if call[0] == "strftime" else -2]
 
 
 def _partner(words: Sequence[str], at: int, step: int, depth: int = 0) -> int:

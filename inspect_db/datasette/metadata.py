@@ -19,7 +19,10 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from inspect_db.database import SCHEMA_VERSION, reading
+import apsw
+
+from inspect_db.compat.unconverted import NEEDS_PACKAGE, runnable
+from inspect_db.database import SCHEMA_VERSION, as_stored, reading
 from inspect_db.datasette.addresses import Addresses, query_name
 from inspect_db.judging import stored_headline
 from inspect_db.schema import RECORD_VIEWS, hidden_tables, schema_objects
@@ -50,6 +53,17 @@ _KEYS: Final = {
     *("title", "description", "description_html", "databases", "tables", "sort", "sort_desc"),
     *("label_column", "hidden", "columns", "sortable_columns"),
 }
+
+#: Only the plugin gives the text of a filter the type of its column, and adds notes to an answer.
+_NO_NUMBERS: Final = (
+    "<b>A filter on a number, such as partition = 3, can miss every row here,</b> because "
+    "Datasette compares it as text. Use SQL, add <code>?_where=partition=3</code> to the address, "
+    "or use <code>inspect-db serve</code>."
+)
+_NO_NOTES: Final = (
+    "This page does not say if a limit or lost data has cut the answer. "
+    "<code>inspect-db query</code> and <code>inspect-db serve</code> do."
+)
 
 
 @cache
@@ -120,16 +134,23 @@ def document(path: str) -> dict[str, Any]:
     """
     name = Path(path).stem
     with reading(path) as rows:
-        (row,) = rows.execute("select records, payload_bytes, verdict from build")
-        records, payload_bytes, verdict = map(str, row)
+        (row,) = rows.execute("select records, payload_bytes, schema_version, verdict from build")
+        records, payload_bytes, version, verdict = map(str, row)
         word, sentence = stored_headline(rows, verdict)
-        coverage = coverage_of(rows)
+        canned = queries(
+            records, int(payload_bytes), _plain, version=int(version), coverage=coverage_of(rows)
+        )
+        with as_stored(rows) as stored:
+            for entry in canned.values():
+                entry["description_html"] += f"<p>{_NO_NOTES}</p>"
+                if stored is not rows:
+                    _fit_to_older_schema(entry, stored)
     css = (resources.files("inspect_db.datasette") / "static" / "tables.css").read_text("utf-8")
     described = {table: dict(entry) for table, entry in tables().items()}
     for entry in described.values():
         if "description" in entry:
             text = escape(entry.pop("description"))
-            entry["description_html"] = f"{text}<style>{css}</style>"
+            entry["description_html"] = f"{text}<p>{_NO_NUMBERS}</p><style>{css}</style>"
 
     def beside(item: str) -> str:
         return f"{quote(os.fsencode(name))}/{item}"
@@ -141,10 +162,21 @@ def document(path: str) -> dict[str, Any]:
                     f"<b>{word}</b>: {escape(sentence)}", beside, beside
                 ),
                 "tables": described,
-                "queries": queries(records, int(payload_bytes), _plain, coverage=coverage),
+                "queries": canned,
             }
         }
     }
+
+
+def _fit_to_older_schema(entry: dict[str, Any], stored: apsw.Connection) -> None:
+    """Without the plugin, Datasette reads the file itself and not its converted copy."""
+    sql, empty = runnable(stored, entry["sql"])
+    entry["sql"] = sql or message_sql(NEEDS_PACKAGE)
+    if empty:
+        entry["description_html"] += (
+            f"<p><b>An earlier release built this database.</b> It lacks {', '.join(empty)}, so "
+            "these values are empty, and a parameter that needs them misses rows.</p>"
+        )
 
 
 # -- named queries -----------------------------------------------------------------------------

@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import click
 
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import say
+
+if TYPE_CHECKING:
+    from inspect_db.datasette.host_names import HostRules
 
 
 @click.command("serve")
@@ -35,18 +39,32 @@ from inspect_db.cli.output import say
     metavar="PATH",
     help="Path at which a proxy serves the pages.",
 )
+@click.option(
+    "--allow-host",
+    "allowed",
+    multiple=True,
+    metavar="NAME",
+    help="Refuse requests for any name but this one and loopback names. Can be repeated.",
+)
 def command(
-    database: tuple[str, ...], evidence: str | None, host: str, port: int, base_url: str
+    database: tuple[str, ...],
+    evidence: str | None,
+    host: str,
+    port: int,
+    base_url: str,
+    allowed: tuple[str, ...] = (),
 ) -> None:
     """Show a database in a browser, with Datasette.
 
     Instead of DATABASE, you can name anything that `inspect-db build` accepts. The command then
-    builds a temporary database. A log directory or archive is then also the evidence, unless you
-    serve other machines with `--host` or `--base-url`. Without evidence, no records are read.
+    builds a temporary database. A log directory or archive is then also the evidence, but only for
+    direct requests to a loopback name such as localhost. With a proxy, `--base-url` or another
+    `--host`, pass `--evidence`. Without evidence, no records are read.
 
     This command prints the address on stderr and runs until Ctrl-C. The pages have no login, so
     anyone who can connect to the port can read the database and the records. Listen only on this
-    machine, or use a proxy that asks for a password.
+    machine, or use a proxy that asks for a password. Use `--allow-host`, so that a foreign web page
+    cannot read the pages through your browser.
 
     \b
     Example:
@@ -57,6 +75,9 @@ def command(
     from inspect_db import serving
 
     serving.require_datasette()
+    from inspect_db.datasette import host_names
+
+    rules = host_names.HostRules(frozenset(map(host_names.allowed_name, allowed)), say)
     # Payloads reach other machines only if the user has asked for that.
     local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
     own_evidence = evidence is None and local and serving.has_records(database)
@@ -67,19 +88,28 @@ def command(
         if own_evidence:
             say("the pages show payloads too; to hide them, serve a database of `inspect-db build`")
         evidence = os.path.abspath(evidence) if evidence is not None else None
-        _serve(path, ", ".join(database), evidence, host, port, base_url)
+        _serve(path, ", ".join(database), evidence, (host, port, base_url), rules, own_evidence)
 
 
 def _serve(
-    database: str, named: str, evidence: str | None, host: str, port: int, base_url: str
+    database: str,
+    named: str,
+    evidence: str | None,
+    address: tuple[str, int, str],
+    rules: HostRules,
+    own_evidence: bool,
 ) -> None:
     from inspect_db import serving
 
+    host, port, base_url = address
     folder, name = os.path.split(os.path.abspath(database))
     os.chdir(folder)  # Datasette then shows only the name of the file, not its path
     serving.limit_memory()
     sys.setswitchinterval(0.0005)  # switch threads often, so that pages do not wait long
     datasette = serving.instance(name, evidence, base_url)
+    # This instance does not know the log directory, so none of its pages can reveal a payload.
+    for_others = serving.instance(name, None, base_url).app() if own_evidence else None
+    application = rules.guard(datasette.app(), for_others)
     import uvicorn
 
     with serving.listen(host, port) as waiting:
@@ -90,7 +120,7 @@ def _serve(
             say("To see payloads, start it again with this option:")
             click.echo(f"  {option}", err=True)  # not wrapped, so that it can be copied
         config = uvicorn.Config(
-            datasette.app(), log_level="warning", lifespan="on", server_header=False
+            application, log_level="warning", lifespan="on", server_header=False
         )
         with suppress(KeyboardInterrupt):  # uvicorn raises the signal again after the shutdown
             uvicorn.Server(config).run(sockets=[waiting])

@@ -13,6 +13,15 @@ import pytest
 
 #: Packages of the next Datasette, which `make test` installs where it can.
 NEXT = Path(sys.prefix) / "next"
+NGINX = """
+daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}
+http {{
+    access_log off;
+    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp;
+    uwsgi_temp_path tmp; scgi_temp_path tmp;
+    server {{ listen 127.0.0.1:{port}; location / {{ return 404; }} {location} }}
+}}
+"""
 
 
 def environment_of(release):

@@ -9,19 +9,10 @@ from urllib.parse import parse_qsl, urldefrag, urljoin, urlsplit
 import httpx
 import pytest
 from support import database_help as help_
-from support.served import environment_of, free_port, links_in, running
+from support.served import NGINX, environment_of, free_port, links_in, running
 
 CASE = "damaged-length-bit-flip"
 MANUAL = Path(__file__).resolve().parents[3] / "docs" / "browsing.md"
-NGINX = """
-daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}
-http {{
-    access_log off;
-    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp;
-    uwsgi_temp_path tmp; scgi_temp_path tmp;
-    server {{ listen 127.0.0.1:{port}; location / {{ return 404; }} {location} }}
-}}
-"""
 
 
 def kind_of(url):

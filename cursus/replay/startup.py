@@ -291,7 +291,9 @@ class _Judge:
         storage = StorageState.of(
             self.survey.manifest.definitions or (),
             (
-                LogState.of(part.log, part.hwm.stored, part.producers.effective)
+                LogState.of(
+                    part.log, part.hwm.stored, part.producers.effective, part.producers.checkpoint
+                )
                 for part in self.parts.values()
                 if part.openable
             ),

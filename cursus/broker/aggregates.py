@@ -1,9 +1,13 @@
 """Aggregates of an event-sourcing partition: versions, offsets of their events, and snapshots.
 
-A table in memory contains the versions and offsets. It is built from the log on first use, and then
-updated with every new event. A new event is checked against all accepted events. Readers get only
-the events below the high watermark, because these events are on disk. The index file is derived
-from the log. It is written with the checkpoints and when the partition closes.
+A table in memory contains the versions and offsets. It is built on first use, from the events that
+the startup check has found and the rest of the log, and then updated with every new event. A new
+event is checked against all accepted events. Readers get only the events below the high watermark,
+because these events are on disk. The index file is derived from the log. It is written with the
+checkpoints and when the partition closes.
+
+An embedded ``publish()`` returns offsets at once, so it cannot wait for the first use. Until then,
+it checks versions against an *early* table, which is built on the event loop and writes no file.
 
 If an event skips a version of its key, the log has a gap. The table is then dropped, and commands
 on these aggregates fail with an error that names the gap.
@@ -20,27 +24,32 @@ Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 6
 from __future__ import annotations
 
 import asyncio
-from array import array
-from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from itertools import pairwise
+from types import MappingProxyType
+from typing import Final, NamedTuple
 
-from cursus.formats.record import Record
+from cursus.broker.event_batch import EventBatch, content_of
+from cursus.broker.event_table import EventTable
+from cursus.formats.record import Record, decode
 from cursus.formats.record_frames import RecordFrames
+from cursus.replay.checks.aggregates import FoundEvents
 from cursus.storage.aggregate_files import (
     MAX_KEY_BYTES,
     MAX_PAYLOAD_BYTES,
     MIN_SUPERSEDED_BYTES,
     AggregateFiles,
     Event,
+    IndexColumns,
     Saved,
     Snapshot,
 )
 from cursus.storage.door import unaffected
 from cursus.storage.durable import FileSystem
-from cursus.storage.errors import StoreError
-from cursus.storage.log_reading import Extent
+from cursus.storage.errors import ReadError, StoreError
+from cursus.storage.log_reading import Extent, read
 from cursus.storage.partition_log import PartitionLog
 from cursus.storage.raw_reading import read_at
 from cursus.storage.segment_files import PartitionPaths
@@ -48,84 +57,41 @@ from cursus.storage.segment_files import PartitionPaths
 _PAGE: Final = 1 << 20
 
 
-class EventTable:
-    """Versions and offsets of the events of each key, in the order of the log.
+class NotReadyError(Exception):
+    """A batch can be checked only after ``await prepare()``. Nothing was added."""
 
-    If ``log_start`` is above 0, old events may be missing, so the first event of a key can have any
-    version.
-    """
+    def __init__(self, prepare: Callable[[], Awaitable[Fetched]]) -> None:
+        self.prepare = prepare
 
-    def __init__(self, shown: str, log_start: int = 0) -> None:
-        self._shown = shown
-        self._log_start = log_start
-        self._bases: dict[bytes, int] = {}
-        self._offsets: dict[bytes, array[int]] = {}
 
-    def add(self, event: Event) -> bool:
-        """Add an event. Return False if it is a duplicate or has no version.
+class Fetched(NamedTuple):
+    """The contents of events that were read for the check of a batch, by offset."""
 
-        Raises ``stream_index_gap`` if a version is missing.
-        """
-        key, version, offset = event
-        if not key or version < 1:
-            return False
-        known = self._offsets.get(key)
-        if known is None:
-            if version != 1 and not self._log_start:
-                raise self._gap(event, 1)
-            self._bases[key], self._offsets[key] = version, array("Q", (offset,))
-            return True
-        due = self._bases[key] + len(known)
-        if version > due:
-            raise self._gap(event, due)
-        if version == due:
-            known.append(offset)
-        return version == due
-
-    def _gap(self, event: Event, due: int) -> StoreError:
-        text = f"the aggregate at offset {event[2]} jumps to version {event[1]}, {due} was due"
-        return StoreError("stream_index_gap", text, path=self._shown, offset=event[2])
-
-    def version(self, key: bytes, end: int | None = None) -> int:
-        """Return the version of a key, or 0 if the key is unknown.
-
-        With ``end``, only events below this offset count.
-        """
-        known = self._offsets.get(key)
-        if known is None:
-            return 0
-        count = len(known) if end is None or known[-1] < end else bisect_left(known, end)
-        return self._bases[key] + count - 1 if count else 0
-
-    def offsets(self, key: bytes, first_version: int, end: int) -> list[int]:
-        """Return the log offsets of a key's events, starting at version ``first_version``.
-
-        Only offsets below ``end`` are included.
-        """
-        known = self._offsets.get(key)
-        if known is None:
-            return []
-        first = min(max(first_version - self._bases[key], 0), len(known))
-        return known[first : bisect_left(known, end)].tolist()
-
-    def end_of(self, key: bytes) -> int:
-        """Return the offset after the last event of a key, or 0 if the key is unknown."""
-        known = self._offsets.get(key)
-        return known[-1] + 1 if known is not None else 0
-
-    def may_begin_anywhere(self, key: bytes) -> bool:
-        """Can the next event of this key have any version?"""
-        return bool(self._log_start) and key not in self._offsets
+    source: PartitionAggregates | None = None
+    contents: Mapping[int, bytes] = MappingProxyType({})
 
 
 class PartitionAggregates:
-    """The aggregates of one open partition. Call :meth:`ready` first."""
+    """The aggregates of one open partition. Call :meth:`ready` first.
 
-    def __init__(self, fs: FileSystem, log_dir: str, log: PartitionLog) -> None:
+    ``found`` contains the events of the log at startup, or is ``None`` if they must be read.
+    """
+
+    def __init__(
+        self, fs: FileSystem, log_dir: str, log: PartitionLog, found: FoundEvents | None = None
+    ) -> None:
         self._log = log
+        self._fs, self._paths = fs, PartitionPaths(log_dir, log.topic, log.partition)
+        self._found = found if found is not None and found.end <= log.next else None
         least = min(MIN_SUPERSEDED_BYTES, log.settings.log_segment_bytes)
         self._files = AggregateFiles(fs, log_dir, log.topic, log.partition, least)
         self._table: EventTable | None = None
+        self._early: EventTable | None = None
+        self._unreadable = False
+        #: The log end and the high watermark when this object last heard of them.
+        self._next, self._hwm = log.next, log.hwm
+        #: The batches with events that are not on disk yet, with their offsets.
+        self._unsynced: deque[tuple[range, EventBatch]] = deque()
         self._loading: asyncio.Task[None] | None = None
         #: Events that are added while the table is being built.
         self._since: list[Event] = []
@@ -138,7 +104,7 @@ class PartitionAggregates:
         self._last_write: asyncio.Task[None] | None = None
         self._gathered: list[Snapshot] = []
         #: Keys whose last snapshot is stale.
-        self._stale: set[bytes] = set()
+        self._stale = set(self._found.stale if self._found is not None else ())
         #: The error about a missing version in the log, or ``None`` if none was found.
         self.gap: StoreError | None = None
 
@@ -146,10 +112,6 @@ class PartitionAggregates:
     def is_ready(self) -> bool:
         """Does the table exist?"""
         return self._table is not None
-
-    def is_ready_for(self, keys: Iterable[bytes]) -> bool:
-        """Can events of these keys be checked and added now? A log with a gap accepts any."""
-        return self.gap is not None or (self.is_ready and self._stale.isdisjoint(keys))
 
     async def try_to_load(self) -> None:
         """Call :meth:`ready`, but report a missing version only in :attr:`gap`."""
@@ -172,30 +134,65 @@ class PartitionAggregates:
         log = self._log
         self._since = []
         try:
-            end = log.next
+            self._catch_up(end := log.next)
             await log.until_durable(end)
-            table, found = EventTable(self._files.shown, log.log_start), []
-            at = log.log_start
+            table, columns, at = await log.beside(partial(self._begin_table, self._found))
+            later = []
             while at < end:
                 page = await log.read(at, end=end, max_bytes=_PAGE)
                 if not page:
                     break
-                found += [event for event in _events(page) if table.add(event)]
+                later += table.add_all(_events(page))
                 at = page[-1].offset + 1
-            self._snapshots = await log.alone(partial(self._files.load, found))
+            self._snapshots = await log.alone(partial(self._files.load, later, columns))
             self._stale = {
                 key
                 for key, saved in self._snapshots.items()
                 if key and saved.version > table.version(key)
             }
-            self._unwritten = [event for event in self._since if table.add(event)]
-            self._table = table
+            self._unwritten = table.add_all(self._since)
+            self._table, self._early, self._found = table, None, None
         except StoreError as error:
             if error.code == "stream_index_gap":
-                self.gap = error  # remembered, so that later requests do not read the log again
+                self._note_gap(error)
             raise
         finally:
-            self._loading = None
+            self._loading, self._since = None, []
+
+    def _begin_table(
+        self, found: FoundEvents | None
+    ) -> tuple[EventTable, IndexColumns | None, int]:
+        """Return a table with the events of startup, their columns, and the next offset to read."""
+        start = self._log.log_start
+        table = EventTable(self._files.shown, start)
+        if found is not None and found.start == start and (columns := table.adopt(found)):
+            return table, columns, found.end
+        return table, None, start
+
+    def _early_table(self) -> EventTable | None:
+        """Return the early table, or ``None`` if the log has a gap or is damaged."""
+        if self._early is not None or self._unreadable:
+            return self._early
+        log = self._log
+        table, _, at = self._begin_table(self._found)
+        next_page = partial(read, self._fs, self._paths, max_records=_PAGE, max_bytes=_PAGE)
+        try:
+            while at < log.hwm and (page := next_page(log.extent, at, log.hwm)):
+                table.add_all(_events(frame.record for frame in page))
+                at = page[-1].record.offset + 1
+            for offsets, batch in self._unsynced:
+                table.add_all((key, version, offsets[at]) for key, version, at in batch.events)
+        except ReadError:
+            self._unreadable = True
+        except StoreError as error:
+            self._note_gap(error)
+        else:
+            self._early = table
+        return self._early
+
+    def _note_gap(self, error: StoreError) -> None:
+        """Remember a gap, so that later requests do not read the log again."""
+        self.gap, self._early, self._found = error, None, None
 
     def _held(self) -> EventTable:
         if self._table is None:  # the table was dropped after the caller had waited for it
@@ -205,46 +202,86 @@ class PartitionAggregates:
 
     # -- events ----------------------------------------------------------------------------
 
-    def added(self, events: Iterable[Event]) -> None:
-        """Update the table with events that were added to the log."""
-        if self._table is None and self._loading is None:
+    def added(self, batch: EventBatch, offsets: range) -> None:
+        """Update the table with a batch that was added to the log."""
+        self._catch_up(offsets.start)
+        self._next, first = offsets.stop, offsets.start
+        if not batch.events:
             return
-        if self._table is None:
+        self._unsynced.append((offsets, batch))
+        events = [(key, version, first + at) for key, version, at in batch.events]
+        if self._loading is not None:
             self._since += events
-            return
         try:
-            self._unwritten += [event for event in events if self._table.add(event)]
+            if self._table is not None:
+                self._unwritten += self._table.add_all(events)
+            elif self._early is not None:
+                self._early.add_all(events)
         except StoreError:
-            self._table = None  # The next request builds the table again, and reports the gap.
+            # The next request builds the table again, and reports the gap.
+            self._table = self._early = None
+
+    def _catch_up(self, end: int) -> None:
+        """Drop the tables if records below ``end`` were added to the log directly."""
+        if end != self._next:
+            self._table, self._early, self._next = None, None, end
+
+    def settle(self, hwm: int) -> None:
+        """Note the high watermark. If it has gone back, the log was truncated."""
+        if hwm < self._hwm:
+            self._table = self._early = self._found = self.gap = None
+            self._unwritten, self._next = [], hwm
+        self._hwm = hwm
+        while self._unsynced and self._unsynced[0][0].stop <= hwm:
+            self._unsynced.popleft()
 
     def check(self, key: bytes, version: int) -> None:
         """Raise ``version_conflict`` unless ``version`` is the next version of the key."""
         current = self._held().version(key)
         if version != current + 1:
-            raise StoreError(
-                "version_conflict",
-                f"version_conflict current={current} expected={version}",
-                path=self._files.shown,
-                current=current,
-                expected=version,
-            )
+            raise self._held().conflict(current, version)
         if not 0 < len(key) <= MAX_KEY_BYTES:
             raise StoreError("aggregate_key_invalid", path=self._files.shown)
 
-    def first_skipping(self, events: Iterable[tuple[bytes, int]]) -> tuple[int, int] | None:
-        """Find the first of these (key, version) pairs that would leave a gap in the log.
+    def check_batch(self, batch: EventBatch, fetched: Fetched | None) -> None:
+        """Raise ``version_conflict`` if a batch breaks the rule of ``event_batch``.
 
-        Returns the version of its aggregate and its own version, or ``None`` if there is none.
+        A log with a gap accepts any batch. Without ``fetched``, this reads what it needs at once.
+        Otherwise it makes no system call, and raises :class:`NotReadyError` instead.
         """
-        if self.gap is not None:
-            return None
-        table, reached = self._held(), dict[bytes, int]()
-        for key, version in events:
-            current = reached.get(key) or table.version(key)
-            if version > current + 1 and (current or not table.may_begin_anywhere(key)):
-                return current, version
-            reached[key] = max(current, version)
-        return None
+        if not batch.events or self.gap is not None:
+            return
+        self._catch_up(self._log.next)
+        if fetched is not None and (self._table is None or self.has_stale_snapshots(batch)):
+            raise NotReadyError(partial(self.prepare, batch))
+        table = self._table or self._early_table()
+        if table is not None:
+            batch.check(table, partial(self._contents, fetched))
+
+    async def prepare(self, batch: EventBatch) -> Fetched:
+        """Build the table, and withdraw the stale snapshots of the keys of a batch."""
+        await self.try_to_load()
+        if self.gap is None:
+            await self.withdraw_snapshots(key for key, _, _ in batch.events)
+        return Fetched()
+
+    def _contents(self, fetched: Fetched | None, offsets: list[int]) -> list[bytes]:
+        log = self._log
+        known = dict(fetched.contents) if fetched is not None and fetched.source is self else {}
+        missing = [offset for offset in offsets if offset not in known]
+        if fetched is not None and missing:
+            raise NotReadyError(partial(self._fetch, offsets))
+        wanted = set(missing)
+        for held, batch in self._unsynced:
+            for offset in wanted.intersection(held):
+                known[offset] = content_of(batch.records[offset - held.start])
+        durable = [offset for offset in missing if offset not in known]
+        known |= _read_contents(durable, self._fs, self._paths, log.extent, 0, log.hwm)
+        return [known[offset] for offset in offsets]
+
+    async def _fetch(self, offsets: list[int]) -> Fetched:
+        await self._log.until_durable(offsets[-1] + 1)
+        return Fetched(self, await self._log.look(partial(_read_contents, offsets), offsets[0]))
 
     def knows(self, key: bytes) -> bool:
         """Does the key have an event, even one that is not on disk yet?"""
@@ -328,6 +365,10 @@ class PartitionAggregates:
         """Must :meth:`withdraw_snapshots` be called before the next event of this key?"""
         return key in self._stale
 
+    def has_stale_snapshots(self, batch: EventBatch) -> bool:
+        """Does one of the keys of a batch have a stale snapshot?"""
+        return bool(self._stale) and any(key in self._stale for key, _, _ in batch.events)
+
     async def withdraw_snapshots(self, keys: Iterable[bytes]) -> None:
         """Supersede the stale snapshots of these keys durably. Raises :class:`StoreError`."""
         for key in keys:
@@ -378,6 +419,20 @@ class PartitionAggregates:
         Raises :class:`StoreError`.
         """
         self._files.index(events)
+
+
+def _read_contents(
+    offsets: list[int], fs: FileSystem, paths: PartitionPaths, extent: Extent, _first: int, end: int
+) -> dict[int, bytes]:
+    """Return :func:`content_of` for the durable records at these ascending offsets."""
+    found: dict[int, bytes] = {}
+    while len(found) < len(offsets):
+        for run in read_at(fs, paths, extent, offsets[len(found) :], end, max_bytes=_PAGE):
+            data = run.data.tobytes()
+            for start, stop in pairwise(run.start.tolist()):
+                record = decode(data, start + 4, stop)
+                found[record.offset] = content_of(record)
+    return found
 
 
 def _events(records: Iterable[Record]) -> list[Event]:

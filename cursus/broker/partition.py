@@ -16,7 +16,8 @@ from functools import partial
 
 import msgspec
 
-from cursus.broker.aggregates import PartitionAggregates
+from cursus.broker.aggregates import Fetched, PartitionAggregates
+from cursus.broker.event_batch import EventBatch
 from cursus.broker.producers import Producers
 from cursus.broker.visibility import Visibility
 from cursus.formats import control_marker
@@ -25,6 +26,7 @@ from cursus.formats.record import Record
 from cursus.formats.timestamps import MonotonicClock
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.storage_state import LogState
+from cursus.replay.checks.aggregates import FoundEvents
 from cursus.storage.checkpoint_store import write_hwm, write_producers
 from cursus.storage.compaction import CompactionResult
 from cursus.storage.errors import StoreError, WriteRefusedError, reason
@@ -81,7 +83,8 @@ class Partition:
     This object is no longer used after the topic is deleted or truncated.
 
     ``found`` is the state of its log after startup, or an empty state. ``visibility`` contains its
-    transactions. ``moved`` is called when a checkpoint must be written.
+    transactions. ``moved`` is called when a checkpoint must be written. ``events`` are those that
+    the startup check has found.
     """
 
     def __init__(
@@ -94,6 +97,7 @@ class Partition:
         visibility: Visibility,
         ticks: MonotonicClock,
         moved: Callable[[Partition], None],
+        events: FoundEvents | None = None,
     ) -> None:
         self.key: Key = (definition.name, partition)
         self.idempotent = definition.idempotent
@@ -102,7 +106,7 @@ class Partition:
         self.visibility = visibility
         self.aggregates: PartitionAggregates | None = None
         if definition.event_sourcing:
-            self.aggregates = PartitionAggregates(around.fs, around.log_dir, self.log)
+            self.aggregates = PartitionAggregates(around.fs, around.log_dir, self.log, events)
         self._around = around
         self._moved = moved
         self._stored_hwm = found.hwm
@@ -118,13 +122,17 @@ class Partition:
 
     # -- records ---------------------------------------------------------------------------
 
-    def accept(self, records: Sequence[Record], *, idempotent: bool = False) -> Accepted:
+    def accept(
+        self, records: Sequence[Record], *, idempotent: bool = False, fetched: Fetched | None = None
+    ) -> Accepted:
         """Check records against the accepted state, and add those that are not duplicates.
 
         ``idempotent`` applies the rules of an idempotent topic to this request. Raises
         ``WriteRefusedError`` if a record breaks a rule. Also raises the errors of the log. If an
-        error is raised, no records were added.
+        error is raised, no records were added. For the check of events and ``fetched``, see
+        ``PartitionAggregates.check_batch``.
         """
+        events = self._checked_events(records, fetched)
         producers = {record.producer_id for record in records}
         for name in producers:
             if name.startswith(control_marker.PRODUCERS):
@@ -132,30 +140,42 @@ class Partition:
         first, due = self.log.next, records
         if self.idempotent or idempotent:
             due = self.producers.due(records, active=self.idempotent, forced=idempotent)
+            if len(due) != len(records):
+                events = self._checked_events(due, fetched)
         # Even an empty request waits for the earlier records. Duplicates are handled below.
         end = self.log.add(due) if due or not records else 0
         if any(producers):
             self.producers.added(due, first, active=self.idempotent or idempotent)
         if len(due) == len(records):
-            return self._added(due, first, end)
+            return self._added(due, events, first, end)
         # The original records of the duplicates may not be on disk yet.
-        accepted = self._added(due, first, max(end, self.producers.end_of(records)))
+        accepted = self._added(due, events, first, max(end, self.producers.end_of(records)))
         return msgspec.structs.replace(accepted, last=self.producers.offset_of(records[-1]))
 
-    def accept_frames(self, batch: PublishedBatch, *, idempotent: bool = False) -> Accepted:
+    def accept_frames(
+        self, batch: PublishedBatch, *, idempotent: bool = False, fetched: Fetched | None = None
+    ) -> Accepted:
         """Add a batch whose frames are already encoded; see :meth:`accept`."""
         run, active = batch.sent, self.idempotent
         if not (
             run.one_producer and self.producers.run_is_due(run, active=active, forced=idempotent)
         ):
-            return self.accept(batch.records(), idempotent=idempotent)
+            return self.accept(batch.records(), idempotent=idempotent, fetched=fetched)
+        events = self._checked_events(batch, fetched)
         first, count = self.log.next, len(batch.frames)
         batch.frames.number(first)
         end = self.log.add_frames(batch.frames)
         self.producers.run_added(run, first, count, active=active or idempotent)
-        if self.aggregates is not None:
-            self.aggregates.added((key, version, first + at) for key, version, at in batch.events)
-        return Accepted(self.log, range(first, first + count), end, last=first + count - 1)
+        return self._added(batch, events, first, end)
+
+    def _checked_events(
+        self, records: Sequence[Record] | PublishedBatch, fetched: Fetched | None
+    ) -> EventBatch | None:
+        if self.aggregates is None:
+            return None
+        events = EventBatch(records)
+        self.aggregates.check_batch(events, fetched)
+        return events
 
     def add_decided(self, records: Sequence[Record]) -> Accepted:
         """Add records of a decided commit. The transaction has already checked for duplicates."""
@@ -165,21 +185,23 @@ class Partition:
         self.producers.added(records, first, active=True)
         self.visibility.forget_markers(self.log.log_start)
         self.visibility.added(records, first)
-        return self._added(records, first, end)
+        return self._added(records, None, first, end)
 
     def show_committed(self, transactional_id: bytes, epoch: int) -> None:
         """Release the records of a transaction whose state ``committed`` is on disk."""
         self.visibility.committed(transactional_id, epoch)
         self._tell_watching()
 
-    def _added(self, records: Sequence[Record], first: int, end: int) -> Accepted:
-        if self.aggregates is not None:
-            self.aggregates.added(
-                (record.key, record.aggregate_version, offset)
-                for offset, record in enumerate(records, first)
-                if record.key and record.aggregate_version
-            )
+    def _added(
+        self,
+        records: Sequence[Record] | PublishedBatch,
+        events: EventBatch | None,
+        first: int,
+        end: int,
+    ) -> Accepted:
         offsets = range(first, first + len(records))
+        if self.aggregates is not None:
+            self.aggregates.added(events or EventBatch(records), offsets)
         return Accepted(self.log, offsets, end, last=first + len(records) - 1)
 
     @property
@@ -211,6 +233,8 @@ class Partition:
     def _durable(self, end: int) -> None:
         if self.producers.settle(end):
             self._changes += 1
+        if self.aggregates is not None:
+            self.aggregates.settle(end)
         if self.dirty:
             self._moved(self)
         self._tell_watching()

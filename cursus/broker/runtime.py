@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Self
 
@@ -38,6 +38,7 @@ from cursus.catalogue import FINDINGS, REFUSALS
 from cursus.compatibility.starting import also_blocking
 from cursus.findings import STEP_NAMES, Finding, FormatError, Step
 from cursus.replay import startup
+from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.plan import Plan
 from cursus.replay.scan import Scanned, scan
 from cursus.replay.survey.survey import Survey, survey
@@ -236,6 +237,33 @@ class Runtime:
         if upkeep:
             self.upkeep = Upkeep(storage, self.settings.upkeep, loop)
             self.upkeep.start()
+
+    def reduce_plan(self) -> None:
+        """Free the parts of :attr:`plan` that grow with the data, after the storage has opened.
+
+        The verdict, the findings, the topics and the status of the groups remain.
+        """
+        plan = self.plan
+        groups = replace(
+            plan.consumers,
+            groups={},
+            epochs={},
+            deleted={},
+            floors={},
+            historical={},
+            others=(),
+            snapshots=Snapshots(),
+        )
+        journal = replace(plan.journal, frames=(), salvage=(), transactions={}, positions={})
+        self.plan = replace(
+            plan,
+            openings=(),
+            commits=(),
+            after=None,
+            partitions={},
+            consumers=groups,
+            journal=journal,
+        )
 
     @property
     def ready(self) -> bool:

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from cursus import layout
+from cursus.broker.aggregates import Fetched
 from cursus.broker.coordinator import Coordinator
 from cursus.broker.groups import Groups
 from cursus.broker.lifecycle import Lifecycle
@@ -126,6 +127,7 @@ class Storage:
             state.logs,
             visible_after(plan),
             machine.ticks_ns,
+            {key: item.aggregates.take_events() for key, item in plan.partitions.items()},
         )
         internal = partial(topics.partition, layout.INTERNAL_TOPIC)
         count = manifest.definitions[layout.INTERNAL_TOPIC].partitions
@@ -182,19 +184,24 @@ class Storage:
         records: Sequence[Record] | PublishedBatch,
         *,
         idempotent: bool = False,
+        fetched: Fetched | None = None,
     ) -> Accepted:
         """Add records to a partition. The sender gets its answer when the records are durable.
 
         If the topic or the request is idempotent, the rules of docs/spec/journal.md, section 6.3
         apply: duplicates are not added again, and a batch that breaks a rule is refused as a whole.
+
+        So is a batch whose events break the rule of ``cursus.broker.event_batch``. This check can
+        read the log on the event loop. A server passes ``fetched`` to get ``NotReadyError``
+        instead, and then the result of its ``prepare()``.
         """
         if topic == layout.INTERNAL_TOPIC:
             text = f"{topic} cannot be written to"
             raise StoreError("internal_topic_write_forbidden", text)
         found = self.topics.partition(topic, partition)
         if isinstance(records, PublishedBatch):
-            return found.accept_frames(records, idempotent=idempotent)
-        return found.accept(records, idempotent=idempotent)
+            return found.accept_frames(records, idempotent=idempotent, fetched=fetched)
+        return found.accept(records, idempotent=idempotent, fetched=fetched)
 
     def enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Add records without waiting for the disk (``acks=0``). Return their offsets.

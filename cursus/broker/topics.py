@@ -18,6 +18,7 @@ from cursus.broker.visibility import Visibility
 from cursus.formats.timestamps import MonotonicClock
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.storage_state import LogState
+from cursus.replay.checks.aggregates import FoundEvents
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings, topic_settings
@@ -35,6 +36,7 @@ class Topics:
         found: Mapping[Key, LogState],
         visibility: Mapping[Key, Visibility],
         ticks: MonotonicClock,
+        events: Mapping[Key, FoundEvents | None],
     ) -> None:
         #: Partitions whose checkpoints must be written. A timer writes these checkpoints.
         self.moved: dict[Partition, None] = {}
@@ -48,6 +50,7 @@ class Topics:
         self.definitions: Mapping[str, TopicDefinition] = MappingProxyType(self._definitions)
         self._found = dict(found)
         self._visibility = dict(visibility)
+        self._events = {key: item for key, item in events.items() if item is not None}
         self._partitions: dict[Key, Partition] = {}
         self._of_topic: dict[str, list[Partition]] = {}
         self._marked: dict[str, StoreError] = {}
@@ -98,6 +101,7 @@ class Topics:
             self._visibility.pop(key, Visibility(TransactionIndex(*key))),
             self._ticks,
             self._moved,
+            self._events.pop(key, None),
         )
         self._partitions[key] = found
         self._of_topic.setdefault(definition.name, []).append(found)
@@ -209,6 +213,7 @@ class Topics:
         for key in [key for key in self._found if key[0] == topic]:
             del self._found[key]
             self._visibility.pop(key, None)
+            self._events.pop(key, None)
         if first is not None:
             raise first
 

@@ -16,7 +16,7 @@ T = TypeVar("T")
 def plain_text(given: T) -> T:
     """Return the value of a member of a text enum, and anything else unchanged."""
     if isinstance(given, Enum) and isinstance(given, str):
-        return str.__str__(given)  # type: ignore[return-value]
+        return str.__str__(given)
     return given
 
 

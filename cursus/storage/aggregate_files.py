@@ -23,7 +23,10 @@ import weakref
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, starmap
-from typing import Final
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from cursus import layout
 from cursus.formats import aggregate_files as af
@@ -44,6 +47,14 @@ _logger = logging.getLogger(__name__)
 Event = tuple[bytes, int, int]
 #: The key, the aggregate version and the payload of a snapshot.
 Snapshot = tuple[bytes, int, bytes]
+
+
+class IndexColumns(NamedTuple):
+    """Many events: their keys by first event, the hashes, and rows of hash, version and offset."""
+
+    keys: Sequence[bytes]
+    hashes: NDArray[np.uint64]
+    rows: NDArray[np.uint64]
 
 
 class _Generation:
@@ -107,10 +118,13 @@ class AggregateFiles:
         self._rename_uncertain = False
         self._moved = False
 
-    def load(self, events: Iterable[Event]) -> dict[bytes, Saved]:
+    def load(
+        self, events: Iterable[Event], first: IndexColumns | None = None
+    ) -> dict[bytes, Saved]:
         """Build the index and the keys from all events of the log. Return the latest snapshots.
 
-        This also removes a torn tail of the snapshot file, and rewrites the file if that is due.
+        ``first`` contains the events before ``events``. This also removes a torn tail of the
+        snapshot file, and rewrites the file if that is due.
         """
         try:
             if self._fs.status(self.directory) is None:
@@ -119,6 +133,8 @@ class AggregateFiles:
             self._known.clear()
             for kind in (FileKind.AGGREGATE_INDEX, FileKind.AGGREGATE_KEYS):
                 self._empty(kind)
+            if first is not None:
+                self._index_columns(first)
             waiting = iter(events)
             while due := list(islice(waiting, _CHUNK)):
                 self._index(due)
@@ -139,6 +155,20 @@ class AggregateFiles:
             raise self._failed("written", error) from error
         finally:
             self.close()
+
+    def _index_columns(self, columns: IndexColumns) -> None:
+        keys, hashes, rows = columns
+        pack = af.KEY_HEAD.pack
+        for at in range(0, len(keys), _CHUNK):
+            pairs = zip(keys[at : at + _CHUNK], hashes[at : at + _CHUNK].tolist(), strict=True)
+            data = b"".join([pack(hashed, len(key)) + key for key, hashed in pairs])
+            self._file(FileKind.AGGREGATE_KEYS).append(data)
+        self._known.update(keys)
+        for at in range(0, len(rows), _CHUNK):
+            part = rows[at : at + _CHUNK]
+            entries = np.zeros((len(part), 4), ">u8")
+            entries[:, :3] = part
+            self._file(FileKind.AGGREGATE_INDEX).append(entries.tobytes())
 
     def _index(self, events: Sequence[Event]) -> None:
         hashes = {key: fnv1a64(key) for key in dict.fromkeys(event[0] for event in events)}

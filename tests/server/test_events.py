@@ -198,7 +198,7 @@ def test_a_batch_cannot_skip_a_version(client):
 def test_a_gap_stops_only_the_aggregates_of_its_partition(tmp_path):
     with BlockingRuntime.start(str(tmp_path / "logs")) as runtime:
         runtime.storage.create_topic("carts", {"partitions": 2, "event_sourcing": True})
-        runtime.storage.publish("carts", 0, [Record(key=b"acct-1", aggregate_version=2)])
+        runtime.storage.partition("carts", 0).append(Record(key=b"acct-1", aggregate_version=2))
     with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
         assert append(client, 1, key="zz") == [b"OK version=1 offset=0 partition=1"]
         refused = client.refusal("STREAM_VERSION", topic="carts", key="acct-1")

@@ -17,7 +17,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import islice, takewhile
 from typing import Final, cast
@@ -73,6 +73,22 @@ class SnapshotRow:
 
 
 @dataclass(frozen=True, slots=True)
+class FoundEvents:
+    """All events from the offset ``start`` to ``end``, so that a broker need not read them again.
+
+    ``entries`` has three numbers for each event: the hash of its key, its version and its offset.
+    ``keys`` are in the order of their first events. ``stale`` contains the keys whose snapshot is
+    ahead of the log.
+    """
+
+    start: int
+    end: int
+    keys: tuple[bytes, ...]
+    entries: array[int]
+    stale: frozenset[bytes]
+
+
+@dataclass(frozen=True, slots=True)
 class AggregateFiles:
     """The aggregates of a partition.
 
@@ -87,6 +103,11 @@ class AggregateFiles:
     gaps: int
     snapshots: tuple[SnapshotRow, ...]
     findings: tuple[Finding, ...]
+    _found: list[FoundEvents] = field(default_factory=list, repr=False, compare=False)
+
+    def take_events(self) -> FoundEvents | None:
+        """Return the events of an intact log, once. A plan that is kept then no longer has them."""
+        return self._found.pop() if self._found else None
 
     @classmethod
     def of_none(cls, log: CheckedLog) -> AggregateFiles:
@@ -222,7 +243,19 @@ class AggregateIndex:
             gaps=self._gap_count,
             snapshots=tuple(rows),
             findings=tuple(found),
+            _found=[self._events(log, rows)] if openable and self._is_complete(log) else [],
         )
+
+    def _is_complete(self, log: CheckedLog) -> bool:
+        """Would a broker that reads the log find the same events, and no error?"""
+        return self.event_sourcing and not (self._gap_count or log.damaged or log.gap)
+
+    def _events(self, log: CheckedLog, rows: Iterable[SnapshotRow]) -> FoundEvents:
+        known, entries = self._versions, self._entries
+        stale = (row.key for row in rows if row.current and row.version > known.get(row.key, 0))
+        # The events of the commits that startup completes follow the end of the log.
+        end = max(log.next_offset, entries[-1] + 1 if entries else 0)
+        return FoundEvents(log.log_start, end, tuple(known), entries, frozenset(stale))
 
     def _path(self, kind: FileKind) -> str:
         return layout.aggregate_path(self.topic, self.partition, kind)

@@ -15,8 +15,9 @@ from functools import partial
 from typing import Any, Final
 
 from cursus import layout
+from cursus.broker.aggregates import Fetched, NotReadyError
 from cursus.broker.coordinator import PRODUCER_PREFIX
-from cursus.broker.partition import Accepted, Partition
+from cursus.broker.partition import Accepted
 from cursus.findings import FormatError
 from cursus.formats.canonical_json import quote
 from cursus.formats.fnv1a import fnv1a64
@@ -60,6 +61,7 @@ _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transact
 #: Error codes of temporary storage problems. The same request may succeed later
 #: (docs/spec/README.md, decision 86).
 _PASSING: Final = frozenset({"insufficient_disk_space", "partition_open_failed", "storage_closed"})
+_NOTHING_FETCHED: Final = Fetched()
 
 
 # -- one record ----------------------------------------------------------------------------
@@ -176,6 +178,7 @@ def add_batch(
     session: Session,
     head: BatchHead,
     batch: PublishedBatch | Sequence[Record],
+    fetched: Fetched = _NOTHING_FETCHED,
 ) -> Outcome:
     """Add the records of a decoded batch; see :func:`publish_batch`."""
     topic = head.topic.decode("utf-8", "surrogateescape")
@@ -191,38 +194,25 @@ def add_batch(
         _check_acks(services, definition, acks, head.idempotent)
         _check_replicas(services, definition, acks)
         _check_records(batch)
-        if definition.event_sourcing and (events := _events(batch)):
-            partition = services.storage.topics.partition(topic, head.partition)
-            if not partition.events.is_ready_for(key for key, _ in events):
-                again = partial(add_batch, services, session, head, batch)
-                return _when_ready(partition, events, acks, again)
-            if skipping := partition.events.first_skipping(events):
-                raise refuse("version_conflict", current=skipping[0], expected=skipping[1])
-        return _added(services, definition, head.partition, batch, acks, head.idempotent)
+        try:
+            return _added(
+                services, definition, head.partition, batch, acks, head.idempotent, fetched
+            )
+        except NotReadyError as unready:
+            return _when_ready(unready, acks, partial(add_batch, services, session, head, batch))
 
     return _with_topic(services, session, topic, add)
 
 
-def _events(batch: PublishedBatch | Sequence[Record]) -> list[tuple[bytes, int]]:
-    """Return the key and the version of each event in a batch."""
-    if isinstance(batch, PublishedBatch):
-        return [(key, version) for key, version, _ in batch.events]
-    return [(r.key, r.aggregate_version) for r in batch if r.key and r.aggregate_version]
-
-
 async def _when_ready(
-    partition: Partition,
-    events: Sequence[tuple[bytes, int]],
-    acks: str,
-    again: Callable[[], Outcome],
+    unready: NotReadyError, acks: str, again: Callable[[Fetched], Outcome]
 ) -> Answer | TwoFrames | AfterDisk:
-    """Prepare the aggregates of a partition for these events, and then check the batch again."""
+    """Read what the check of the events needs, and then check the batch again."""
     try:
-        await partition.events.try_to_load()
-        await partition.events.withdraw_snapshots(key for key, _ in events)
+        fetched = await unready.prepare()
     except (StoreError, OSError) as error:
         return _failure(acks, error)
-    outcome = again()
+    outcome = again(fetched)
     return await outcome if isinstance(outcome, Coroutine) else outcome
 
 
@@ -332,12 +322,17 @@ def _added(
     batch: PublishedBatch | Sequence[Record],
     acks: str,
     idempotent: bool,
+    fetched: Fetched = _NOTHING_FETCHED,
 ) -> Outcome:
     _check_producers(services, batch)
     forced = idempotent or services.config.enable_idempotence
     try:
-        accepted = services.storage.publish(definition.name, partition, batch, idempotent=forced)
+        accepted = services.storage.publish(
+            definition.name, partition, batch, idempotent=forced, fetched=fetched
+        )
     except (StoreError, FormatError) as error:
+        if isinstance(error, StoreError) and error.code == "version_conflict":
+            raise refuse(error.code, **error.detail) from error
         services.tally.acknowledged[acks, "failure"] += 1
         if isinstance(error, StoreError) and error.code == "sequence_gap":
             services.tally.gap(definition.name, partition, str(error.detail["producer"]))

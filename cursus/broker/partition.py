@@ -102,7 +102,9 @@ class Partition:
         self.key: Key = (definition.name, partition)
         self.idempotent = definition.idempotent
         self.log = PartitionLog(around, definition.name, partition, settings, found, self._durable)
-        self.producers = Producers(definition.name, ticks, found.producers)
+        self.producers = Producers(definition.name, ticks, found.producers, found.unlisted)
+        if found.unlisted:
+            self.log.before_removal = self._list_producers
         self.visibility = visibility
         self.aggregates: PartitionAggregates | None = None
         if definition.event_sourcing:
@@ -270,7 +272,7 @@ class Partition:
         if not self.dirty:
             return True
         hwm = self.log.hwm if (self._stored_hwm or 0) != self.log.hwm else None
-        producers = dict(self.producers.durable) if self._changes != self._saved else None
+        producers = self.producers.listed() if self._changes != self._saved else None
         if not await self._write(hwm, producers):
             return False
         aggregates = self.aggregates
@@ -287,7 +289,13 @@ class Partition:
         """Write the producer checkpoint, before retention removes records of the producers."""
         if self._changes == self._saved:
             return True
-        return await self._write(None, dict(self.producers.durable))
+        return await self._write(None, self.producers.listed())
+
+    async def _list_producers(self, end: int) -> bool:
+        """Save the producers that only records below ``end`` prove, before these are removed."""
+        if self.producers.list_below(end):
+            self._changes += 1
+        return await self.save_producers()
 
     async def compact(self) -> CompactionResult:
         """Run one compaction pass, which releases the last records of forgotten producers.
@@ -298,7 +306,7 @@ class Partition:
         *closed, active = self.log.extent.bases
         if closed and self.log.is_compacted:
             current = self._saved_since_startup and self._changes == self._saved
-            if not current and not await self._write(None, dict(self.producers.durable)):
+            if not current and not await self._write(None, self.producers.listed()):
                 return CompactionResult("checkpoint_not_written")
             return await self.log.compact(self.producers.known(), below=active)
         return await self.log.compact()

@@ -176,6 +176,6 @@ def test_a_running_broker_keeps_no_details_of_the_plan(tmp_path):
 
     async def look(process):
         plan = process.readiness.plan
-        assert (plan.verdict, plan.partitions, plan.after) == ("starts", {}, None)
+        assert (plan.verdict, plan.partitions, plan.after) == ("starts_clean", {}, None)
 
     run_process(tmp_path, look)

@@ -41,7 +41,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, conflicts, machine, text
+from inspect_db.incident import causes, conflicts, machine, overdue, text
 from inspect_db.incident.result import Assessment, Impact, Incident, Offer
 from inspect_db.judging import Judgement, examined, judge
 from inspect_db.sources import Source
@@ -82,7 +82,8 @@ def assessed(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
         if not evidence.location.is_copy:
-            offers = (*machine.offers(evidence, plan, settings or {}, config_file), *offers)
+            here = machine.offers(evidence, plan, settings or {}, config_file)
+            offers = (*here, *offers, *overdue.offers(evidence, plan, settings or {}))
         return replace(Judgement.of(plan), assessment=found, offers=offers, behind_copy=behind)
 
 
@@ -259,7 +260,9 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
         return
     first = [item for item in judged.offers if item.kind in machine.KINDS]
     yield from text.lines(found, everything=everything, first=first)
-    others = [item for item in judged.offers if item.kind not in machine.KINDS]
+    late = [item for item in judged.offers if item.kind == overdue.KIND]
+    yield from text.of_overdue(late, overdue.ADVICE, everything=everything)
+    others = [item for item in judged.offers if item.kind not in {*machine.KINDS, overdue.KIND}]
     yield from text.of_offers(others, everything=everything)
     if everything or any(item.kind == "unknown" for item in found.incidents):
         for line in verdict_text.details(judged, everything=everything):

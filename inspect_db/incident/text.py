@@ -42,6 +42,7 @@ _FIRST: Final = {
     "permissions": "correct the permissions",
     "unfinished_replace": "finish the interrupted `cursus replace`",
 }
+_OVERDUE: Final = "Overdue segments"
 _RENUMBERED: Final = "Offsets change, because a recovery numbers the records from 0 without gaps."
 NO_IMPACT: Final = "No file shows a lost or repeated record."
 _NAME: Final = 60
@@ -137,9 +138,21 @@ def of_offers(offers: Sequence[Offer], *, everything: bool) -> Iterator[str]:
     """The section with the commands that no script may run unasked, after an empty line."""
     if offers:
         yield from ("", "For you to decide")
-    yield from _offered(offers if everything else offers[:OFFERS])
-    if not everything and len(offers) > OFFERS:
-        yield f"  … and {len(offers) - OFFERS:,} more (--all shows them)"
+    yield from _first_offers(offers, len(offers) if everything else OFFERS)
+
+
+def of_overdue(offers: Sequence[Offer], advice: str, *, everything: bool) -> Iterator[str]:
+    """The section with the topics that have a long overdue segment, after an empty line."""
+    if offers:
+        yield from ("", _OVERDUE)
+        yield from _first_offers(offers, len(offers) if everything else ROWS)
+        yield f"  {advice}"
+
+
+def _first_offers(offers: Sequence[Offer], count: int) -> Iterator[str]:
+    yield from _offered(offers[:count])
+    if len(offers) > count:
+        yield f"  … and {len(offers) - count:,} more (--all shows them)"
 
 
 def _offered(offers: Sequence[Offer]) -> Iterator[str]:
@@ -154,6 +167,8 @@ def reminder(offers: Sequence[Offer]) -> str:
     kinds = {item.kind for item in offers}
     due = [words for kind, words in _FIRST.items() if kind in kinds]
     said = [f"Before a broker runs here, {' and '.join(due)}."] * bool(due)
+    if "overdue_segment" in kinds:
+        said.append(f'A broker will delete old records: see "{_OVERDUE}".')
     if "positions" in kinds:
         said.append('A copy has offsets: see "For you to decide" before the consumers start.')
     elif any(item.copy for item in offers):

@@ -1,0 +1,50 @@
+"""The topics whose records have outlived their limits, because a segment was never closed.
+
+The birth time of a file is a fact about this machine, like a full disk. So these are offers, which
+change no verdict and are never stored.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from cursus.formats import timestamps
+from cursus.host.birth import read_birth_ns
+from cursus.replay.interfaces import Evidence
+from cursus.replay.lifetime import ActiveLog, Segment, describe_overdue
+from cursus.replay.plan import Plan
+from cursus.settings.logs import LogSettings, topic_settings
+from inspect_db.incident.result import Offer
+
+KIND: Final = "overdue_segment"
+ADVICE: Final = (
+    "A broker closes these segments, and first checks after five minutes by default. To keep "
+    "their records, start it with `--segment-roll-time-ms 0`, and change the topics with "
+    "`cursus topic alter`. If the broker has other settings, name its file with --config."
+)
+_KEYS: Final = ("log_segment_roll_ms", "log_retention_hours", "log_retention_bytes")
+
+
+def offers(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> Iterator[Offer]:
+    """One offer for each topic. ``settings`` are from the broker's configuration file."""
+    if plan.after is None:
+        return  # no broker starts here, and a recovery writes new segments
+    now_ns = plan.as_of - timestamps.from_unix_ns(0)
+    for topic, text in describe_overdue(_read_active_logs(evidence, plan, settings), now_ns):
+        yield Offer(KIND, text, None, topic=topic)
+
+
+def _read_active_logs(
+    evidence: Evidence, plan: Plan, settings: Mapping[str, Any]
+) -> Iterator[ActiveLog]:
+    defaults = LogSettings.from_settings({key: settings[key] for key in _KEYS if key in settings})
+    for (topic, _), partition in plan.partitions.items():
+        active, definition = partition.log.active, plan.manifest.by_name.get(topic)
+        if not (partition.live and definition and active and active.record_count):
+            continue
+        if entry := evidence.get(active.segment.path):
+            born_ns = read_birth_ns(os.path.join(evidence.log_dir, entry.path))
+            segment = Segment(entry.size, entry.mtime_ns, born_ns)
+            yield ActiveLog(topic, topic_settings(defaults, definition), segment)

@@ -234,14 +234,12 @@ class Directory:
         """
 
         def unused(comparison: Comparison, key: PartitionKey) -> int:
-            copy, ours = comparison.copy, self.plan.partitions.get(key)
+            copy = comparison.copy
             if not partitions:
                 return 0
             if key not in self._unused:
-                if ours is not None and ours.log.segments and not select_faults(ours.log.findings):
-                    theirs, limits = copy.plan.partitions[key].log, self._expiry(copy, key)
-                    if not may_add(theirs, limits, ours.log.log_start, ours.log.log_end):
-                        return 0
+                if self._spans(copy, key):
+                    return 0
                 self.log(key)
             taken, left = self._unused[key]
             return left.get(copy.name, 0) + (0 if filled else taken[copy.name])
@@ -251,7 +249,7 @@ class Directory:
             item
             for each in self.named
             for topic in each.keys
-            if self._only in {None, topic}
+            if self._only in {None, topic} and not self._has_outlived(each, topic)
             for item in leftovers.of_topic(
                 each, topic, partial(unused, each) if topic in topics else None
             )
@@ -265,6 +263,23 @@ class Directory:
             own = self._own_positions.groups if filled else definitions.replayed_groups(self.plan)
             found += [leftovers.of_group(*item) for item in self._unknown_groups(own)]
         return found
+
+    def _spans(self, copy: Copy, key: PartitionKey) -> bool:
+        """Does the intact log span all offsets of the copy that have not expired?"""
+        ours = self.plan.partitions.get(key)
+        if ours is None or not ours.log.segments or select_faults(ours.log.findings):
+            return False
+        theirs, limits = copy.plan.partitions[key].log, self._expiry(copy, key)
+        return not may_add(theirs, limits, ours.log.log_start, ours.log.log_end)
+
+    def _has_outlived(self, comparison: Comparison, topic: str) -> bool:
+        """Do the logs share no record only because retention or compaction has removed them all?"""
+        return (
+            comparison.relation(topic) == "unproven"
+            and comparison.is_past
+            and comparison.has_moved_past(topic)
+            and all(self._spans(comparison.copy, key) for key in comparison.keys[topic])
+        )
 
     def is_behind_a_copy(self, *, filled: bool) -> bool:
         """Is there one of the :meth:`leftovers` that no deletion, truncation or expiry explains?"""

@@ -76,8 +76,8 @@ def expiry(
         old = _is_older(copy, segment.path, limits.hours)
         if old:
             kept = max(kept, end)
-        # The broker may have appended to the copy's active segment, so its age proves nothing.
-        if may_have_run and ((old and not segment.active) or 0 < limits.size < total):
+        # Even if the broker has appended to the copy's active segment, these records are too old.
+        if may_have_run and (old or 0 < limits.size < total):
             expired = end
         total -= segment.size
     return Expiry(expired, max(kept, expired), off=limits == _Limits(0, 0, known=True))

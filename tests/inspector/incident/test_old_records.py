@@ -1,0 +1,137 @@
+"""The verdict names records that will soon expire, and asks nothing about those that have."""
+
+import json
+import os
+import time
+
+import pytest
+from server.running import RunningBroker
+from support.rides import assessed, copy
+from support.upkeep_help import MINUTE, World, store
+
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.settings import Settings
+from cursus.cli.main import main
+from cursus.formats.record import Record
+from cursus.host.birth import read_birth_ns
+from inspect_db.cli.program import run
+
+TOPICS = {
+    "orders": {},
+    "yearly": {"retention_hours": 8760},
+    "small": {"retention_hours": 8760, "retention_bytes": 10},
+    "prices": {"cleanup_policy": "compact"},
+    "carts": {"event_sourcing": True},
+}
+DAY = 86_400
+
+
+def send(storage, topic, count=1, partition=0):
+    for _ in range(count):
+        storage.publish(topic, partition, [Record(key=b"k", payload=os.urandom(8))])
+
+
+def make_older(days, *folders):
+    for path in (it for folder in folders for it in folder.glob("*/*.log")):
+        os.utime(path, (path.stat().st_mtime - days * DAY,) * 2)
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    with BlockingRuntime.start("shop") as runtime:
+        for name, settings in TOPICS.items():
+            runtime.storage.create_topic(name, {"partitions": 2, **settings})
+            send(runtime.storage, name, 3)
+        runtime.storage.register_group("billing", "orders", 2)
+    return tmp_path / "shop"
+
+
+def notes(capsys, *words):
+    assert run(["verdict", "--strict", "--json", *map(str, words)]) == 0
+    document = json.loads(capsys.readouterr().out)
+    assert document["verdict"] == "starts_clean"
+    assert {it["kind"] for it in document["offers"]} <= {"overdue_segment"}
+    return {it["topic"]: it["text"].partition("ago. ")[2] for it in document["offers"]}
+
+
+def test_the_verdict_names_the_topics_that_will_lose_records(shop, capsys):
+    make_older(13, shop)
+    assert notes(capsys, shop) == {}
+    make_older(17, shop)
+    written = next(shop.glob("yearly/partition_0*.log")).stat().st_mtime
+    due = time.strftime("%Y-%m-%d %H:%M", time.gmtime(written + 365 * DAY))
+    assert notes(capsys, shop) == {
+        "orders": "Retention deletes its records at the first check after the start.",
+        "prices": "From its first check, compaction may remove the older values of its keys.",
+        "small": "Retention deletes its records at the first check after the start.",
+        "yearly": f"Retention deletes its records from {due} UTC.",
+    }
+    assert run(["verdict", "--strict", str(shop)]) == 0
+    assert 'Topic "orders" has a segment that began 30 days ago' in capsys.readouterr().out
+    for line, left in [("log_retention_hours: -1", 3), ("log_segment_roll_ms: 0", 0)]:
+        (config := shop.parent / "broker.yaml").write_text(line)
+        found = notes(capsys, shop, "--config", config)
+        assert (len(found), "orders" in found) == (left, False)
+
+
+def test_a_segment_that_was_written_today_can_be_overdue(shop, capsys):
+    if read_birth_ns(str(shop)) is None:
+        pytest.skip("this file system has no birth times")
+    make_older(-30, shop)
+    then = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 30 * DAY + 60))
+    assert notes(capsys, shop, "--as-of", then)["orders"].startswith(
+        "Retention deletes its records from"
+    )
+
+
+def test_the_advice_keeps_the_records(shop, capsys):
+    make_older(30, shop)
+    unkept = copy(shop, shop.parent / "unkept")
+    with RunningBroker(shop, log_segment_roll_ms=0, log_retention_check_interval_ms=1) as broker:
+        address = f"--broker=127.0.0.1:{broker.port}"
+        main(["topic", "alter", "orders", "--retention-hours=8760", address], standalone_mode=False)
+    for place, left in [(shop, 3), (unkept, 0)]:
+        with store(place, World(), Settings()) as later:
+            later.after(6 * MINUTE)
+            assert len(list(later.storage.partition("orders", 0).records())) == left
+
+
+@pytest.mark.parametrize("shares_a_partition", [False, True])
+def test_records_that_have_expired_since_a_backup_need_no_decision(shop, shares_a_partition):
+    with BlockingRuntime.start(str(shop)) as runtime:
+        runtime.storage.create_topic("orders", {"retention_hours": 24})
+        send(runtime.storage, "orders", int(shares_a_partition), partition=1)
+    backup, young = (copy(shop, shop.parent / name) for name in ("backup", "young"))
+    with BlockingRuntime.start(str(shop)) as runtime:
+        storage = runtime.storage
+        for topic in ("orders", "prices"):
+            send(storage, topic)
+            storage.partition(topic, 0).roll()
+        make_older(7, shop, backup)
+        assert storage.retain("orders", 0).removed == (0,)
+        assert storage.compact("prices", 0).records_removed == 3
+        send(storage, "orders")
+    document = assessed(shop, backup)
+    assert (document["offers"], document["data_may_be_missing"]) == ([], False)
+    # The times of this copy do not show that its records were old enough.
+    assert [(it["topic"], it["records"]) for it in assessed(shop, young)["offers"]] == [
+        ("orders", 3)
+    ]
+
+
+def test_a_backup_is_still_the_past_when_its_groups_were_compacted_away(shop):
+    backup = copy(shop, shop.parent / "backup")
+    with BlockingRuntime.start(str(shop)) as runtime:
+        storage = runtime.storage
+        for _ in range(2):
+            storage.delete_group("billing")
+            storage.register_group("billing", "orders", 2)
+        for key, log in storage.partitions.items():
+            if key[0] == "__consumer_offsets" and log.roll():
+                assert storage.compact(*key).records_removed
+        storage.delete_topic("small")
+    document = assessed(shop, backup)
+    assert [it["kind"] for it in document["offers"]] == ["absent"]
+    assert not document["data_may_be_missing"]

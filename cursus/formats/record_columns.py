@@ -29,7 +29,7 @@ Source: docs/spec/segments.md, section 4; docs/design.md, principle 10.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Final, Self, TypeVar
 
@@ -118,6 +118,18 @@ class RecordColumns:
         if (self.offset[1:] >= self.offset[:-1]).all():
             return self
         return self.rows(np.argsort(self.offset, kind="stable"))
+
+    def transaction_keys(self, chosen: Mask | NDArray[np.intp]) -> Iterator[tuple[bytes, int]]:
+        """Return the transactional ID and the epoch of the given rows."""
+        names = self.transactional_id.rows(chosen).values()
+        return zip(names, self.epoch[chosen].tolist(), strict=True)
+
+    def has_transaction_key(
+        self, chosen: NDArray[np.intp], keys: Container[tuple[bytes, int]]
+    ) -> Mask:
+        """For each of the given rows: are its transactional ID and epoch among ``keys``?"""
+        found = map(keys.__contains__, self.transaction_keys(chosen))
+        return np.fromiter(found, np.bool_, len(chosen))
 
     def record(self, row: int) -> Record:
         """Return one row as a :class:`Record`."""

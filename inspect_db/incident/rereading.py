@@ -16,7 +16,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Partition
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import Loss, loss_of
-from inspect_db.salvage import Directory, stretches
+from inspect_db.salvage import Directory, blocks, stretches
 
 
 def new_offsets(
@@ -61,13 +61,15 @@ def _in_salvage(
     salvage: Directory, key: PartitionKey, offsets: Sequence[int], loss: Loss | None
 ) -> Iterator[int]:
     log = salvage.log(key)
-    records = log.good[~log.good["marker"]]
+    records = stretches.with_data(log.good)
+    markers = blocks.marker_offsets(log, records)
     if loss is None and records["special"].any():
         loss = loss_of(salvage, key, {}, stale=False)
     unsent = np.unique(np.array([*loss.undecided, *loss.held_back] if loss else [], np.uint64))
     # If an offset has two records, the one that is left out is the second.
     second = np.concatenate([log.doubtful, records[stretches.overlapping(records)]])
     unsent = unsent[stretches.holds(records, unsent) & ~np.isin(unsent, second["offset"])]
+    unsent = np.union1d(unsent, markers)
     spans = stretches.spans(records)
     # A restore takes a record whose offset is unknown for unread, and all records after it too.
     unknown = records["offset"][records["estimated"]][:1].tolist()

@@ -1,7 +1,7 @@
 """Turn a stretch of ordinary records into lines, without a Python call for each record.
 
 ``frames.read`` and ``PartitionSalvage`` define the result, one record at a time. They also handle
-every stretch that this module declines: short ones, transactional records, and later formats.
+every stretch that this module declines: short ones, and those in later formats.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ from cursus.formats.record_columns import (
     decode_older,
     record_prefix,
 )
-from cursus.formats.text_column import TextColumn
-from inspect_db.salvage.frames import OF_TRANSACTIONS, Segment
+from cursus.formats.text_column import Mask, TextColumn
+from inspect_db.salvage.frames import Segment
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.stretches import Stretch, Stretches
+from inspect_db.salvage.transactions import Entry
 
 #: Below this number of records, columns are slower than single records.
 FEWEST: Final = 64
@@ -58,7 +59,7 @@ def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
         columns, alike = decode_frames(*place, prefix)
     else:
         columns, alike = decode_older(*place, prefix, layout, row.offset), True
-    if not alike or not all(getattr(columns, name).all_empty for name in OF_TRANSACTIONS):
+    if not alike:
         return None
     wanted = np.arange(row.size, dtype=np.uint64) + np.uint64(row.offset)
     if not np.array_equal(columns.offset, wanted):
@@ -85,13 +86,48 @@ def last_of_keys(log: Log) -> Iterator[tuple[Record, int]]:
     A long stretch gives only the last record of each key, in the order in which the keys appear.
     """
     for rows, row in parts(log.good):
-        if not (row and (columns := columns_of(log.segments[row.segment], row))):
+        plain = row and not row.transactional
+        if not (row and plain and (columns := columns_of(log.segments[row.segment], row))):
             yield from ((record, 1) for _, record in log.records(rows))
             continue
         _, codes = columns.key.distinct()
         _, from_end, counts = np.unique(codes[::-1], return_index=True, return_counts=True)
         last = columns.rows(len(codes) - 1 - from_end)
         yield from zip(last.records(), counts.tolist(), strict=True)
+
+
+def transaction_entries(log: Log) -> Iterator[Entry]:
+    """The good markers and records of transactions, in the order that ``Decisions`` needs."""
+    for rows, row in parts(log.good[log.good["transactional"]]):
+        if row and (columns := columns_of(log.segments[row.segment], row)):
+            chosen = in_transactions(columns) | columns.transaction_marker.present
+            offsets, markers = columns.offset[chosen], columns.transaction_marker.rows(chosen)
+            keys = columns.transaction_keys(chosen)
+            yield from zip(keys, offsets.tolist(), markers.values(), strict=True)
+        else:
+            entries = [
+                ((it.transactional_id, it.epoch), it.offset, it.transaction_marker)
+                for _, it in log.records(rows)
+                if it.transactional_id or it.transaction_state or it.transaction_marker
+            ]
+            yield from sorted(entries, key=lambda entry: (entry[1], not entry[2]))
+
+
+def in_transactions(columns: RecordColumns) -> Mask:
+    """Which records need a decision?"""
+    return columns.transactional_id.present | columns.transaction_state.present
+
+
+def marker_offsets(log: Log, rows: Stretches) -> NDArray[np.uint64]:
+    """The offsets of the markers in ``rows``, which are some of the good stretches."""
+    found = [np.empty(0, np.uint64)]
+    for part, row in parts(rows[rows["markers"] > 0]):
+        if row and (columns := columns_of(log.segments[row.segment], row)):
+            found.append(columns.offset[columns.transaction_marker.present])
+        else:
+            offsets = (it.offset for _, it in log.records(part) if it.transaction_marker)
+            found.append(np.fromiter(offsets, np.uint64))
+    return np.concatenate(found)
 
 
 def lines(columns: RecordColumns, topic: str, partition: int, *, offsets: bool) -> bytes:

@@ -164,7 +164,7 @@ class _Filling:
         for start, stop in (*spans, (log.end, _END)):
             if (start := max(start, self._limits.expired)) < stop:
                 rows = self._theirs.between(start, stop)
-                count += int(rows["size"][~rows["marker"]].sum())
+                count += int((rows["size"] - rows["markers"]).sum())
         return count
 
     def _tail_stop(self) -> int:
@@ -244,7 +244,7 @@ def _ranges(rows: Stretches, origin: str) -> list[Filled]:
     rows = rows[np.unique(rows["offset"], return_index=True)[1]]
     starts = np.flatnonzero(np.append(True, ~stretches.follows(rows)))
     sizes = np.add.reduceat(rows["size"].astype(np.int64), starts).tolist()
-    markers = np.add.reduceat(rows["marker"].astype(np.int64), starts).tolist()
+    markers = np.add.reduceat(rows["markers"].astype(np.int64), starts).tolist()
     return [
         Filled(first, first + size - 1, size - count, origin)
         for first, size, count in zip(rows["offset"][starts].tolist(), sizes, markers, strict=True)

@@ -21,6 +21,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import reduce
 from itertools import groupby
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -53,7 +54,7 @@ from inspect_db.salvage.stretches import NO_STRETCHES, STRETCH, Stretch, Stretch
 _KNOWN: Final = frozenset({MAGIC, *LAYOUTS})
 _ROWS_AT_ONCE: Final = 1 << 12
 _OFFSET: Final = attrgetter("offset")
-OF_TRANSACTIONS: Final = (
+_OF_TRANSACTIONS: Final = (
     "transactional_id",
     "transaction_state",
     "transaction_marker",
@@ -176,12 +177,12 @@ class Segment:
         rows["size"], rows["estimated"] = 1, batch.estimated
         rows["offset"], rows["segment"] = columns.offset, self._number
         rows["position"], rows["length"] = columns.position, columns.length
-        rows["marker"] = columns.transaction_marker.present
+        rows["markers"] = columns.transaction_marker.present
         ours = columns.topic.equals(self._topic) & (columns.partition == self.ref.partition)
         rows["doubtful"] = ~ours
-        rows["special"] = columns.aggregate_version != 0
-        for name in OF_TRANSACTIONS:
-            rows["special"] |= columns.text(name).present
+        present = (columns.text(name).present for name in _OF_TRANSACTIONS)
+        rows["transactional"] = transactional = reduce(np.logical_or, present)
+        rows["special"] = transactional | (columns.aggregate_version != 0)
         if batch.reachable:
             # The examination of a hole needs the record before it.
             rows = np.concatenate([stretches.joined(rows[:-1], older=self._older), rows[-1:]])
@@ -376,7 +377,13 @@ def apart(segments: Sequence[Segment] | Mapping[int, Segment], rows: Stretches) 
         segment = segments[row.segment]
         with segment.evidence.open(segment.ref.path) as source:
             singles = [
-                row._replace(offset=record.offset, size=1, position=position, length=length)
+                row._replace(
+                    offset=record.offset,
+                    size=1,
+                    position=position,
+                    length=length,
+                    markers=bool(record.transaction_marker),
+                )
                 for position, length, record in segment.frames_of(source, row)
             ]
         found.append(np.array(singles, STRETCH))

@@ -94,6 +94,13 @@ class Log:
         """The offset after the last good record, or 0."""
         return int(stretches.last_offsets(self.good[-1:]).sum()) + bool(len(self.good))
 
+    def after_last_data(self) -> int:
+        """The offset after the last good record that is not a marker, or 0."""
+        rows = stretches.with_data(self.good)[-1:]
+        if rows["markers"].any():
+            rows = stretches.with_data(apart(self.segments, rows))[-1:]
+        return int(stretches.last_offsets(rows).sum()) + len(rows)
+
     def tail(self) -> Hole | None:
         """The damage after the last good record of the active segment."""
         holes = (hole for item in self.own if item.ref.active for hole in item.holes())
@@ -175,6 +182,8 @@ class Log:
             sound = ~rows["doubtful"]
             end = max(self.hwm, *(item.ref.base for item in self.own))
             rows["doubtful"][sound] = stretches.astray(rows[sound], segments[0].ref.base, end)
+            if rows["markers"].any():
+                rows = stretches.joined(rows, older=False)
         return rows
 
     def _in_order(self, rows: Stretches) -> Stretches:

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import itemgetter
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+import numpy as np
 from msgspec import structs
 
 from cursus import layout
@@ -41,6 +42,13 @@ _Lines = Iterator[_Line]
 See = Callable[[str, Record, int | None], None]
 
 
+class _Block(NamedTuple):
+    """The records of a long stretch: those of the main file, and the lines of the other files."""
+
+    good: RecordColumns
+    others: list[_Line]
+
+
 class PartitionSalvage:
     """Saves one partition. If ``trusted`` is false, all records of its log are doubtful."""
 
@@ -54,8 +62,7 @@ class PartitionSalvage:
         self._producers: dict[bytes, tuple[int, int]] = {}
         self._versions: dict[bytes, int] = {}
         self._trusted = trusted
-        markers = (record for _, record in log.records(log.good[log.good["marker"]]))
-        self._decisions = Decisions(journal, log.key, markers)
+        self._decisions = Decisions(journal, log.key, blocks.transaction_entries(log))
         filled = {bisect_right(log.reasons.bases, item.first) for item in log.filled}
         for number, base in enumerate(log.reasons.bases, 1):
             if base in log.reasons.vanished and number not in filled:
@@ -123,8 +130,10 @@ class PartitionSalvage:
     def _log_text(self, advance: Callable[[int], None]) -> Iterator[tuple[str, bytes]]:
         """The same as :meth:`_log_lines`."""
         for rows, row in blocks.parts(self._log.good):
-            if row and (columns := self._block(row)):
-                yield _GOOD, blocks.lines(columns, *self._log.key, offsets=not row.estimated)
+            if row and (block := self._block(row)):
+                if len(block.good):
+                    yield _GOOD, blocks.lines(block.good, *self._log.key, offsets=not row.estimated)
+                yield from self._encoded(block.others)
             else:
                 yield from self._encoded(self._log_lines(rows))
             advance(int(rows["length"].sum()))
@@ -137,16 +146,17 @@ class PartitionSalvage:
             if row and not row.special and lossy and self._trusted:
                 self._from_deleted += row.size * self._is_deleted(row)
                 counts[_GOOD] += row.size
-            elif row and (columns := self._block(row)):
-                events = columns.rows(columns.aggregate_version != 0)
-                counts[_GOOD] += row.size - len(events)
+            elif row and (block := self._block(row)):
+                events = block.good.rows(block.good.aggregate_version != 0)
+                counts[_GOOD] += len(block.good) - len(events)
                 for record in events.records():
                     yield _GOOD, record, None if row.estimated else record.offset
+                yield from block.others
             else:
                 yield from self._log_lines(rows)
 
-    def _block(self, row: Stretch) -> RecordColumns | None:
-        """Read and note the records of a long stretch, if they all belong in the main file."""
+    def _block(self, row: Stretch) -> _Block | None:
+        """Read, note and sort the records of a long stretch, if columns can do this."""
         segment = self._log.segments[row.segment]
         if not self._trusted or (columns := blocks.columns_of(segment, row)) is None:
             return None
@@ -154,8 +164,23 @@ class PartitionSalvage:
             self._producers[name] = max((now[0], now[1]), self._producers.get(name, (0, 0)))
         for key, (version,) in blocks.highest(columns.key, columns.aggregate_version):
             self._versions[key] = max(version, self._versions.get(key, 0))
-        self._from_deleted += row.size * self._is_deleted(row)
-        return columns
+        block = self._decide_block(columns, row) if row.transactional else _Block(columns, [])
+        self._from_deleted += len(block.good) * self._is_deleted(row)
+        return block
+
+    def _decide_block(self, columns: RecordColumns, row: Stretch) -> _Block:
+        """Leave out the markers, and ask for the outcome of the records that may not be good."""
+        good = ~(columns.control_type.present | columns.transaction_marker.present)
+        self._markers += row.size - int(good.sum())
+        rows = np.flatnonzero(good & blocks.in_transactions(columns))
+        asked = columns.has_transaction_key(rows, self._decisions.unsettled)
+        rows = rows[asked | columns.transaction_state.rows(rows).equals(b"aborted")]
+        others: list[_Line] = []
+        for at, record in zip(rows.tolist(), columns.rows(rows).records(), strict=True):
+            if (folder := _FOLDERS[self._decisions.outcome(record)]) != _GOOD:
+                good[at] = False
+                others.append((folder, record, None if row.estimated else record.offset))
+        return _Block(columns.rows(good), others)
 
     def _is_deleted(self, row: Stretch) -> bool:
         segment = self._log.segments[row.segment]

@@ -2,7 +2,7 @@
 
 A *stretch* is a part of a segment that holds nothing but the records with the offsets ``offset`` to
 ``offset + size - 1``, each of them once. In the logs of older releases, their order within the
-stretch can be any. A transaction marker and a record with a flaw are always a stretch of their own.
+stretch can be any. A record with a flaw is always a stretch of its own.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ class Stretch(NamedTuple):
     """One row of :data:`Stretches`. ``size`` is in records, and ``length`` in bytes.
 
     ``segment`` is the number of the file. ``estimated`` offsets give only the order of the records.
-    A ``repaired`` record has a wrong length field. ``special`` means that a record of the stretch
-    belongs to a transaction or has an aggregate version.
+    ``markers`` counts the transaction markers among the records. A ``repaired`` record has a wrong
+    length field. ``transactional`` means that a record of the stretch may have transaction fields,
+    and ``special`` that one may have these or an aggregate version.
     """
 
     offset: int
@@ -26,15 +27,16 @@ class Stretch(NamedTuple):
     position: int
     length: int
     segment: int
+    markers: int
     estimated: bool
     repaired: bool
-    marker: bool
     doubtful: bool
+    transactional: bool
     special: bool
 
 
 STRETCH: Final = np.dtype(
-    list(zip(Stretch._fields, ("u8", "u4", "i8", "i4", "i4", *"?????"), strict=True))
+    list(zip(Stretch._fields, ("u8", "u4", "i8", "i4", "i4", "u4", *"?????"), strict=True))
 )
 Stretches = NDArray[np.void]
 Mask = NDArray[np.bool_]
@@ -48,6 +50,11 @@ _OVERTAKEN: Final = 64
 def last_offsets(rows: Stretches) -> NDArray[np.uint64]:
     """The highest offset of each stretch."""
     return np.asarray(rows["offset"] + (rows["size"] - 1), np.uint64)
+
+
+def with_data(rows: Stretches) -> Stretches:
+    """The stretches that have a record other than a transaction marker."""
+    return rows[rows["markers"] < rows["size"]]
 
 
 def follows(rows: Stretches) -> Mask:
@@ -102,13 +109,17 @@ def overlapping(rows: Stretches) -> Mask:
 
 
 def joined(rows: Stretches, *, older: bool) -> Stretches:
-    """Describe the same records with fewer stretches. ``rows`` are of one file, in its order."""
+    """Describe the same records with fewer stretches. ``rows`` are in the order of their files.
+
+    In an ``older`` log, markers stay apart, so that :func:`astray` judges each of them.
+    """
     if len(rows) < 2:
         return rows
     position, length = rows["position"], rows["length"]
-    plain = ~(rows["repaired"] | rows["marker"] | rows["doubtful"])
+    plain = ~(rows["repaired"] | rows["doubtful"] | (older & (rows["markers"] > 0)))
     # Element n of ``links`` is about the border after row n.
     links = position[1:] == (position + length)[:-1]
+    links &= rows["segment"][1:] == rows["segment"][:-1]
     links &= plain[1:] & plain[:-1] & (rows["estimated"][1:] == rows["estimated"][:-1])
     in_order = follows(rows)
     if older and not in_order.all():
@@ -118,8 +129,9 @@ def joined(rows: Stretches, *, older: bool) -> Stretches:
     starts = np.flatnonzero(np.append(True, ~links))
     found = rows[starts]
     found["offset"] = np.minimum.reduceat(rows["offset"], starts)
-    found["special"] = np.logical_or.reduceat(rows["special"], starts)
-    for name in ("size", "length"):
+    for name in ("transactional", "special"):
+        found[name] = np.logical_or.reduceat(rows[name], starts)
+    for name in ("size", "length", "markers"):
         found[name] = np.add.reduceat(rows[name], starts)
     return found
 

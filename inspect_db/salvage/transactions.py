@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import Final, Literal
 
 from msgspec import structs
@@ -27,6 +28,8 @@ from cursus.replay.interfaces import Evidence
 
 #: Transactional ID and epoch.
 _Key = tuple[bytes, int]
+#: A record or marker of a transaction: its key, its offset, and the kind of a marker or ``b""``.
+Entry = tuple[_Key, int, bytes]
 COMMITS: Final = frozenset({"committing", "committed", "prepare_commit"})
 _NOT_COMMITTED: Final = frozenset({"open", "prepare_abort"})
 
@@ -86,24 +89,22 @@ def _after_damage(
 
 
 class Decisions:
-    """The transactions of one partition. ``markers`` are in the order of their offsets.
+    """The transactions of one partition.
 
-    Pass all transactional records of the log to :meth:`outcome` before you ask what the log lacks.
-    ``unresolved`` counts the records that neither a marker nor the journal decides.
+    ``entries`` are in the order of their offsets, with markers first if an offset is repeated.
+    Nothing is kept of a transaction that a marker commits and the journal does not name. Its
+    records are committed, unless their own state is ``aborted``. ``unsettled`` has all other keys.
+
+    Pass all their records to :meth:`outcome` before you ask what the log lacks. ``unresolved``
+    counts the records that neither a marker nor the journal decides.
     """
 
-    def __init__(
-        self, journal: Journal, partition: PartitionKey, markers: Iterable[Record]
-    ) -> None:
+    def __init__(self, journal: Journal, partition: PartitionKey, entries: Iterable[Entry]) -> None:
         self.unresolved = 0
         self._states = journal.states
         self._is_later = journal.is_later
         self._events = {key: list(it) for key, it in journal.events.get(partition, {}).items()}
         self._sequences = dict(journal.sequences.get("{}:{}".format(*partition), {}))
-        self._markers: dict[_Key, list[tuple[int, bytes]]] = {}
-        for marker in markers:
-            found = self._markers.setdefault((marker.transactional_id, marker.epoch), [])
-            found.append((marker.offset, marker.transaction_marker))
         #: The staged records that have not been seen in the log, by sequence number.
         self._absent: dict[_Key, dict[int, Record]] = {}
         #: The sequence number of the last staged record that has been seen in the log.
@@ -111,6 +112,32 @@ class Decisions:
         for key, records in journal.staged.get(partition, {}).items():
             for record in records:
                 self._absent.setdefault(key, {}).setdefault(record.sequence, record)
+        #: The keys of ``_absent`` that have a marker.
+        self._marked: set[_Key] = set()
+        #: The start and stop of the offsets whose next marker is no commit, with that marker.
+        self._uncommitted: dict[_Key, list[tuple[int, int, bytes | None]]] = {}
+        self._follow_markers(entries)
+        self.unsettled = {*self._uncommitted, *self._states, *self._absent}
+        self.unsettled.update(self._events, self._sequences)
+
+    def _follow_markers(self, entries: Iterable[Entry]) -> None:
+        waiting: dict[_Key, int] = {}
+        for key, offset, marker in entries:
+            if not marker:
+                waiting.setdefault(key, offset)
+                continue
+            if key in self._absent:
+                self._marked.add(key)
+            start = waiting.pop(key, None)
+            if start is not None and marker != b"commit":
+                self._uncommitted.setdefault(key, []).append((start, offset, marker))
+        for key, start in waiting.items():
+            self._uncommitted.setdefault(key, []).append((start, layout.MAX_OFFSET + 1, None))
+
+    def _next_marker(self, key: _Key, offset: int) -> bytes | None:
+        spans = self._uncommitted.get(key, [])
+        at = bisect_right(spans, offset, key=itemgetter(0)) - 1
+        return spans[at][2] if at >= 0 and offset < spans[at][1] else b"commit"
 
     def outcome(self, record: Record) -> Literal["committed", "undecided", "doubtful"]:
         """The next marker decides, or else the journal. If they disagree, neither is trusted."""
@@ -127,9 +154,7 @@ class Decisions:
             self._sequences.pop(key, None)
         if events := self._events.get(key):
             events[:] = (it for it in events if it.payload != record.payload)
-        markers, state = self._markers.get(key, []), self._states.get(key)
-        after = bisect_right(markers, record.offset, key=lambda marker: marker[0])
-        marker = markers[after][1] if after < len(markers) else None
+        marker, state = self._next_marker(key, record.offset), self._states.get(key)
         if marker == b"abort" or record.transaction_state == b"aborted":
             return "doubtful" if decided else "undecided"
         if marker is None:
@@ -152,7 +177,7 @@ class Decisions:
     def due(self, end: int) -> Iterator[Record]:
         """The records and markers that a broker would append at ``end`` to finish its commits."""
         for key, records in self._absent.items():
-            if self._states[key] == "committing" and (records or key not in self._markers):
+            if self._states[key] == "committing" and (records or key not in self._marked):
                 producer = control_marker.producer(key[0].decode("utf-8", "surrogateescape"))
                 # Unlike ``control_marker.commit``, this also works for an epoch above 32 bits.
                 marker = Record(

@@ -1,0 +1,86 @@
+"""A salvage decides transactions by column as it does one record at a time."""
+
+import json
+import shutil
+from random import Random
+
+import pytest
+from support import interleaved_logs as logs
+
+from inspect_db.judging import examined
+from inspect_db.salvage import Directory, blocks, salvage_with_report, stretches
+from inspect_db.salvage.transactions import Decisions, Journal
+from inspect_db.sources import opened
+
+STATES = ["open", "committing", "committed", "committed", "aborted"]
+
+
+def files(folder):
+    return {str(it.relative_to(folder)): it.read_bytes() for it in folder.rglob("*.json*")}
+
+
+def offsets(path):
+    return [json.loads(it)["offset"] for it in path.read_bytes().splitlines()]
+
+
+def damage(random, path):
+    data = bytearray(path.read_bytes())
+    at = random.randrange(len(data))
+    match random.choice(["zeros", "bit", "cut", "repeat"]):
+        case "zeros":
+            data[at : at + 512] = bytes(len(data[at : at + 512]))
+        case "bit":
+            data[at] ^= 1 << random.randrange(8)
+        case "cut":
+            del data[at:]
+        case "repeat":
+            data += data[at : at + 2000]
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("fewest", [2, 2**31])
+@pytest.mark.parametrize("seed", range(4))
+def test_the_next_marker_decides_each_record(seed, fewest, tmp_path, monkeypatch):
+    monkeypatch.setattr(blocks, "FEWEST", fewest)
+    monkeypatch.setattr(stretches, "_BYTES", 2048)
+    records = logs.history(Random(seed), 300, finish=False)
+    logs.write(tmp_path / "logs", records, (0, 100, 101))
+    report = salvage_with_report(str(tmp_path / "logs"), str(tmp_path / "saved"))
+    good, undecided = [], []
+    for it in (it for it in records if not it.is_control):
+        committed = logs.markers_after(records, it)[:1] == [b"commit"]
+        saved = not it.transactional_id or (committed and it.transaction_state != b"aborted")
+        (good if saved else undecided).append(it.offset)
+    assert offsets(tmp_path / "saved/orders-0.jsonl") == good
+    assert offsets(tmp_path / "saved/undecided/orders-0.jsonl") == undecided
+    assert report.partitions[0].markers == len(records) - len(good) - len(undecided)
+
+
+def test_columns_give_the_files_of_single_records(size, tmp_path, monkeypatch):
+    for seed in range(size(12, 400)):
+        random, place = Random(seed), tmp_path / str(seed)
+        records = logs.history(random, 200, finish=False)
+        paths = logs.write(place / "logs", records, (0, 90), logs.journal(random, records, STATES))
+        copies = [str(shutil.copytree(place / "logs", place / "copy"))] * (seed % 2)
+        damage(random, random.choice(paths))
+        # With one byte, each record is a stretch of its own.
+        for name, fewest, most in (("fast", 2, 4096), ("plain", 2**31, 1)):
+            monkeypatch.setattr(blocks, "FEWEST", fewest)
+            monkeypatch.setattr(stretches, "_BYTES", most)
+            salvage_with_report(str(place / "logs"), str(place / name), fill_from=copies)
+        assert files(place / "fast") == files(place / "plain"), seed
+
+
+def test_nothing_is_kept_of_a_committed_transaction(tmp_path):
+    records = logs.history(Random(1), 600, reuse=False)
+    logs.write(tmp_path, records)
+    with opened(str(tmp_path)) as source, examined(source.files()) as (evidence, plan):
+        log = Directory(evidence, plan).log((logs.TOPIC, 0))
+        journal = Journal(evidence, plan.journal)
+        decisions = Decisions(journal, log.key, blocks.transaction_entries(log))
+        assert len(log.good) == 1
+        assert log.after_last_data() == max(it.offset for it in records if not it.is_control) + 1
+        markers = blocks.marker_offsets(log, log.good).tolist()
+    assert markers == [it.offset for it in records if it.is_control]
+    aborts = (it for it in records if it.transaction_marker == b"abort")
+    assert decisions.unsettled == {(it.transactional_id, it.epoch) for it in aborts}

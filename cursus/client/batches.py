@@ -15,15 +15,16 @@ from typing import Any, Final
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from cursus.formats.record_columns import RecordColumns
 from cursus.formats.text_column import TextColumn
 from cursus.wire.batch import Batch, BatchHead, decode_batch, decode_head, encode_batch, encode_head
 from cursus.wire.frame import Payload
 from cursus.wire.plain_records import plain_batch
-from cursus.wire.record import WireRecord
+from cursus.wire.record import CONTROL_TYPE, KEY, PRODUCER, TIMESTAMP, TRANSACTIONAL_ID, WireRecord
 from cursus.wire.record_columns import read_records, write_records
-from cursus.wire.rows import repeated
+from cursus.wire.rows import repeated, simplest
 
 #: Minimum numbers of records for which decoding and encoding by column are faster than processing
 #: one record at a time.
@@ -234,13 +235,9 @@ class Fetched:
         self.last: Mark | None = None
         self.transactional = False
         self._after: int | None = None
-        if found is not None and _plain(found[0]):
-            columns = found[0]
-            self._make = partial(_many, columns, topic, head.partition)
-            self.first, self.next = int(columns.offset[0]), int(columns.offset[-1]) + 1
-            self.start, self._after = self.first, self.next
-            texts = columns.payload.at(-1), columns.key.at(-1), columns.producer_id.at(-1)
-            self.last = _mark(self.next - 1, *texts, int(columns.sequence[-1]))
+        # Columns have no timestamps. A broker sends none, because it does not store them.
+        if found is not None and not found[1] & TIMESTAMP:
+            self._read_columns(*found, topic, head.partition)
             return
         records = decode_batch(data).records
         shown = [_record(topic, record) for record in records if not record.control_type]
@@ -252,6 +249,17 @@ class Fetched:
             self.transactional = bool(last.transactional_id)
         if shown:
             self.first, self._after = shown[0].offset, shown[-1].offset + 1
+
+    def _read_columns(self, columns: RecordColumns, bits: int, topic: str, partition: int) -> None:
+        self.start, self.next = int(columns.offset[0]), int(columns.offset[-1]) + 1
+        texts = columns.payload.at(-1), columns.key.at(-1), columns.producer_id.at(-1)
+        self.last = _mark(self.next - 1, *texts, int(columns.sequence[-1]))
+        self.transactional = bool(columns.transactional_id.length[-1])
+        if bits & CONTROL_TYPE:
+            columns = columns.rows(~columns.control_type.present)
+        self._make = partial(_many, columns, bits, topic, partition)
+        if len(columns):
+            self.first, self._after = int(columns.offset[0]), int(columns.offset[-1]) + 1
 
     def after_records(self, end: int | None) -> int | None:
         """Return the offset after the last one of :meth:`records`, or ``None`` without any."""
@@ -269,30 +277,50 @@ class Fetched:
         return [record for record in found if record.offset < end]
 
 
-def _many(columns: RecordColumns, topic: str, partition: int) -> list[Record]:
-    # Usually all records of a page have the same producer and epoch, and often no key.
-    producer, epoch = columns.producer_id.at(0), int(columns.epoch[0])
-    one_producer = columns.producer_id.equals(producer).all()
+def _many(columns: RecordColumns, bits: int, topic: str, partition: int) -> list[Record]:
+    """``bits`` has the presence bit of each field that at least one record has."""
+    if not len(columns):
+        return []
     fields: list[Iterable[Any]] = [
         repeat(topic),
         repeat(partition),
         columns.offset.tolist(),
         columns.payload.values(),
-        repeat(b"") if columns.key.all_empty else columns.key.values(),
-        repeat(producer) if one_producer else columns.producer_id.values(),
+        _values(columns.key),
+        _names(columns.producer_id, bytes),
         columns.sequence.tolist(),
-        repeat(epoch) if (columns.epoch == epoch).all() else columns.epoch.tolist(),
+        _numbers(columns.epoch),
     ]
+    if bits & ~(PRODUCER | KEY):
+        fields += [
+            _names(columns.event_type, _text),
+            _numbers(columns.schema_version),
+            _numbers(columns.aggregate_version),
+            _values(columns.metadata),
+        ]
+    if bits >= TRANSACTIONAL_ID:
+        fields += [
+            _names(columns.transactional_id, _text),
+            _names(columns.transaction_state, _text),
+            _names(columns.transaction_marker, _text),
+        ]
     return list(map(Record, *fields))
 
 
-def _plain(columns: RecordColumns) -> bool:
-    """Check that no record has fields other than the value, the key and the producer."""
-    return (
-        all(getattr(columns, name).all_empty for name in _EMPTY_TEXTS[1:])
-        and not columns.schema_version.any()
-        and not columns.aggregate_version.any()
-    )
+def _values(column: TextColumn) -> Iterable[bytes]:
+    return repeat(b"") if column.all_empty else column.values()
+
+
+def _names(column: TextColumn, convert: Callable[[bytes], object]) -> Iterable[object]:
+    """Convert a field that usually has few different values. Equal values share one object."""
+    distinct, codes = column.distinct()
+    names = list(map(convert, distinct))
+    return repeat(names[0]) if len(names) == 1 else map(names.__getitem__, codes.tolist())
+
+
+def _numbers(column: NDArray[Any]) -> Iterable[int]:
+    found = simplest(column)
+    return repeat(found) if isinstance(found, int) else found.tolist()
 
 
 def _record(topic: str, record: WireRecord) -> Record:

@@ -136,10 +136,10 @@ class TextColumn:
     def _words(self) -> list[UInt64s] | None:
         """Return the values as words of 8 bytes, padded with zeros.
 
-        Returns ``None`` if a value is too long or too close to the end of ``data``.
+        Returns ``None`` if a value is too long, or ``data`` is too short.
         """
         longest = int(self.length.max(initial=0))
-        if longest > _LONGEST or int(self.start.max(initial=0)) + ROOM > len(self.data):
+        if longest > _LONGEST or len(self.data) < ROOM:
             return None
         if int(self.start.min(initial=0)) < 0:
             return None
@@ -147,10 +147,7 @@ class TextColumn:
             return []
         # Copying all words of a value at once takes as long as copying one of them.
         size = -(-longest // _WORD) * _WORD
-        view: NDArray[np.void] = np.ndarray(
-            (len(self.data) - size + 1,), f"V{size}", self.data, strides=(1,)
-        )
-        matrix = view[self.start].view(np.uint64).reshape(len(self), -1)
+        matrix = self._padded(size).view(np.uint64).reshape(len(self), -1)
         shortest = int(self.length.min())
         words = []
         for at, word in zip(range(0, longest, _WORD), matrix.T, strict=True):
@@ -159,6 +156,17 @@ class TextColumn:
             else:
                 words.append(word & _MASKS.take(self.length - at, mode="clip"))
         return words
+
+    def _padded(self, size: int) -> NDArray[np.void]:
+        """Copy ``size`` bytes from the start of each value, with zeros where ``data`` ends."""
+        last = len(self.data) - size
+        view: NDArray[np.void] = np.ndarray((last + 1,), f"V{size}", self.data, strides=(1,))
+        if int(self.start.max()) <= last:
+            return view[self.start]
+        found = view[np.minimum(self.start, last)]
+        for row in np.flatnonzero(self.start > last).tolist():
+            found[row] = self.at(row).ljust(size, b"\0")
+        return found
 
     def _common_length(self) -> int | None:
         """Return the length that all values have in common, or ``None`` if their lengths differ."""

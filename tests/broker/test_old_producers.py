@@ -1,0 +1,140 @@
+"""Forgotten producers cost nothing, and those that may still retry are never lost."""
+
+import os
+import random
+from dataclasses import replace
+
+import pytest
+from crash import recording
+from crash.memory import ROOT, MemoryFileSystem
+from crash.model import Disk
+from support.upkeep_help import MINUTE, SETTINGS, World, ends_clean, producers_of, store
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.record import Record
+from cursus.storage.compaction import compact_copies
+from cursus.storage.compaction_child import compact_in_a_child
+
+
+@pytest.fixture(autouse=True)
+def _no_fsync(monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+def send(storage, producer, key=b"k", sequence=1):
+    record = Record(key=key, payload=b"x" * 20, producer_id=producer.encode(), sequence=sequence)
+    return list(storage.publish("prices", 0, [record]))
+
+
+def create(storage, **settings):
+    storage.create_topic("prices", {"partitions": 1, "idempotent": True, **settings})
+
+
+def crash(runtime):
+    runtime.storage.run(runtime.storage.inner.abandon())
+
+
+def test_a_restart_keeps_forgotten_producers_out_of_the_checkpoint(tmp_path):
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        create(runtime.storage)
+        for name in ("a", "b", "c"):
+            send(runtime.storage, name)
+        assert runtime.storage.forget_producers("prices", 0, ttl_ns=-1) == 3
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        assert send(runtime.storage, "b", sequence=2) == [3]
+        send(runtime.storage, "d")
+        runtime.storage.partition("prices", 0).roll()
+        assert runtime.storage.retain("prices", 0).removed == ()
+    assert producers_of(tmp_path, "prices") == {"b": 2, "d": 1}
+
+
+@pytest.mark.parametrize("disk_fails", [False, True])
+@pytest.mark.parametrize("policy", [{"retention_bytes": 1}, {"cleanup_policy": "compact"}])
+def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy, disk_fails):
+    world = World()
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        create(runtime.storage, **policy)
+        for sequence in (1, 2, 3, 4):
+            send(runtime.storage, "early", sequence=sequence)
+        runtime.storage.checkpoint()
+        send(runtime.storage, "late")
+        crash(runtime)
+    assert producers_of(tmp_path, "prices") == {"early": 4}
+    with BlockingRuntime.start(str(tmp_path), None, world.machine) as runtime:
+        storage, log = runtime.storage, runtime.storage.partition("prices", 0)
+        log.roll()
+        world.fails = lambda item: disk_fails and b"late" in item.data and "producers" in item.path
+        result = (storage.retain if "retention_bytes" in policy else storage.compact)("prices", 0)
+        assert result.skipped_reason == "checkpoint_not_written" * disk_fails
+        assert (len(list(log.records())) == 5) == disk_fails
+        assert not list(tmp_path.glob("prices/*.compacting"))
+        crash(runtime)
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        assert send(runtime.storage, "late") == []
+
+
+@pytest.mark.parametrize("compact", [compact_copies, compact_in_a_child])
+def test_compaction_reads_again_only_if_forgetting_gives_it_work(tmp_path, compact):
+    passes, world = [], World()
+    machine = replace(world.machine, compact=lambda *given: passes.append(1) or compact(*given))
+    with BlockingRuntime.start(str(tmp_path), None, machine) as runtime:
+        storage = runtime.storage
+        create(storage, cleanup_policy="compact")
+        for name in "abcde":
+            send(storage, name)
+            world.now += MINUTE
+        storage.partition("prices", 0).roll()
+        results = []
+        for minutes in (9, 4.5, 3.5, 2.5):
+            send(storage, f"job-{minutes}")
+            storage.producers("prices", 0).forget({f"job-{minutes}"})
+            storage.forget_producers("prices", 0, int(minutes * MINUTE))
+            result = storage.compact("prices", 0)
+            results.append((result.skipped_reason, result.records_removed, len(passes)))
+    # Half of the bytes must be removable, and each forgotten producer releases a fifth.
+    skipped = [("no_superseded_records", 0, 1), ("dirty_ratio", 0, 1), ("dirty_ratio", 0, 1)]
+    assert results == [*skipped, ("", 3, 2)]
+
+
+def fill_with_superseded_segments(storage):
+    """The record at offset 2 has the only value of its key, so its segment is never compacted."""
+    create(storage, cleanup_policy="compact")
+    for key in (b"k", b"k", b"once", b"k", b"k", b"k", b"k"):
+        send(storage, "", key, 0)
+        storage.partition("prices", 0).roll()
+
+
+def test_emptied_segments_go_unless_they_explain_a_gap(tmp_path):
+    with store(tmp_path, World()) as broker:
+        fill_with_superseded_segments(broker.storage)
+        broker.after(3 * MINUTE)
+        log = broker.storage.partition("prices", 0)
+        assert log.segments == (0, 2, 3, 6, 7)
+        assert [it.offset for it in log.records(1)] == [2, 6]
+    names = [it.name for it in tmp_path.glob("prices/*segment*")]
+    bases = [layout.classify(("prices", name), directory=False).base for name in names]
+    assert sorted(bases) == [0, 0, 0, 2, 2, 3, 3, 3, 6, 6, 7, 7]
+    ends_clean(tmp_path)
+
+
+def test_a_power_loss_while_emptied_segments_go_loses_nothing():
+    def started(system):
+        return BlockingRuntime.start(ROOT, SETTINGS, recording.machine(system))
+
+    system = MemoryFileSystem(clock=recording.NOON)
+    with started(system) as runtime:
+        fill_with_superseded_segments(runtime.storage)
+        runtime.storage.compact("prices", 0)
+    tree = system.tree()
+    system, disk = MemoryFileSystem(tree, clock=recording.NOON), Disk(MemoryFileSystem(tree).root)
+    with started(system) as runtime:
+        runtime.storage.run(runtime.storage.partition("prices", 0).inner.remove_remains())
+    assert sum(event.kind == "unlink" for event in system.trace) == 9
+    for event in system.trace:
+        disk.take(event)
+        for left in disk.states(random.Random(0)) if event.kind == "unlink" else ():
+            with started(MemoryFileSystem(left, clock=recording.NOON)) as runtime:
+                assert runtime.plan.verdict == "starts_clean", runtime.plan.first_cause
+                log = runtime.storage.partition("prices", 0)
+                assert [it.offset for it in log.records()] == [2, 6]

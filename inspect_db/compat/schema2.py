@@ -184,7 +184,8 @@ def _runs(parts: Iterator[Any], first_damage: int) -> OffsetRuns:
         firsts,
         lasts,
         positions.astype(np.int64),
-        kinds.astype(np.int64),
+        kinds.astype(np.int32),
+        np.zeros(len(kinds), np.int64),
         after_damage.astype(np.bool_),
         end,
     )

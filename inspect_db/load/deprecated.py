@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import asdict
-from functools import partial
+from typing import Final
 
-from msgspec import structs
-
+from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Partition, Plan
-from cursus.replay.replay_rows import ProducerRuns
-from inspect_db.load.producer_runs import whole_runs
+from inspect_db.load.bulk import insert_arrays, store_names
+from inspect_db.load.outdated import LowestEpochs, Outdated
 from inspect_db.load.scan_cache import KnownSegments
+from inspect_db.load.sequences import count_sequences
 from inspect_db.load.writer import Writer
+from inspect_db.values import SqlName, SqlNumber, name, number
+
+_OF_PARTITION: Final = "from producer_runs where topic = ? and partition = ?"
 
 
-def load_runs(writer: Writer, judged: Plan) -> None:
-    """Write ``unreachable_runs`` and ``producer_runs``."""
+def load_runs(
+    writer: Writer, judged: Plan, known: KnownSegments, outdated: Outdated | None
+) -> None:
+    """Write ``unreachable_runs``, and all rows of ``producer_runs`` or the ``outdated`` ones."""
     writer.insert(
         "unreachable_runs",
         (
@@ -26,15 +30,39 @@ def load_runs(writer: Writer, judged: Plan) -> None:
             for run in scan.unreachable
         ),
     )
-    for (topic, number), partition in judged.partitions.items():
-        if partition.producers.from_log:
-            runs = whole_runs(partial(_stored_runs, writer, partition))
-            place = {"topic": topic, "partition": number}
-            writer.insert("producer_runs", (structs.asdict(run) | place for run in runs))
+    connection = writer.connection
+    changed = outdated.producers if outdated is not None else {}
+    for key, lowest in changed.items():
+        connection.executemany(
+            f"delete {_OF_PARTITION} and producer = ? and epoch >= ?",
+            [(*_store_key(key), *pair) for pair in lowest.items()],
+        )
+    for key, partition in judged.partitions.items():
+        # A change of the manifest can add or remove all rows, although no segment has changed.
+        if not partition.live:
+            connection.execute(f"delete {_OF_PARTITION}", _store_key(key))
+        elif not connection.execute(f"select 1 {_OF_PARTITION} limit 1", _store_key(key)).get:
+            _insert_runs(writer, key, partition, known, None)
+        elif key in changed:
+            _insert_runs(writer, key, partition, known, changed[key])
 
 
-def _stored_runs(writer: Writer, partition: Partition) -> Iterator[ProducerRuns]:
-    known = KnownSegments(writer.connection)
-    for scan in partition.log.segments:
-        for batch in known.rows(writer.ids[scan.segment.path], scan.segment):
-            yield batch.producers
+def _store_key(key: PartitionKey) -> tuple[SqlName, SqlNumber]:
+    return name(key[0]), number(key[1])
+
+
+def _insert_runs(
+    writer: Writer,
+    key: PartitionKey,
+    partition: Partition,
+    known: KnownSegments,
+    wanted: LowestEpochs | None,
+) -> None:
+    scans = partition.log.segments
+    names, table = count_sequences(
+        (runs for scan in scans for runs in known.producer_runs(scan.segment)), wanted
+    )
+    if table:
+        table["producer"] = store_names(names, table["producer"])
+        place = dict(zip(("topic", "partition"), _store_key(key), strict=True))
+        insert_arrays(writer.connection, "producer_runs", len(table["epoch"]), {**place, **table})

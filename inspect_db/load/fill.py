@@ -11,12 +11,13 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Final
 
 import apsw
+from msgspec import structs
 
 from cursus.evidence.location import Location
 from cursus.evidence.looking import Looks, settled
@@ -24,7 +25,7 @@ from cursus.evidence.progress import stage, tick
 from cursus.evidence.segment_scan import DEFAULT
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.checks.consumer_state import ConsumerResult
-from cursus.replay.interfaces import Entry, Evidence, SegmentScan
+from cursus.replay.interfaces import Entry, Evidence, RowBatch, SegmentScan
 from cursus.replay.plan import Plan
 from cursus.replay.startup import judge
 from cursus.replay.survey.survey import Survey, survey
@@ -38,12 +39,19 @@ from inspect_db.load.findings import load_build, load_changes, load_findings
 from inspect_db.load.largest import load_largest
 from inspect_db.load.logs import judge_logs, load_partitions, load_topics
 from inspect_db.load.options import BuildOptions, BuildResult, Progress
+from inspect_db.load.outdated import Outdated
 from inspect_db.load.partition_offsets import reached
 from inspect_db.load.pool import processes, scan_here, scan_shared
 from inspect_db.load.positions import after_startup, proven
 from inspect_db.load.producers import load_producers
-from inspect_db.load.scan_cache import CachedScan, CacheError, KnownSegments, Summary, encode_scan
-from inspect_db.load.scanning import ScannedItem
+from inspect_db.load.scan_cache import (
+    CachedScan,
+    CacheError,
+    KnownSegments,
+    decode_scan,
+    encode_scan,
+)
+from inspect_db.load.scanning import Item, ScannedItem
 from inspect_db.load.snapshots import SnapshotLoader
 from inspect_db.load.state import load_aggregates, load_checkpoints
 from inspect_db.load.stored_inventory import inventory_to_store
@@ -164,6 +172,9 @@ class _Fill:
                 if not read_once(scanned.report.scan):
                     read_again.add(item.entry.path)
                 known.add(item.file_id, item.files, scanned.report, scanned.summary)
+                if start.outdated is not None:
+                    runs = len(item.resume.summary.runs) if item.resume else 0
+                    start.outdated.add(scanned.summary.runs, _new_rows(known, item), runs)
                 if item.files.ref.internal:
                     _store_snapshots(snapshots, known, scanned)
                 blocks = scanned.blocks
@@ -175,12 +186,12 @@ class _Fill:
         judged = settled(judged, evidence, self.looks)
         load_files(writer, evidence, start.contents, hashes=options.hashes)
         consumers = replay_all(names, known, judged.consumers)
-        load_plan(writer, evidence, judged, consumers, known.summaries, options)
+        load_plan(writer, evidence, judged, consumers, known, options, start.outdated)
         if evidence.location.topic is None:
             assess(writer, evidence, judged, options.config)
         document, refusal = inventory_to_store(evidence, known)
         changed, appeared = _changed(evidence.location, evidence.entries)
-        _forget_scans(writer, read_again.intersection(changed))
+        _doubt_scans(writer, read_again.intersection(changed))
         if evidence.in_use is not False:
             # The build has completely read every file that it kept open. Later changes to these
             # files do not matter.
@@ -235,9 +246,18 @@ def _store_scan(writer: Writer, scanned: ScannedItem) -> None:
     cached = CachedScan(
         files.ref, scanned.report, files.index is not None, files.aggregates, scanned.summary
     )
+    _insert_scan(writer, cached)
+
+
+def _insert_scan(writer: Writer, cached: CachedScan) -> None:
     data = encode_scan(cached)
     if data is not None:
-        writer.insert("_scans", [{"file_id": files.ref.path, "scan": data}])
+        writer.insert("_scans", [{"file_id": cached.files.path, "scan": data}])
+
+
+def _new_rows(known: KnownSegments, item: Item) -> Iterator[RowBatch]:
+    """The batches that the scan of ``item`` has stored."""
+    return known.rows(item.file_id, item.files.ref, item.resume.batches if item.resume else 0)
 
 
 def _store_snapshots(loader: SnapshotLoader, known: KnownSegments, scanned: ScannedItem) -> None:
@@ -246,19 +266,21 @@ def _store_snapshots(loader: SnapshotLoader, known: KnownSegments, scanned: Scan
     end = reached(scanned.report.scan, scanned.summary.runs).bytes
     # Unlike "begin", this works whether or not the scan has opened a transaction.
     loader.connection.execute("savepoint snapshots")
-    for batch in known.rows(item.file_id, ref, item.resume.batches if item.resume else 0):
+    for batch in _new_rows(known, item):
         if batch.consumers is not None:
             loader.insert(item.file_id, ref, batch.consumers.runs(), end)
     loader.connection.execute("release snapshots")
 
 
-def _forget_scans(writer: Writer, paths: Iterable[str]) -> None:
-    """Delete the stored scans of files that may have changed between two reads.
+def _doubt_scans(writer: Writer, paths: Iterable[str]) -> None:
+    """Mark the stored scans of files that may have changed between two reads.
 
-    The next update scans these files again.
+    The next update scans these files again. It needs the old scan to find the outdated rows.
     """
     for path in paths:
-        writer.connection.execute("delete from _scans where file_id = ?", (writer.ids.get(path),))
+        delete = "delete from _scans where file_id = ? returning scan"
+        for (scan,) in writer.connection.execute(delete, (writer.ids.get(path),)).fetchall():
+            _insert_scan(writer, structs.replace(decode_scan(scan), doubtful=True))
 
 
 def create_schema(connection: apsw.Connection) -> None:
@@ -284,14 +306,15 @@ def load_plan(
     evidence: Evidence,
     judged: Plan,
     consumers: ConsumerResult,
-    summaries: Mapping[str, Summary],
+    known: KnownSegments,
     options: BuildOptions,
+    outdated: Outdated | None,
 ) -> None:
     """Write the content of the plan.
 
-    ``consumers`` is the replay of all consumer records. ``summaries`` maps the path of each segment
-    to its summary.
+    ``consumers`` is the replay of all consumer records.
     """
+    summaries = known.summaries
     load_topics(writer, judged)
     logs = judge_logs(evidence, judged, summaries)
     load_partitions(writer, judged, logs, summaries)
@@ -299,12 +322,12 @@ def load_plan(
     groups, doubts = proven(evidence, judged, after_startup(judged, consumers))
     load_consumers(writer, groups, logs, doubts)
     judged = replace(judged, consumers=consumers)
-    load_transactions(writer, evidence, judged, summaries, options)
-    load_producers(writer, evidence, judged, summaries)
+    load_transactions(writer, evidence, judged, summaries, options, outdated)
+    load_producers(writer, evidence, judged, known)
     load_checkpoints(writer, judged)
     load_aggregates(writer, evidence, judged)
     load_findings(writer, judged)
-    load_runs(writer, judged)
+    load_runs(writer, judged, known, outdated)
 
 
 def _changed(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -68,9 +69,9 @@ class Intervals:
         pairs: list[tuple[int, int]] = []
         begins = np.searchsorted(other.last, self.first)
         ends = np.searchsorted(other.first, self.last, side="right")
-        for (first, last), begin, end in zip(
-            self.pairs(), begins.tolist(), ends.tolist(), strict=True
-        ):
+        cut = begins < ends
+        columns = (self.first, self.last, begins, ends)
+        for first, last, begin, end in zip(*(it[cut].tolist() for it in columns), strict=True):
             for hole_first, hole_last in zip(
                 other.first[begin:end].tolist(), other.last[begin:end].tolist(), strict=True
             ):
@@ -79,20 +80,19 @@ class Intervals:
                 first = hole_last + 1
             if first <= last:
                 pairs.append((first, last))
-        return Intervals.from_pairs(pairs)
+        whole = Intervals(self.first[~cut], self.last[~cut])
+        return Intervals.union(whole, Intervals.from_pairs(pairs))
 
 
 class Tail:
     """Counts the numbers in a set that are greater than or equal to a given number."""
 
     def __init__(self, numbers: Intervals) -> None:
-        self._first: list[int] = numbers.first.tolist()
-        self._last: list[int] = numbers.last.tolist()
+        sizes = numbers.last - numbers.first + _ONE
+        self._first = array("Q", numbers.first.tobytes())
+        self._last = array("Q", numbers.last.tobytes())
         #: For each interval, the count of the numbers in this interval and all later ones.
-        self._counts = [0]
-        for first, last in reversed(numbers.pairs()):
-            self._counts.append(self._counts[-1] + last - first + 1)
-        self._counts.reverse()
+        self._counts = array("Q", np.cumsum(sizes[::-1])[::-1].tobytes())
 
     def count(self, number: int) -> int:
         """Count the numbers in the set that are greater than or equal to ``number``."""

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
-from cursus.formats.checkpoints import ProducerCheckpoint
+import numpy as np
+
+from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition, Plan
-from inspect_db.load.offset_runs import SequenceRun
-from inspect_db.load.scan_cache import Summary
+from cursus.replay.replay_rows import ProducerRuns
+from inspect_db.load.scan_cache import KnownSegments
+from inspect_db.load.sequences import Table, mark_heads, unite_sequences
 from inspect_db.load.writer import Row, Writer
 
 
-def load_producers(
-    writer: Writer, evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary]
-) -> None:
+def load_producers(writer: Writer, evidence: Evidence, judged: Plan, known: KnownSegments) -> None:
     """Write the producers of every partition, and the gaps in their sequences."""
     writer.insert(
         "producers",
@@ -26,7 +27,7 @@ def load_producers(
             for row in _producers(partition.producers)
         ),
     )
-    writer.insert("producer_gaps", _gaps(evidence, judged, summaries))
+    writer.insert("producer_gaps", _gaps(evidence, judged, known))
 
 
 def _producers(state: ProducerState) -> Iterator[Row]:
@@ -44,29 +45,24 @@ def _producers(state: ProducerState) -> Iterator[Row]:
         yield row
 
 
-def _gaps(evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary]) -> Iterator[Row]:
+def _gaps(evidence: Evidence, judged: Plan, known: KnownSegments) -> Iterator[Row]:
     for (topic, number), partition in judged.partitions.items():
         if judged.topics.topics[topic].partitions[number].markers:
             continue  # compaction causes gaps in the sequences
-        runs: dict[tuple[bytes, int], list[SequenceRun]] = {}
-        for scan in partition.log.segments:
-            for run in summaries[scan.segment.path].sequences:
-                runs.setdefault((run.producer, run.epoch), []).append(run)
-        if not runs:
+        names, ranges = unite_sequences(_all_runs(partition, known))
+        if not ranges:
             continue
         checkpoint = _checkpoint(evidence, partition)
-        stored = checkpoint.producers if checkpoint else {}
-        for (producer, epoch), found in runs.items():
-            entry = stored.get(producer.decode("utf-8", "surrogateescape"))
-            known = entry.sequence if entry and entry.epoch == epoch else 0
-            for gap in _between(found, known):
-                yield {
-                    "topic": topic,
-                    "partition": number,
-                    "producer": producer,
-                    "producer_epoch": epoch,
-                    **gap,
-                }
+        for gap in _between(names, ranges, checkpoint.producers if checkpoint else {}):
+            yield {"topic": topic, "partition": number, **gap}
+
+
+def _all_runs(partition: Partition, known: KnownSegments) -> Iterator[ProducerRuns]:
+    """The runs of sequences in the live segments, also after damage."""
+    for scan in partition.log.segments:
+        if not scan.segment.gaps_allowed:
+            yield from known.producer_runs(scan.segment)
+            yield from known.summaries[scan.segment.path].unreachable_sequences
 
 
 def _checkpoint(evidence: Evidence, partition: Partition) -> ProducerCheckpoint | None:
@@ -80,28 +76,30 @@ def _checkpoint(evidence: Evidence, partition: Partition) -> ProducerCheckpoint 
     return ProducerIndex(log.topic, log.partition).finish(evidence, log, openable=False).checkpoint
 
 
-def _between(runs: Iterable[SequenceRun], known: int) -> Iterator[Row]:
-    """The missing sequence numbers of one producer and epoch.
+def _between(
+    names: Sequence[bytes], ranges: Table, stored: Mapping[str, ProducerEntry]
+) -> Iterator[Row]:
+    """The sequences between ``ranges``, and those after them that the checkpoint has ``stored``."""
+    producer, epoch, last = ranges["producer"], ranges["epoch"], ranges["last_sequence"]
 
-    ``known`` is the last sequence number in the checkpoint, or 0 if there is none.
-    """
-    ordered = sorted(runs, key=lambda run: (run.first, run.first_offset))
-    last, offset = ordered[0].last, ordered[0].last_offset
-    for run in ordered[1:]:
-        if run.first > last + 1:
-            yield _gap(last + 1, run.first - 1, offset, run.first_offset)
-        if run.last > last:
-            last, offset = run.last, run.last_offset
-        elif run.last == last:
-            offset = min(offset, run.last_offset)
-    if known > last:
-        yield _gap(last + 1, known, offset, None)
+    def gap(at: int, last_missing: int, offset_after: int | None) -> Row:
+        return {
+            "producer": names[producer.item(at)],
+            "producer_epoch": epoch.item(at),
+            "first_missing": last.item(at) + 1,
+            "last_missing": last_missing,
+            "offset_before": ranges["last_offset"].item(at),
+            "offset_after": offset_after,
+        }
 
-
-def _gap(first: int, last: int, before: int, after: int | None) -> Row:
-    return {
-        "first_missing": first,
-        "last_missing": last,
-        "offset_before": before,
-        "offset_after": after,
-    }
+    tails = np.roll(mark_heads(ranges), -1)
+    for at in map(int, np.flatnonzero(~tails)):
+        yield gap(
+            at, ranges["first_sequence"].item(at + 1) - 1, ranges["first_offset"].item(at + 1)
+        )
+    entries = [stored.get(name.decode("utf-8", "surrogateescape")) for name in names]
+    epochs = np.array([it.epoch if it else -1 for it in entries], np.int64)
+    for at in np.flatnonzero(tails & (epoch == epochs[producer])).tolist():
+        entry = entries[producer.item(at)]
+        if entry and entry.sequence > last.item(at):
+            yield gap(at, entry.sequence, None)

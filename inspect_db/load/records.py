@@ -1,15 +1,13 @@
 """Insert the columns of a batch into ``_record_rows``, without a loop over records.
 
 Many records have the same values in fields such as the producer. Each combination of these values
-is written once, to ``_record_headers``. One SQL statement inserts 100 rows. If all of these rows
-have the same value in a column, the statement binds this value only once. This is faster than a
-statement for each row.
+is written once, to ``_record_headers``. Each transaction has combinations of its own, because its
+epoch is one of the values.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from functools import cache
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import apsw
@@ -19,12 +17,11 @@ from numpy.typing import NDArray
 from cursus.formats.record_columns import ExtendedColumns, RecordColumns
 from cursus.formats.text_column import Int64s, TextColumn, UInt64s
 from cursus.replay.interfaces import SegmentRef
-from inspect_db.values import SIGNED_MAX, SqlName, name, name_or_none, number
+from inspect_db.load.bulk import Column, insert_lists, store_unsigned
+from inspect_db.values import SqlName, name, name_or_none
 
 #: Maximum number of combinations in memory. If there are more, some are written twice.
 MAX_HEADERS: Final = 50_000
-#: Number of rows that one statement inserts.
-ROWS: Final = 100
 #: Keys are stored in the headers if a batch has at least this many records for each key.
 _SHARED_FROM: Final = 8
 #: Fields of a record, by column of ``_record_headers``.
@@ -47,8 +44,7 @@ _NUMBER_COLUMNS: Final = {
 _TEXTS: Final = tuple(_TEXT_COLUMNS.values())
 _NUMBERS: Final = tuple(_NUMBER_COLUMNS.values())
 _HEADER: Final = ("named_topic", "named_partition", *_TEXT_COLUMNS, *_NUMBER_COLUMNS, "shared_key")
-#: The values of a column: a list with one value for each row, or one value for all rows.
-Column = list[Any] | None | int | str | bytes
+_INSERT: Final = "insert or ignore"
 #: A code for the value of each row, and the number of different codes.
 _Codes = tuple[NDArray[np.int64], int]
 
@@ -66,35 +62,42 @@ class RecordHeaders:
         self._step = step
 
     def know(self, connection: apsw.Connection) -> None:
-        """Read the combinations and their IDs from an existing database."""
-        names = ", ".join(_HEADER)
+        """Read the combinations that are likely to recur from an existing database."""
+        highest = connection.execute("select coalesce(max(header_id), 0) from _record_headers").get
+        self._next = max(self._next, highest + 1)
         for row in connection.execute(
-            f"select header_id, {names} from _record_headers order by header_id desc limit ?",
-            (MAX_HEADERS // 2,),
+            f"select header_id, {', '.join(_HEADER)} from _record_headers "
+            "where header_id > ? and transactional_id is null",
+            (highest - MAX_HEADERS,),
         ):
             at, *header = row
             self._numbers[tuple(header)] = int(str(at))
-            self._next = max(self._next, int(str(at)) + 1)
 
     @property
     def next(self) -> int:
         """The next free ID."""
         return self._next
 
-    def of(self, connection: apsw.Connection, header: tuple[Any, ...]) -> int:
-        """The ID of the combination ``header``. A new combination is written to the database."""
-        found = self._numbers.get(header)
-        if found is not None:
-            return found
-        if len(self._numbers) >= MAX_HEADERS:
-            self._numbers.clear()
-        at = self._numbers[header] = self._next
-        self._next += self._step
-        marks = ", ".join("?" * (len(_HEADER) + 1))
-        names = ", ".join(_HEADER)
-        statement = f"insert into _record_headers (header_id, {names}) values ({marks})"
-        connection.execute(statement, (at, *header))
-        return at
+    def assign(self, connection: apsw.Connection, headers: Iterable[tuple[Any, ...]]) -> list[int]:
+        """The ID of each combination. New combinations are written to the database."""
+        known, found, new = self._numbers, [], []
+        for header in headers:
+            at = known.get(header)
+            if at is None:
+                if len(known) >= MAX_HEADERS:
+                    known.clear()
+                at = known[header] = self._next
+                self._next += self._step
+                new.append((at, *header))
+            found.append(at)
+        if new:
+            lists = zip(("header_id", *_HEADER), map(list, zip(*new, strict=True)), strict=True)
+            columns: dict[str, Column] = {
+                column: values[0] if values.count(values[0]) == len(new) else values
+                for column, values in lists
+            }
+            insert_lists(connection, "_record_headers", len(new), columns)
+        return found
 
 
 def insert_rows(
@@ -112,7 +115,7 @@ def insert_rows(
     if not count:
         return
     keys = _shared_keys(columns) if segment.internal else None
-    _insert(
+    insert_lists(
         connection,
         "_record_rows",
         count,
@@ -121,7 +124,7 @@ def insert_rows(
             "position": columns.position.tolist(),
             "length": _same_or_each(columns.length),
             "header_id": _header_numbers(connection, headers, segment, columns, keys),
-            "record_offset": None if estimated else _unsigned(columns.offset),
+            "record_offset": None if estimated else store_unsigned(columns.offset),
             "sequence": _unsigned_or_none(columns.sequence),
             "aggregate_version": _unsigned_or_none(columns.aggregate_version),
             "key": _names(columns.key) if keys is None else None,
@@ -129,6 +132,7 @@ def insert_rows(
             "payload_bytes": _same_or_each(columns.payload.length),
             "payload": _payloads(columns.payload, payload_bytes) if payload_bytes else None,
         },
+        _INSERT,
     )
     if isinstance(columns, ExtendedColumns):
         _insert_later(connection, file_id, columns)
@@ -146,56 +150,7 @@ def _insert_later(connection: apsw.Connection, file_id: int, columns: ExtendedCo
         "event_id": _names(later.event_id),
         "payload_digest": _names(later.payload_digest),
     }
-    _insert(connection, "_later_records", len(later), values)
-
-
-def _insert(
-    connection: apsw.Connection, table: str, count: int, columns: Mapping[str, Column]
-) -> None:
-    found = columns.values()
-    common = [column for column in found if column is not None and not isinstance(column, list)]
-    each = [column for column in found if isinstance(column, list)]
-    form = tuple(
-        (name, "e" if isinstance(column, list) else "n" if column is None else "c")
-        for name, column in columns.items()
-    )
-    width = len(each)
-    values: list[Any] = [None] * (width * count)
-    for at, column in enumerate(each):
-        values[at::width] = column
-    whole = count - count % ROWS
-
-    def bindings() -> Iterator[list[Any]]:
-        step = width * ROWS
-        for at in range(0, width * whole, step):
-            yield common + values[at : at + step]
-
-    if whole:
-        connection.executemany(_statement(table, form, ROWS), bindings())
-    if whole < count:
-        connection.execute(_statement(table, form, count - whole), common + values[width * whole :])
-
-
-@cache
-def _statement(table: str, form: tuple[tuple[str, str], ...], rows: int) -> str:
-    """The statement that inserts ``rows`` rows.
-
-    ``form`` has the name and the kind of each column. The kind is ``c`` for a value that all rows
-    have in common, ``n`` for null, and ``e`` for a separate value in each row.
-    """
-    names, kinds = zip(*form, strict=True)
-    common, each = kinds.count("c"), kinds.count("e")
-    lines = []
-    for row in range(rows):
-        shared, own = iter(range(1, common + 1)), iter(range(1, each + 1))
-        marks = [
-            "null"
-            if kind == "n"
-            else f"?{next(shared) if kind == 'c' else common + row * each + next(own)}"
-            for kind in kinds
-        ]
-        lines.append(f"({', '.join(marks)})")
-    return f"insert or ignore into {table} ({', '.join(names)}) values {', '.join(lines)}"
+    insert_lists(connection, "_later_records", len(later), values, _INSERT)
 
 
 # -- column values -------------------------------------------------------------------------
@@ -206,17 +161,12 @@ def _same_or_each(values: Int64s) -> Column:
     return first if bool((values == first).all()) else values.tolist()
 
 
-def _unsigned(values: UInt64s) -> list[Any]:
-    found: list[Any] = values.tolist()
-    return found if int(values.max()) <= SIGNED_MAX else [number(value) for value in found]
-
-
 def _unsigned_or_none(values: UInt64s) -> Column:
     """Convert numbers to their stored form. 0 becomes null."""
     zeros = values == 0
     if bool(zeros.all()):
         return None
-    found = _unsigned(values)
+    found = store_unsigned(values)
     for at in np.flatnonzero(zeros).tolist():
         found[at] = None
     return found
@@ -290,13 +240,8 @@ def _header_numbers(
     keys: _Codes | None,
 ) -> Column:
     codes, rows = _combinations([*_codes(columns), *([keys] if keys else [])])
-    numbers = [
-        headers.of(
-            connection,
-            (*_header(columns, row, segment), name_or_none(columns.key.at(row)) if keys else None),
-        )
-        for row in rows
-    ]
+    examples = columns.rows(np.array(rows))
+    numbers = headers.assign(connection, _headers(examples, segment, with_keys=keys is not None))
     if codes is None:
         return numbers[0]
     chosen: list[Any] = np.array(numbers, np.int64)[codes].tolist()
@@ -343,15 +288,22 @@ def _codes(columns: RecordColumns) -> Iterator[_Codes]:
         yield codes.astype(np.int64), len(different)
 
 
-def _header(columns: RecordColumns, row: int, segment: SegmentRef) -> tuple[Any, ...]:
-    """The values of a row for the columns in :data:`_HEADER`, except the key."""
-    texts = [name_or_none(columns.text(field).at(row)) for field in _TEXTS]
-    numbers = [int(getattr(columns, field)[row]) for field in _NUMBERS]
-    topic, partition = columns.topic.at(row), int(columns.partition[row])
-    own = topic == segment.topic.encode("utf-8", "surrogateescape")
-    return (
-        None if own else name_or_none(topic),
-        None if partition == segment.partition else partition,
-        *texts,
-        *numbers,
+def _headers(
+    columns: RecordColumns, segment: SegmentRef, *, with_keys: bool
+) -> Iterator[tuple[Any, ...]]:
+    """The values of each row for the columns in :data:`_HEADER`."""
+    return zip(
+        _repeated_names(columns.topic, segment.topic.encode("utf-8", "surrogateescape")),
+        [None if it == segment.partition else it for it in columns.partition.tolist()],
+        *(_repeated_names(columns.text(field)) for field in _TEXTS),
+        *(getattr(columns, field).tolist() for field in _NUMBERS),
+        _repeated_names(columns.key) if with_keys else [None] * len(columns),
+        strict=True,
     )
+
+
+def _repeated_names(column: TextColumn, omitted: bytes = b"") -> list[SqlName | None]:
+    """Convert each distinct name to its stored form only once. ``omitted`` becomes null."""
+    values, codes = column.distinct()
+    stored = [None if value == omitted else name_or_none(value) for value in values]
+    return [stored[code] for code in codes.tolist()]

@@ -32,7 +32,7 @@ from cursus.replay.scan import Scanned, SegmentReport
 from cursus.replay.settled import NONE_SETTLED, Settled
 from cursus.replay.snapshot_runs import ConsumerBatch
 from cursus.replay.survey.partition_files import SegmentFiles
-from inspect_db.load.offset_runs import OffsetRuns, SequenceRun
+from inspect_db.load.offset_runs import OffsetRuns
 
 #: Maximum size in bytes of decompressed data. No batch is larger.
 _MAX_UNPACKED: Final = 512 << 20
@@ -56,13 +56,14 @@ class LargeRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Summary(msgspec.Struct, eq=False):
-    """Totals for a segment, its largest records, and its runs of offsets and producer sequences.
+    """Totals for a segment, its largest records, and its runs of offsets.
 
-    ``bytes`` includes the length field of each record. Compacted segments have no ``sequences``.
+    ``bytes`` includes the length field of each record. ``unreachable_sequences`` has the producer
+    runs after damage, which the batches lack. It is empty for compacted and deleted segments.
     """
 
     runs: OffsetRuns
-    sequences: list[SequenceRun] = []
+    unreachable_sequences: list[ProducerRuns] = []
     largest: list[LargeRecord] = []
     records: int = 0
     bytes: int = 0
@@ -73,13 +74,17 @@ class Summary(msgspec.Struct, eq=False):
 
 
 class CachedScan(msgspec.Struct, frozen=True, eq=False):
-    """The scan of a segment. ``indexed`` is true if the segment had an offset index."""
+    """The scan of a segment. ``indexed`` is true if the segment had an offset index.
+
+    A ``doubtful`` scan is never reused, because its file changed while it was read.
+    """
 
     files: SegmentRef
     report: SegmentReport
     indexed: bool
     aggregates: bool
     summary: Summary
+    doubtful: bool = False
 
 
 class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):
@@ -230,6 +235,10 @@ class KnownSegments:
         )
         for (data,) in rows:
             yield decode_rows(ref, data)
+
+    def producer_runs(self, ref: SegmentRef) -> Iterator[ProducerRuns]:
+        """The runs of producer sequences that a broker reads in a segment, batch by batch."""
+        return (batch.producers for batch in self.rows(self._known[ref.path][0], ref))
 
     def scan_for_inventory(
         self, evidence: Evidence

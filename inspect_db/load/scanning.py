@@ -16,7 +16,7 @@ import numpy as np
 
 from cursus.formats.record_columns import RecordColumns
 from cursus.replay import replay_rows
-from cursus.replay.interfaces import Entry, RecordBatch, RowBatch, SegmentScan
+from cursus.replay.interfaces import Entry, RecordBatch, SegmentScan
 from cursus.replay.scan import SegmentReport, scan_segment
 from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.load.digests import Blocks, DigestingDirectory
@@ -74,14 +74,15 @@ class _Summariser:
 
     def __init__(self, item: Item) -> None:
         before = item.resume.summary if item.resume is not None else None
-        self._runs = RunCollector(*((before.runs, before.sequences) if before else ()))
+        self._runs = RunCollector(before.runs if before else None)
         self._sums = msgspec.structs.replace(before) if before else Summary(self._runs.runs())
         self._sums.largest = list(self._sums.largest)
+        self._sums.unreachable_sequences = list(self._sums.unreachable_sequences)
         # Compaction causes gaps between sequences, so compacted segments are omitted.
         self._with_sequences = not (item.files.ref.gaps_allowed or item.files.ref.deleted)
 
-    def take(self, batch: RecordBatch, columns: RecordColumns, replay: RowBatch) -> None:
-        """Add the records of a batch. ``replay`` has the rows that the replay needs."""
+    def take(self, batch: RecordBatch, columns: RecordColumns) -> None:
+        """Add the records of a batch."""
         sums = self._sums
         sums.records += len(columns)
         sums.bytes += int(columns.length.sum())
@@ -92,16 +93,12 @@ class _Summariser:
         sums.control += int(np.count_nonzero(control))
         self._look_at_sizes(columns, estimated=batch.estimated)
         self._runs.take(columns.by_offset() if batch.older else columns, reachable=batch.reachable)
-        if self._with_sequences:
-            reachable = batch.reachable
-            self._runs.take_sequences(
-                replay.producers if reachable else replay_rows.producer_runs(columns)
-            )
+        if self._with_sequences and not batch.reachable:
+            sums.unreachable_sequences.append(replay_rows.producer_runs(columns))
 
     def close(self) -> Summary:
         """Return the summary. Call this method after you have added all records."""
         self._sums.runs = self._runs.runs()
-        self._sums.sequences = self._runs.sequences()
         return self._sums
 
     def _look_at_sizes(self, columns: RecordColumns, *, estimated: bool) -> None:
@@ -157,7 +154,7 @@ class SegmentLoader:
             return
         columns, options = batch.columns(), self.options
         replay = batch.to_rows(aggregates=item.files.aggregates)
-        summary.take(batch, columns, replay)
+        summary.take(batch, columns)
         if options.records == "all" or (options.records == "internal" and batch.segment.internal):
             insert_rows(
                 self.connection,

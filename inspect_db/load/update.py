@@ -8,7 +8,8 @@ that have changed are scanned again.
 Only the results of scans are reused (``scan_cache``). For ``__consumer_offsets``, these are the
 rows of the snapshots, and the runs from which the replay continues. No snapshot is decoded again.
 The whole directory is checked again, so an update has the same result as a full build. The
-assessment is kept if nothing has changed for it (``assessed``).
+assessment is kept if nothing has changed for it (``assessed``). Of the tables that grow with each
+transaction, only the rows that may have changed are written again (``outdated``).
 
 Source: docs/design.md, principle 9.
 """
@@ -39,10 +40,11 @@ from inspect_db.load.assessed import TABLES as ASSESSED
 from inspect_db.load.digests import BlockDigester, digest_up_to, read_blocks
 from inspect_db.load.files import Content
 from inspect_db.load.options import BuildOptions, config_text
-from inspect_db.load.scan_cache import CachedScan, CacheError, decode_scan
+from inspect_db.load.outdated import Outdated
+from inspect_db.load.scan_cache import CachedScan, CacheError, KnownSegments, decode_scan
 from inspect_db.load.scanning import Item, ResumePoint
 from inspect_db.schema import empty_database
-from inspect_db.values import from_name, from_number, number
+from inspect_db.values import SqlName, SqlNumber, from_name, from_number, number
 
 #: Tables with the results of scans. An update keeps the rows of unchanged segments in these tables.
 SCANNED: Final = (
@@ -51,6 +53,8 @@ SCANNED: Final = (
 )
 #: If a segment has grown, its rows in these tables are replaced.
 _REPLACED: Final = ("_scans", "_file_blocks")
+#: Tables with a row for each transaction. An update replaces only their outdated rows.
+_LONG: Final = ("transaction_partitions", "producer_runs")
 _STAY: Final = {*SCANNED, "files", "_record_headers", "_histories", *ASSESSED}
 #: If more than this share of a database would be replaced, a new build is faster.
 _MOST: Final = 0.5
@@ -63,12 +67,16 @@ class NotUpdatable(Exception):
 
 @dataclass(slots=True)
 class Start:
-    """What a build starts with: the IDs of files, the known results, and the segments to scan."""
+    """What a build starts with: the IDs of files, the known results, and the segments to scan.
+
+    ``outdated`` is ``None`` if the database has no rows of transactions and producers to keep.
+    """
 
     ids: dict[str, int]
     contents: dict[str, Content] = field(default_factory=dict)
     cached: list[tuple[int, SegmentFiles, CachedScan]] = field(default_factory=list)
     items: list[Item] = field(default_factory=list)
+    outdated: Outdated | None = None
 
 
 def from_nothing(evidence: LogDirectory, survey: Survey) -> Start:
@@ -188,12 +196,14 @@ def from_database(connection: apsw.Connection, evidence: LogDirectory, survey: S
     whole = sum(entry.size for entry in evidence.entries if entry.path in old.logs)
     if sum(item.bytes for item in start.items) > _MOST * whole:
         raise NotUpdatable("more than half of it has changed")
+    start.outdated = old.find_outdated(start)
+    staying = _STAY if start.outdated is None else {*_STAY, *_LONG}
     connection.execute("begin")
     old.drop(start.items, start.ids.values())
     for (table,) in connection.execute(
         "select name from sqlite_schema where type = 'table' and name not like 'sqlite_%'"
     ).fetchall():
-        if table not in _STAY:
+        if table not in staying:
             connection.execute(f"delete from {table}")
     connection.execute("delete from files")
     connection.execute("commit")
@@ -249,8 +259,9 @@ class _Old:
         for files in survey.segments:
             self.logs.add(files.ref.path)
             item = _item(self.evidence, ids, files)
-            cached = self._cached(files)
-            if cached is None:
+            old = self.files.get(files.ref.path)
+            cached = self._cached(old.file_id) if old else None
+            if cached is None or cached.doubtful:
                 start.items.append(item)
             elif self._holds(cached, item):
                 start.cached.append((item.file_id, files, cached))
@@ -268,9 +279,29 @@ class _Old:
                     start.contents[entry.path] = content
         return start
 
-    def _cached(self, files: SegmentFiles) -> CachedScan | None:
-        old = self.files.get(files.ref.path)
-        scan = self.scans.get(old.file_id) if old else None
+    def find_outdated(self, start: Start) -> Outdated | None:
+        """What the old journal and the discarded scans mention, or ``None`` if that is unknown."""
+        rows = self.connection.execute("select file_id, records from segments").fetchall()
+        stored = dict(cast(list[tuple[int, int]], rows))
+        kept = {file_id for file_id, _, _ in start.cached}
+        kept |= {item.file_id for item in start.items if item.resume is not None}
+        if not kept <= stored.keys():
+            return None
+        found, known = Outdated(), KnownSegments(self.connection)
+        for file_id, records in stored.items():
+            if records and file_id not in kept:
+                cached = self._cached(file_id)
+                if cached is None:
+                    return None
+                found.add(cached.summary.runs, known.rows(file_id, cached.files))
+        for owner, epoch in self.connection.execute(
+            "select transactional_id, producer_epoch from transactions"
+        ):
+            found.transactions.add(cast(SqlName, owner), from_number(cast(SqlNumber, epoch)))
+        return found
+
+    def _cached(self, file_id: int) -> CachedScan | None:
+        scan = self.scans.get(file_id)
         try:
             return decode_scan(scan) if scan is not None else None
         except CacheError:
@@ -287,7 +318,7 @@ class _Old:
     def _may_resume(self, cached: CachedScan, item: Item) -> bool:
         """Can the scan of a segment continue, provided that its old bytes are unchanged?"""
         files, entry = item.files, item.entry
-        # If the file changed during the last build, ``fill`` has deleted inconsistent results.
+        # If the file changed during the last build, ``fill`` has marked its scan as doubtful.
         if entry.size <= self.files[entry.path].size or not can_resume(cached, files):
             return False
         return files.index is None or self._index_only_grew(cached, files.index)

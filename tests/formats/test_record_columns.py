@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.structs import astuple
 from support.plan_help import scanned_log
+from support.producer_runs import count_runs
 
 from cursus.evidence.walk import LogDirectory
 from cursus.formats import text_column
@@ -29,7 +29,6 @@ from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.interfaces import RecordBatch, RowBatch, SegmentRef
 from cursus.replay.replay_rows import ScannedRecord
 from cursus.replay.survey.partition_files import PartitionListing
-from inspect_db.load.producer_runs import whole_runs
 
 FEW = st.sampled_from([b"", b"a", b"b", b"a\0", b"a\0\0", b"longer than eight bytes"])
 RECORDS = st.lists(
@@ -164,7 +163,7 @@ def replayed(batches: list[RecordBatch]) -> Any:
             {key: (o.first_offset, o.count, o.addresses) for key, o in transactions.open.items()},
             transactions.markers,
             list(state.from_log.items()),
-            sorted(map(astuple, whole_runs(lambda: [it.to_rows().producers for it in batches]))),
+            sorted(count_runs(batches)),
             files.versions,
             aggregates._entries.tolist(),  # only an index file would show them
             [(item.position, item.detail) for item in files.findings],
@@ -202,8 +201,7 @@ def test_sequences_that_jump_and_repeat_are_counted_one_by_one(
 ) -> None:
     """The counts are those of a loop over the sequences."""
     records = [Record(b"orders", 0, at, b"p", seq) for at, seq in enumerate(sequences)]
-    batches = [batch_of(part).to_rows().producers for part in (records[:cut], records[cut:])]
-    (run,) = whole_runs(lambda: batches)
+    (run,) = count_runs([batch_of(records[:cut]), batch_of(records[cut:])])
     highest, gaps, repeats = sequences[0], 0, 0
     for seq in sequences[1:]:
         repeats += seq <= highest

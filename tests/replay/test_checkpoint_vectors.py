@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from support.checkpoint_vectors import EVENTS, GOLDEN, VECTORS, batch_of, event, log_of
+from support.producer_runs import count_runs
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -32,7 +33,6 @@ from cursus.replay.checks.checkpoints import HwmCheckpoint, judge_hwm
 from cursus.replay.checks.idempotence import Idempotence, rejected
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog
-from inspect_db.load.producer_runs import whole_runs
 
 OVERRIDES = {
     (item["match"]["decoded"], item["match"]["durable_tail"]): item
@@ -216,7 +216,7 @@ def test_runs_count_gaps_and_repeated_sequences() -> None:
         Record(b"t", 0, offset, producer_id=b"p", epoch=0, sequence=sequence)
         for offset, sequence in enumerate([1, 2, 2, 5, 4, 6])
     ]
-    (run,) = whole_runs(lambda: [batch_of(records).to_rows().producers])
+    (run,) = count_runs([batch_of(records)])
     assert (run.records, run.gaps, run.duplicates) == (6, 1, 2)
     assert (run.first_sequence, run.last_sequence) == (1, 6)
     assert (run.first_offset, run.last_offset) == (0, 5)

@@ -38,6 +38,8 @@ from inspect_db.load.offset_runs import OffsetRuns
 _MAX_UNPACKED: Final = 512 << 20
 #: Data with fewer bytes than this is not compressed.
 _COMPRESSED_FROM: Final = 512
+#: Shorter arrays are stored as they are.
+_STEPS_FROM: Final = 64
 Cached = TypeVar("Cached")
 _PLAIN, _COMPRESSED = b"\0", b"\1"
 
@@ -106,16 +108,35 @@ def _to_bytes(value: object) -> bytes:
     raise TypeError(f"{type(value).__name__} cannot be cached")
 
 
+def _to_steps(value: object) -> bytes | msgspec.msgpack.Ext:
+    """Encode a long array as its first value and its steps, in the narrowest type for them.
+
+    Offsets, positions and epochs grow in small steps. An update unpacks all of them.
+    """
+    if not isinstance(value, np.ndarray) or len(value) < _STEPS_FROM or value.itemsize < 4:
+        return _to_bytes(value)
+    numbers = value.astype(np.int64)  # this and the steps may overflow, which decoding reverses
+    steps = np.diff(numbers, prepend=numbers[:1])
+    kind = np.min_scalar_type(min(int(steps.min()), -1 - int(steps.max())))
+    return msgspec.msgpack.Ext(kind.itemsize, numbers[:1].tobytes() + steps.astype(kind).tobytes())
+
+
 def _to_array(wanted: type, value: object) -> object:
     if wanted is object:  # a value from the details of a finding
         return value
     kind = get_args(get_args(wanted)[1])[0]
+    if isinstance(value, msgspec.msgpack.Ext):
+        numbers = np.frombuffer(value.data, f"i{value.code}", offset=8).astype(np.int64)
+        numbers[:1] = np.frombuffer(value.data, np.int64, 1)
+        return np.cumsum(numbers, out=numbers).astype(kind, copy=False)
     if not isinstance(value, bytes):
         raise TypeError("an array is not bytes")
     return np.frombuffer(value, kind)
 
 
-_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_to_bytes)
+_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_to_steps)
+#: Earlier releases read the batches of ``__consumer_offsets`` in a database of this schema.
+_INTERNAL_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_to_bytes)
 _SCANS: Final = msgspec.msgpack.Decoder(CachedScan, dec_hook=_to_array)
 _ROWS: Final = msgspec.msgpack.Decoder(CachedRows, dec_hook=_to_array)
 
@@ -147,7 +168,7 @@ def encode_rows(batch: RowBatch) -> bytes:
         batch.unreachable_markers,
         batch.settled,
     )
-    return _pack(_ENCODER.encode(rows))
+    return _pack((_INTERNAL_ENCODER if batch.segment.internal else _ENCODER).encode(rows))
 
 
 def decode_rows(segment: SegmentRef, data: object) -> RowBatch:

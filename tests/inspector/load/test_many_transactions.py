@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from support.checkpoint_vectors import batch_of
 from support.database_help import rows
 from support.growing_logs import AS_OF, tables
 
@@ -16,7 +17,7 @@ from cursus.formats import checkpoints, control_marker, topic_manifest
 from cursus.formats import transaction_journal as tj
 from cursus.formats.record import FrameEncoder, Record
 from inspect_db import load
-from inspect_db.load import sequences
+from inspect_db.load import scan_cache, sequences
 
 
 class Store:
@@ -161,6 +162,15 @@ def test_an_update_does_not_write_old_transactions_again(busy: bool, tmp_path: P
     assert rows(store.database, "select written_records from transaction_partitions") == counts
     counts[4] = (1 if busy else 99,)
     assert rows(store.database, "select records from producer_runs") == counts
+
+
+@pytest.mark.parametrize("step", [0, 1, 127, 128, -128, -129, 2**15, 2**31, 2**63, 2**64 // 3])
+def test_a_stored_batch_keeps_numbers_with_any_step(step: int) -> None:
+    offsets = [(2**63 - 50 + step * at) % 2**64 for at in range(100)]
+    records = [Record(b"t", 0, it, b"p", 1, epoch) for epoch, it in enumerate(offsets)]
+    batch = batch_of(records).to_rows()
+    found = scan_cache.decode_rows(batch.segment, scan_cache.encode_rows(batch)).producers
+    assert (found.first_offset.tolist(), found.epoch.tolist()) == (offsets, list(range(100)))
 
 
 class History:

@@ -40,6 +40,7 @@ GROUPS: Final = (
     "damaged",
     "recovery",
     "history",
+    "aged",
     "cases",
     "peer",
     "bad_day",

@@ -187,6 +187,17 @@ def _committed(partition: int, records: list[Record]) -> tj.Transaction:
     )
 
 
+def append_record(log_dir: Path) -> None:
+    """Append a plain record to the smallest partition. The largest may have a zeroed sector."""
+    logs = [log_dir / TOPIC / layout.segment_log(number, 0) for number in range(PARTITIONS)]
+    number = min(range(PARTITIONS), key=lambda at: logs[at].stat().st_size)
+    checkpoint = log_dir / TOPIC / f"partition_{number}.hwm"
+    end = checkpoints.decode_hwm(checkpoint.read_bytes())
+    with logs[number].open("ab") as log:
+        log.write(FrameEncoder(TOPIC.encode(), number).frame(Record(payload=b"new"), end))
+    checkpoint.write_bytes(checkpoints.encode_hwm(end + 1))
+
+
 #: Each function takes a new log directory, and the number of records, events or transactions.
 KINDS: Final[dict[str, Callable[[Path, int], None]]] = {
     "records": _records,

@@ -56,7 +56,7 @@ class Command:
             stderr=subprocess.PIPE,
             text=True,
         )
-        self.peak_kib = self.peak_rss_kib = 0
+        self.peak_kib = self.peak_rss_kib = self.highest_kib = 0
         watcher = threading.Thread(target=self._watch, daemon=True)
         watcher.start()
         _, self.said = self.child.communicate()
@@ -68,14 +68,26 @@ class Command:
 
     def _watch(self) -> None:
         while self.child.poll() is None:
-            shared, own = 0, 0
-            for process in _family(self.child.pid):
-                rss, pss = _memory(process)
-                own += rss
-                shared += pss
+            own, shared, highest = family_memory(self.child.pid)
+            self.highest_kib = max(self.highest_kib, highest)
             self.peak_kib = max(self.peak_kib, shared)
             self.peak_rss_kib = max(self.peak_rss_kib, own)
             time.sleep(0.05)
+
+
+def family_memory(process: int) -> tuple[int, int, int]:
+    """The resident and the proportional memory of a process and its descendants, in KiB.
+
+    The third number is the proportional memory, or the resident peak of the process if it is
+    higher. That peak also shows what happened between two calls.
+    """
+    own, shared = map(sum, zip(*map(_memory, _family(process)), strict=True))
+    try:
+        status = Path(f"/proc/{process}/status").read_text("utf-8", "replace")
+    except OSError:
+        status = ""
+    peak = status.partition("VmHWM:")[2].split()
+    return own, shared, max(shared, int(peak[0]) if peak else 0)
 
 
 def _family(process: int) -> list[int]:

@@ -32,6 +32,7 @@ from bench.callers import (
     request,
 )
 from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio, seconds
+from bench.index import family_memory
 from bench.index_data import Shape, make
 from bench.raw_file import RawFile
 from bench.served import run
@@ -82,8 +83,7 @@ class Server:
     @property
     def processor_time(self) -> float:
         """The processor time that the server has used, in seconds."""
-        fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / TICKS
+        return sum(_processor_ticks(self._process.pid)[:2]) / TICKS
 
     @property
     def fsyncs(self) -> int:
@@ -95,6 +95,12 @@ class Server:
         """Stop the server."""
         self._end.close()
         self._process.join()
+
+
+def _processor_ticks(process: int | None) -> list[int]:
+    """The user and system time of a process, followed by those of its ended children."""
+    fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+    return [int(field) for field in fields[11:15]]
 
 
 @contextmanager
@@ -300,19 +306,47 @@ def start_up(scale: Scale) -> Figures:
 
 def _until_ready(log_dir: Path) -> float:
     """Measure how many seconds a broker needs to start. The time to stop it is not included."""
+    begin = time.perf_counter()
+    with started(log_dir):
+        return time.perf_counter() - begin
+
+
+class Started:
+    """A process of ``cursus serve``."""
+
+    def __init__(self, process: int, address: str) -> None:
+        self.address = address
+        self._process = process
+        self._highest = 0
+
+    @property
+    def processor_time(self) -> float:
+        """The seconds that the broker and the processes of its startup have used."""
+        return sum(_processor_ticks(self._process)) / TICKS
+
+    def measure_memory(self) -> int:
+        """Return the highest memory so far, in KiB. Children count only while this is called."""
+        self._highest = max(self._highest, family_memory(self._process)[2])
+        return self._highest
+
+
+@contextmanager
+def started(log_dir: Path) -> Iterator[Started]:
+    """Run ``cursus serve`` with default settings. The ``with`` block begins when it is ready."""
     names = ("--port", "--health-port", "--exporter-port")
     ports = dict(zip(names, map(str, _free_ports(len(names))), strict=True))
     words = [sys.executable, "-m", "cursus.cli.main", "serve", "--log-dir", str(log_dir)]
     words += ["--host", "127.0.0.1", *(word for pair in ports.items() for word in pair)]
-    begin = time.perf_counter()
-    with subprocess.Popen(words, stderr=subprocess.DEVNULL) as broker:
+    with subprocess.Popen(words, stderr=subprocess.DEVNULL) as process:
         try:
+            broker = Started(process.pid, f"127.0.0.1:{ports['--port']}")
             while not _is_ready(ports["--health-port"]):
-                assert broker.poll() is None, "the broker has ended"
-                time.sleep(0.01)
-            return time.perf_counter() - begin
+                assert process.poll() is None, "the broker has ended"
+                broker.measure_memory()
+                time.sleep(0.03)
+            yield broker
         finally:
-            broker.terminate()
+            process.terminate()
 
 
 def _is_ready(port: str) -> bool:

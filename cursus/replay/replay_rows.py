@@ -127,6 +127,9 @@ class ProducerRuns:
 
     def last_and_highest(self) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
         """For each producer, the runs with its last record and with its highest sequence."""
+        if len(self) == len(self.producers):  # as in most small segments
+            only = self.producer.argsort()
+            return only, only
         last, highest = np.zeros((2, len(self.producers)), np.intp)
         # In each order, the last run of a producer overwrites the earlier runs.
         order = np.argsort(self.last_row)
@@ -286,32 +289,40 @@ def transaction_rows(columns: RecordColumns) -> list[TransactionRow]:
     ]
 
 
+def group_transactions(
+    columns: RecordColumns, chosen: NDArray[np.intp]
+) -> tuple[list[bytes], NDArray[np.intp], Int64s, NDArray[np.intp]]:
+    """Group the ``chosen`` rows by transactional ID and epoch, in file order.
+
+    Returns the IDs, the sorted rows, the index of each row's ID, and the start of each group.
+    """
+    ids, codes = columns.transactional_id.rows(chosen).distinct()
+    order, heads = grouped(codes, columns.epoch[chosen])
+    return ids, chosen[order], codes[order], heads
+
+
 def _unindexed_runs(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[UnindexedRun]:
     if not len(chosen):
         return []
-    ids, codes = columns.transactional_id.rows(chosen).distinct()
-    epochs = columns.epoch[chosen]
-    order, heads = grouped(codes, epochs)
-    offsets, firsts = columns.offset[chosen[order]], order[heads]
+    ids, rows, codes, heads = group_transactions(columns, chosen)
+    offsets, firsts = columns.offset[rows], rows[heads]
     ends = np.minimum.reduceat(offsets, heads), np.maximum.reduceat(offsets, heads)
-    runs = zip(*(it.tolist() for it in (firsts, codes[firsts], epochs[firsts], *ends)), strict=True)
-    return [UnindexedRun(ids[code], *numbers) for _, code, *numbers in sorted(runs)]
+    parts = (firsts, codes[heads], columns.epoch[firsts], *ends)
+    runs = sorted(zip(*(part.tolist() for part in parts), strict=True))
+    return [UnindexedRun(ids[code], *numbers) for _, code, *numbers in runs]
 
 
 def _indexed_rows(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[TransactionRow]:
     if not len(chosen):
         return []
-    ids, codes = columns.transactional_id.rows(chosen).distinct()
-    epochs = columns.epoch[chosen]
-    order, heads = grouped(codes, epochs)
-    rows, codes, epochs = chosen[order], codes[order], epochs[order]
+    ids, rows, codes, heads = group_transactions(columns, chosen)
     # Each marker is a part of its own, and so are the records of a transaction between two markers.
     marked = columns.transaction_marker.present[rows]
     begins = marked | np.append(True, marked[:-1])
     begins[heads] = True
     starts = np.flatnonzero(begins)
     parts = zip(
-        *(column[starts].tolist() for column in (rows, marked, codes, epochs)),
+        *(column[starts].tolist() for column in (rows, marked, codes, columns.epoch[rows])),
         np.minimum.reduceat(columns.offset[rows], starts).tolist(),
         np.diff(starts, append=len(rows)).tolist(),
         _addresses(columns, rows, begins),

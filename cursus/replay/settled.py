@@ -17,7 +17,7 @@ import numpy as np
 
 from cursus.formats.record_columns import RecordColumns
 from cursus.formats.text_column import Int64s
-from cursus.replay.replay_rows import grouped
+from cursus.replay.replay_rows import group_transactions
 
 #: A settled transaction has an epoch with at most this number of bits, like every real marker.
 EPOCH_BITS: Final = 31
@@ -95,9 +95,7 @@ def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
         return columns, NONE_SETTLED
     named, marked = columns.transactional_id.present, marker.present
     chosen = np.flatnonzero(named | marked | state.present)
-    ids, codes = columns.transactional_id.rows(chosen).distinct()
-    order, heads = grouped(codes, columns.epoch[chosen])
-    rows = chosen[order]
+    ids, rows, codes, heads = group_transactions(columns, chosen)
     tails = np.append(heads[1:], len(rows)) - 1
     sequence, offset, epoch = columns.sequence[rows], columns.offset[rows], columns.epoch[rows]
 
@@ -116,7 +114,7 @@ def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
     others = np.sort(rows[~np.repeat(whole, tails - heads + 1)])
     heads, tails = heads[whole], tails[whole]
     found = SettledColumns(
-        codes[order[heads]],
+        codes[heads],
         epoch[heads],
         offset[heads].astype(np.int64),
         (tails - heads).astype(np.int64),

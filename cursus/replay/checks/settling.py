@@ -72,7 +72,7 @@ class Settling:
         """Settle a transaction that began in an earlier batch, or is in a batch of few records."""
         index, (name, epoch) = self._index, key
         records = index.open.get(key)
-        if records is None or not index.is_committed(key) or key in index.reused:
+        if records is None or key in index.reused or not index.is_committed(key):
             return
         marker, (first, last) = index.markers[key], records.sequences[0]
         if (

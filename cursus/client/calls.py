@@ -19,6 +19,7 @@ from cursus.client.errors import (
 )
 from cursus.client.link import Link
 from cursus.client.old_names import Names, has_members, is_name, text_to_send
+from cursus.client.owner import Owner, cancel
 from cursus.formats.enum_names import old_name, plain_text
 from cursus.wire.arguments import command_payload
 from cursus.wire.command import CommandPayload
@@ -53,6 +54,7 @@ class Caller(Protocol):
     spare: list[Shared]
     #: The connection for all requests that need none of their own.
     shared: Shared
+    _owner: Owner
 
     async def connect(self, deadline: float) -> Link:
         """Open a connection."""
@@ -81,13 +83,14 @@ class Shared:
 
         Raises :class:`ConnectionFailed` or ``AuthenticationFailed``.
         """
+        self._client._owner.enter()
         link = self._link
         if link is not None and link.usable:
             idle = asyncio.get_running_loop().time() - link.last_answer
             if (link.busy or idle < _IDLE_SECONDS) and not link.may_be_dead:
                 return link
             self._retire(link)
-        if self._connecting is None:
+        if self._connecting is None or self._connecting.get_loop() is not self._client._owner.loop:
             self._connecting = asyncio.ensure_future(self._client.connect(deadline))
             self._connecting.add_done_callback(self._connected)
         task = self._connecting
@@ -137,9 +140,9 @@ class Shared:
 
     async def close(self) -> None:
         """Close the connection."""
-        if self._connecting is not None:
-            self._connecting.cancel()
-            await asyncio.wait([self._connecting])
+        if not self._client._owner.enter_to_close():
+            return
+        await cancel([self._connecting])
         link, self._link = self._link, None
         for other in (link, *self._retired):
             if other is not None:

@@ -44,6 +44,7 @@ from cursus.client.calls import Shared as Shared
 from cursus.client.calls import sendable as sendable
 from cursus.client.errors import CursusError, NotFound, OutcomeUnknown
 from cursus.client.link import READS, Link
+from cursus.client.owner import Move, Owner, keep_for_parent
 from cursus.client.transaction import Source, Transaction
 from cursus.wire.compression import Compression
 from cursus.wire.frame import Command
@@ -75,6 +76,8 @@ class Client:
     ``reconnect_timeout`` seconds. Producers and consumers look for new partitions every
     ``refresh`` seconds. Simulations pass ``dial`` and ``random`` to control the connections, the
     generated names and the delays.
+
+    The client belongs to one event loop at a time (:mod:`cursus.client.owner`).
     """
 
     def __init__(
@@ -114,9 +117,32 @@ class Client:
         #: Has :meth:`close` begun?
         self.closing = False
         self._closed = False
+        self._owner = Owner("client", self._uses_loop, self._move_in, forked=self._sever_links)
+
+    def _uses_loop(self) -> bool:
+        loop = self._owner.loop
+        return bool(self._links) or (loop is not None and loop.is_running() and not self._closed)
+
+    def _sever_links(self) -> None:
+        for link in self._links:
+            keep_for_parent(link._transport)
+            link.sever()
+
+    def _move_in(self, move: Move) -> None:
+        if move.new_process and not isinstance(self.random, SystemRandom):
+            self.random = SystemRandom()  # or all children would choose the same names
+        while self._links:
+            link = self._links.pop()
+            if not move.new_process:
+                link.sever()
+            if move.new_loop:
+                link.drop()
+            else:
+                link.abort()
 
     async def __aenter__(self) -> Self:
         """Connect, so that a wrong address raises an error immediately."""
+        self._owner.enter()
         self._closed = self.closing = False
         try:
             await self.ask(Command.HELP, {})
@@ -131,19 +157,22 @@ class Client:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if error is not None:  # close() cannot see that a bare ``raise`` has ended the block
-            for part in self._parts:
+        # close() cannot see that a bare ``raise`` has ended the block.
+        if error is not None and self._owner.enter_to_close():
+            for part in list(self._parts):
                 if isinstance(part, _Reader):
                     part.let_go(failed=True)
         await self.close()
 
     async def close(self) -> None:
         """Close all connections, and the producers, consumers and transactions that are open."""
+        if not self._owner.enter_to_close():
+            return
         self.closing = True
         async with AsyncExitStack() as stack:
             # The parts may need a new connection for their last records and offsets.
             stack.push_async_callback(self._disconnect)
-            for part in self._parts:
+            for part in list(self._parts):  # another thread may add one
                 stack.push_async_callback(part.close)
 
     async def _disconnect(self) -> None:
@@ -161,6 +190,7 @@ class Client:
 
     async def connect(self, deadline: float) -> Link:
         """Open a separate connection. :meth:`close` also closes this connection."""
+        self._owner.enter()
         if self._closed:
             raise closed()
         link = await connect(self.address, deadline, self._dial)
@@ -190,6 +220,7 @@ class Client:
 
         Raises a :class:`CursusError`.
         """
+        self._owner.enter()
         payload = sendable(command, fields)
         attempts = Attempts(self, timeout)
         while True:

@@ -16,6 +16,7 @@ Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/README.md, decisio
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -43,6 +44,7 @@ from cursus.client.errors import (
 )
 from cursus.client.fetching import Fetcher, Reset
 from cursus.client.membership import Membership
+from cursus.client.owner import Move, Owner, cancel
 from cursus.client.subscription import Reading
 from cursus.client.transaction import Progress
 from cursus.client.unread import beyond_the_end, unread_partitions
@@ -57,6 +59,8 @@ CLOSE_SECONDS: Final = 5.0
 _INTERRUPTED_SECONDS: Final = 2.0
 #: Maximum number of offsets in one commit.
 _MOST_PAIRS: Final = 1024
+#: How often a commit joins a group that keeps changing.
+_MOST_JOINS: Final = 5
 
 
 class PartitionStatus(NamedTuple):
@@ -166,8 +170,22 @@ class Consumer:
         self._given_up: dict[int, int] = {}
         #: Has the application received uncommitted records of a partition that is now revoked?
         self._overtaken = False
+        self._owner = Owner(
+            "consumer", self._uses_loop, self._move_in, client=client._owner, stays=True
+        )
 
     # -- life ------------------------------------------------------------------------------
+
+    def _uses_loop(self) -> bool:
+        # A forked child that completes a close would make its parent leave the group.
+        return self._started and (self._owner.is_inherited or not self._closed)
+
+    def _move_in(self, move: Move) -> None:
+        if move.new_loop and self._started:  # only to close
+            self._loop, self._closing = self._owner.loop, asyncio.Lock()
+            self._news = asyncio.Event()
+        if move.new_process and not self._started and self._membership is not None:
+            self._membership.rename()
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -179,6 +197,8 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if not self._owner.enter_to_close():
+            return
         await self.await_askers()
         self.let_go(failed=error is not None)
         interrupted = error is not None and not isinstance(error, Exception)
@@ -186,6 +206,7 @@ class Consumer:
 
     async def start(self) -> None:
         """Join the group, or get the list of partitions. Raises a :class:`CursusError`."""
+        self._owner.enter()
         if self._started or self._closed:
             return
         self._started = True
@@ -215,6 +236,8 @@ class Consumer:
         Waits for a close that has already begun. Returns the processed offsets that could not be
         committed in time, by partition.
         """
+        if not self._owner.enter_to_close():
+            return {}
         await self.await_askers()
         self.let_go(failed=self.cursor.has_new_exception())
         try:
@@ -225,6 +248,8 @@ class Consumer:
 
     async def await_askers(self) -> None:
         """Stop delivering, and give a thread time to begin its wait for this close."""
+        if not self._owner.enter_to_close():
+            return
         self._closed = True
         self._stop_delivering()
         if self.cursor.unfinished and not self.wrapped:
@@ -232,7 +257,7 @@ class Consumer:
 
     def let_go(self, *, failed: bool) -> None:
         """Decide about the records in hand, because the running task is about to close."""
-        if not self.wrapped:
+        if not (self.wrapped or self._owner.is_inherited):
             self.cursor.closed_by(waiting.current(), failed=failed, blocks=False)
 
     async def _shut_down(self, timeout: float) -> Mapping[int, int]:
@@ -247,7 +272,7 @@ class Consumer:
         tasks = [*self._fetchers.values(), *self._tasks, *(membership.stop() if membership else ())]
         async with self._closing:
             deadline = asyncio.get_running_loop().time() + timeout
-            await self._cancel([task for task in tasks if not task.done()])
+            await cancel([task for task in tasks if not task.done()])
             for reading in self._readings.values():
                 reading.drop()
             await self._fetcher.close()
@@ -264,13 +289,6 @@ class Consumer:
             if not self.cursor.unfinished:  # otherwise the reader may end by closing the client
                 self.client.leave(self)
         return due
-
-    @staticmethod
-    async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
 
     def abandon(self) -> None:
         """Do not commit the offset of the last record that the application received."""
@@ -350,7 +368,7 @@ class Consumer:
         if self._closed:
             return
         revoked = [partition for partition in self._readings if partition not in partitions]
-        await self._cancel([self._fetchers.pop(partition) for partition in revoked])
+        await cancel([self._fetchers.pop(partition) for partition in revoked])
         repeated = []
         for partition in revoked:
             lost = self._readings.pop(partition)
@@ -424,6 +442,7 @@ class Consumer:
                 reading.processed = reading.position
                 reading.position = found.offset + 1
                 return found
+        self._owner.enter()
         task = asyncio.current_task(self._loop)
         while (record := cursor.take(task or waiting.current())) is None:
             if not await self.ready():
@@ -438,6 +457,7 @@ class Consumer:
 
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
+        self._owner.enter()
         reader = asyncio.current_task(self._loop) or waiting.current()
         while (record := self.cursor.take(reader)) is None:
             if not await self.ready(timeout):
@@ -452,6 +472,7 @@ class Consumer:
         The result is empty only when the consumer has ended. Raises ``TimeoutError``.
         """
         check_max_records(max_records)
+        self._owner.enter()
         reader = asyncio.current_task(self._loop) or waiting.current()
         while (records := self.cursor.take_many(reader, max_records)) is None:
             if not await self.ready(timeout):
@@ -460,6 +481,7 @@ class Consumer:
 
     async def page(self) -> Page | None:
         """Return the next records of one partition, or ``None`` if the consumer has ended."""
+        self._owner.enter()
         self.cursor.go_on(reader := waiting.current())
         while await self.ready():
             page = Page(self.cursor, reader)
@@ -476,6 +498,7 @@ class Consumer:
 
         Returns False if the consumer has ended.
         """
+        self._owner.enter()
         if self.cursor.custody.is_early:
             await self.cursor.custody.await_heir()
         if not self._closed:
@@ -529,7 +552,7 @@ class Consumer:
 
     def status(self) -> Mapping[int, PartitionStatus]:
         """Return the progress in each partition."""
-        now = asyncio.get_running_loop().time()
+        now = (self._loop or asyncio.get_running_loop()).time()
         return {
             partition: PartitionStatus(
                 reading.past_markers(reading.position), reading.committed, now - reading.last_answer
@@ -547,20 +570,52 @@ class Consumer:
         If ``offsets`` is not given, commit the offset after the last record that the application
         received from each partition.
 
-        Raises :class:`CommitFenced` if a partition now belongs to another member. The consumer
+        If the group has changed or the broker has restarted, join again, and commit the partitions
+        that this member still owns. Raises :class:`CommitFenced` for the others. The consumer
         continues with its new partitions.
         """
+        self._owner.enter()
         if self._membership is None:
             raise ClientClosed("a consumer without a group commits nothing", code="no_group")
         if offsets is None:
             self.cursor.finish()
             offsets = self._processed()
         if offsets:
-            await self._commit(offsets, timeout)
+            await self._commit_owned(offsets, self.client.timeout if timeout is None else timeout)
+
+    async def _commit_owned(self, offsets: Mapping[int, int], timeout: float) -> None:
+        assert self._membership is not None
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        lost: dict[int, int] = {}
+        for joins in itertools.count():
+            try:
+                await self._commit(offsets, deadline - loop.time())
+                break
+            except CommitFenced as error:
+                refusal = error
+            owned: dict[int, int] = {}
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    if joins < _MOST_JOINS and await self._membership.rejoined():
+                        owned = await self._committed_in_own(offsets)
+            lost |= {n: at for n, at in offsets.items() if n not in owned}
+            offsets = {n: at for n, at in offsets.items() if n in owned and at > owned[n]}
+        if lost:
+            assert isinstance(refusal.__cause__, Fenced)
+            raise self._fenced(lost, refusal.__cause__) from refusal.__cause__
+
+    async def _committed_in_own(self, partitions: Iterable[int]) -> dict[int, int]:
+        """Return how far any member has got in those partitions that this one still owns."""
+        own = sorted(set(self.assignment.partitions).intersection(partitions))
+        found = await self._committed(own)
+        for partition in found.keys() & self._readings.keys():
+            self._readings[partition].committed = found[partition]
+        return found
 
     def commit_soon(self) -> None:
         """Commit the offsets of processed records in the background."""
-        self._wanted.set()
+        self._owner.call_soon(self._wanted.set)
 
     def stop_committing(self) -> None:
         """Commit no more offsets automatically, as with ``commit=None``."""
@@ -592,17 +647,16 @@ class Consumer:
                 counters["cursus.consumer.commit.failed"] -= 1
             except Fenced as error:
                 membership.rejoin()
-                fenced = CommitFenced(
-                    f"offsets {part} of {self.topic} were not committed: {error.message}",
-                    code=error.code,
-                    fields=error.fields,
-                    host=error.host,
-                )
-                fenced.offsets = part
-                raise fenced from error
+                raise self._fenced(part, error) from error
             for partition, offset in part.items():
                 if partition in self._readings:
                     self._readings[partition].committed = offset
+
+    def _fenced(self, offsets: Mapping[int, int], error: Fenced) -> CommitFenced:
+        text = f"offsets {offsets} of {self.topic} were not committed: {error.message}"
+        fenced = CommitFenced(text, code=error.code, fields=error.fields, host=error.host)
+        fenced.offsets = offsets
+        return fenced
 
     async def _commit_last(self, offsets: Mapping[int, int], timeout: float) -> None:
         """Commit the last offsets before leaving the group.
@@ -615,9 +669,7 @@ class Consumer:
             await self._commit(offsets, timeout)
         except CommitFenced:
             await self._membership.join()
-            mine = set(self._membership.assignment.partitions).intersection(offsets)
-            for partition, committed in (await self._committed(sorted(mine))).items():
-                self._readings[partition].committed = committed
+            mine = await self._committed_in_own(offsets)
             await self._commit({n: at for n, at in self._due().items() if n in mine}, timeout)
             if len(mine) < len(offsets):
                 raise
@@ -655,6 +707,7 @@ class Consumer:
         other member can commit them between the check and the commit.
         """
         assert self.group is not None
+        self._owner.enter()
         assignment = self.assignment
         ends = {item: item.past_markers(item.position) for item in self._readings.values()}
         readings = [item for item, end in ends.items() if end > item.committed]
@@ -677,8 +730,9 @@ class Consumer:
 
     async def rewind(self) -> None:
         """Deliver the uncommitted records again, because their transaction did not commit."""
-        if self._closed:
+        if self._closed or self._owner.is_gone:
             return
+        self._owner.enter()
         self._overtaken = False
         self.cursor.abandon()
         # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
@@ -691,9 +745,9 @@ class Consumer:
             replaced.append(task)
             self._read(partition, reading.committed, reading.end)
             self._readings[partition].last = reading.last
-        await self._cancel(replaced)
+        await cancel(replaced)
 
     def rejoin(self) -> None:
         """Get the current assignment in the background, because the broker refused the old one."""
         assert self._membership is not None
-        self._membership.rejoin()
+        self._owner.call_soon(self._membership.rejoin)

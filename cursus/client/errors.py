@@ -174,7 +174,8 @@ class RecordsLost(CursusError):
     """The broker did not acknowledge some records of a producer.
 
     ``refused`` is the number of records that are not in the log. ``unknown`` is the number of
-    records that may be in the log. ``__cause__`` is the first error.
+    records that may be in the log. ``repeated`` counts those of both that another flush has raised
+    too. ``__cause__`` is the first error.
 
     The producer without asyncio reports here what the ``put()`` of the asyncio producer raises
     itself. The exception then has the class of that error too, so catch ``RecordsLost`` first.
@@ -182,6 +183,7 @@ class RecordsLost(CursusError):
 
     refused: int = 0
     unknown: int = 0
+    repeated: int = 0
 
 
 _LOST_AND: Final[dict[type[CursusError], type[RecordsLost]]] = {}

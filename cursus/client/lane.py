@@ -12,9 +12,12 @@ Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, section 8.2.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Generator
-from typing import Any, NamedTuple
+from functools import partial
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -22,11 +25,32 @@ from cursus.client import answers
 from cursus.client.batches import Numbering, Outgoing, encode
 from cursus.client.client import Client, Shared
 from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, unsendable
-from cursus.client.losses import Losses
+from cursus.client.losses import Loss, Losses, Own, take_back
+from cursus.client.owner import Owner, cancel
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
 from cursus.wire.reasons import wants_new_epoch
+
+#: A batch takes records during this share of its time-out, so the youngest has the rest.
+_OPEN_SHARE: Final = 0.25
+
+
+class Running(Protocol):
+    """The coroutine of a task."""
+
+    @property
+    def cr_running(self) -> bool:
+        """Is the task running?"""
+
+
+class Nobody:
+    """Stands for a task that has to be looked up for each record."""
+
+    cr_running: Final = False
+
+
+NOBODY: Final = Nobody()
 
 
 def stopped(kind: type[CursusError]) -> CursusError:
@@ -51,28 +75,58 @@ class Batch(Outgoing):
 
     A cancelled ``put()`` sends nothing. So the batch waits for the ``held`` calls that have a place
     in it and have not returned, and leaves out the positions that they have ``withdrawn``.
+
+    ``callers`` has the position at which the records of each thread or task begin. The last one is
+    ``caller``. If that is a task, it has the ``coroutine`` and runs in ``thread``.
     """
 
     __slots__ = (
-        *("born", "error", "first", "granted", "held"),
-        *("lane", "left", "open", "waiters", "withdrawn"),
+        *("born", "caller", "callers", "coroutine", "ended", "era", "error", "first", "granted"),
+        *("held", "hurried", "lane", "left", "lost", "open", "producer", "shut", "thread", "timer"),
+        *("told", "waiters", "withdrawn"),
     )
+    #: After an error: where the records of each caller are counted, and those that are not.
+    lost: list[tuple[int, Loss, Own]]
+    told: set[int]
 
-    def __init__(self, lane: Lane, born: float) -> None:
+    def __init__(self, lane: Lane, born: float, producer: str, era: int) -> None:
         super().__init__()
         self.lane = lane
-        self.born = born
+        #: When the batch began and ceased to accept records.
+        self.born = self.shut = born
+        self.producer = producer
+        #: The era of the oldest record (:class:`cursus.client.losses.Flush`).
+        self.era = era
         self.open = True
-        self.granted = self.left = self.held = 0
+        self.hurried = False
+        self.granted = self.left = self.held = self.thread = 0
         self.withdrawn: tuple[int, ...] = ()
         self.waiters: list[tuple[int, asyncio.Future[Receipt]]] = []
         self.first: int | None = None
         self.error: CursusError | None = None
+        self.caller: object = NOBODY
+        self.callers: list[tuple[int, object]] = []
+        self.coroutine: Running = NOBODY
+        self.timer: asyncio.TimerHandle | None = None
+        #: What flushes wait for.
+        self.ended: asyncio.Future[None] | None = None
 
     def close(self) -> None:
         """Accept no more records."""
-        self.open = False
-        self.left = 0
+        if self.open:
+            self.open, self.left, self.shut = False, 0, self.lane.loop.time()
+            if self.timer is not None:
+                self.timer.cancel()
+
+    def find_loss(self, at: int) -> int:
+        """Return the index in ``lost`` for a record."""
+        return bisect_right(self.lost, at, key=itemgetter(0)) - 1
+
+    def tell(self, at: int) -> None:
+        """Note that the delivery of a record raises the error, so that no flush does."""
+        if at not in self.told:
+            self.told.add(at)
+            take_back(*self.lost[self.find_loss(at)][1:])
 
 
 class Delivery(msgspec.Struct, frozen=True, gc=False):
@@ -96,7 +150,7 @@ class Delivery(msgspec.Struct, frozen=True, gc=False):
         return self._batch.error is None and not self._batch.values
 
 
-class Sending(msgspec.Struct, frozen=True):
+class Sending(msgspec.Struct):
     """Settings that all lanes of a producer share. Times are in seconds.
 
     A lane calls ``answered`` for each batch that was acknowledged or has failed.
@@ -110,6 +164,7 @@ class Sending(msgspec.Struct, frozen=True):
     linger: float
     timeout: float
     losses: Losses
+    owner: Owner
     answered: Callable[[Batch], None]
     #: The name at the broker of each topic, which differs for some enum members.
     names: dict[str, str] = {}
@@ -127,9 +182,8 @@ class Lane:
         self._waiting: deque[Batch] = deque()
         self._task: asyncio.Task[None] | None = None
         self._ripe: asyncio.Future[None] | None = None
-        self._hurry = False
-        self._epoch, self._next = 0, 1
-        self._loop = asyncio.get_running_loop()
+        self._producer, self._epoch, self._next = sending.producer, 0, 1
+        self.loop = asyncio.get_running_loop()
 
     @property
     def busy(self) -> bool:
@@ -144,10 +198,13 @@ class Lane:
     def begin(self) -> Batch:
         """Add a new batch to the end of the queue."""
         self.complete()
-        batch = self.batch = Batch(self, self._loop.time())
+        sending, now = self._sending, self.loop.time()
+        batch = self.batch = Batch(self, now, sending.producer, sending.losses.era)
+        if self._waiting or sending.linger:
+            batch.timer = self.loop.call_at(now + sending.timeout * _OPEN_SHARE, batch.close)
         self._waiting.append(batch)
         if self._task is None:
-            self._task = self._loop.create_task(self._run())
+            self._task = self.loop.create_task(self._run())
             self._task.add_done_callback(self._ended)
         return batch
 
@@ -155,11 +212,15 @@ class Lane:
         """Close the newest batch, so that it accepts no more records."""
         if self.batch is not None:
             self.batch.close()
+            self.batch.hurried = True
         self._wake()
 
     async def receipt(self, batch: Batch, at: int) -> Receipt:
         """Wait for the answer to one record."""
+        if batch.values:
+            self._sending.owner.enter()
         if batch.error is not None:
+            self._sending.owner.call_soon(partial(batch.tell, at))
             raise batch.error
         if not batch.values:
             return self._receipt(batch, at)
@@ -167,20 +228,22 @@ class Lane:
         try:
             return await waiter
         except asyncio.CancelledError:
-            self.unclaim(waiter)
+            self.unclaim(batch, at, waiter)
             raise
 
     def claim(self, batch: Batch, at: int) -> asyncio.Future[Receipt]:
         """Return a future for the answer to one record. Its error is not counted as a loss."""
-        waiter: asyncio.Future[Receipt] = self._loop.create_future()
+        waiter: asyncio.Future[Receipt] = self.loop.create_future()
         batch.waiters.append((at, waiter))
         return waiter
 
-    def unclaim(self, waiter: asyncio.Future[Receipt]) -> None:
+    def unclaim(self, batch: Batch, at: int, waiter: asyncio.Future[Receipt]) -> None:
         """Leave it to a flush to report the record, because its caller has stopped waiting."""
         waiter.cancel()
         if not waiter.cancelled() and isinstance(error := waiter.exception(), CursusError):
-            self._sending.losses.add(1, error)
+            batch.told.discard(at)
+            start, _, own = batch.lost[index := batch.find_loss(at)]
+            batch.lost[index] = start, self._sending.losses.add(1, error, batch.era, own), own
 
     def _receipt(self, batch: Batch, at: int) -> Receipt:
         if batch.withdrawn:
@@ -193,7 +256,7 @@ class Lane:
     async def _run(self) -> None:
         while self._waiting:
             batch = self._waiting[0]
-            if self._sending.linger and not self._hurry and batch.open:
+            if self._sending.linger and not batch.hurried:
                 await self._gather(batch)
             if batch.held == len(batch.values):  # the callers wake up, and may add more records
                 await asyncio.sleep(0)
@@ -202,6 +265,8 @@ class Lane:
                 await asyncio.sleep(0)
             if batch.withdrawn:
                 batch.remove(batch.withdrawn)
+            if batch.producer != self._producer:
+                self._producer, self._epoch, self._next = batch.producer, 0, 1
             try:
                 if batch.values:
                     batch.first = await self._deliver(batch)
@@ -218,15 +283,15 @@ class Lane:
                     self._epoch, self._next = self._epoch + 1, 1
                 awaited = bool(batch.waiters)
                 self._finish(self._waiting.popleft())
-            if awaited and not self._waiting and not self._hurry:
+            if awaited and not self._waiting and not batch.hurried:
                 # The callers run first. If they send again, this task is cheaper than a new one.
                 await asyncio.sleep(0)
-        self._task, self._hurry = None, False
+        self._task = None
 
     async def _gather(self, batch: Batch) -> None:
         """Wait until the batch is full, ``linger`` has passed, or the producer flushes."""
-        self._ripe = self._loop.create_future()
-        timer = self._loop.call_at(batch.born + self._sending.linger, self._wake)
+        self._ripe = self.loop.create_future()
+        timer = self.loop.call_at(batch.born + self._sending.linger, self._wake)
         try:
             await self._ripe
         finally:
@@ -237,18 +302,25 @@ class Lane:
         if self._ripe is not None and not self._ripe.done():
             self._ripe.set_result(None)
 
-    def hurry(self) -> asyncio.Task[None]:
-        """Send all records immediately. Returns the task, which ends after the last record."""
-        assert self._task is not None
-        self._hurry = True
-        self._wake()
-        return self._task
+    def hurry(self, era: int) -> asyncio.Future[None] | None:
+        """Send the records up to an era immediately. Returns what ends after the last, if any."""
+        batch = next((batch for batch in reversed(self._waiting) if batch.era <= era), None)
+        if batch is None:
+            return None
+        if batch is self.batch:
+            batch.hurried = True
+            self._wake()
+        if batch.ended is None:
+            batch.ended = self.loop.create_future()
+        return batch.ended
 
     async def _deliver(self, batch: Batch) -> int | None:
         """Send a batch, and resend it if necessary. Returns its first offset."""
         sending, client = self._sending, self._sending.client
         count = len(batch.values)
-        deadline = batch.born + sending.timeout
+        # A blocked event loop can keep a batch open for longer than its share.
+        deadline = max(batch.born, batch.shut - sending.timeout * _OPEN_SHARE) + sending.timeout
+        earliest_end = batch.shut + sending.timeout / 2
         doubt: CursusError | None = None
         failure: CursusError
         payload = self._encode(batch)
@@ -280,8 +352,10 @@ class Lane:
                         raise doubt from error
             client.counters["cursus.producer.retries"] += 1
             pause = client.backoff.wait(failure)
-            if self._loop.time() + pause >= deadline:
-                raise doubt or failure
+            if (now := self.loop.time()) + pause >= deadline:
+                if now >= earliest_end:
+                    raise doubt or failure
+                pause = earliest_end - now + 0.001  # a timer may be a little early
             await asyncio.sleep(pause)
 
     def _encode(self, batch: Batch) -> Payload:
@@ -289,7 +363,7 @@ class Lane:
         topic = sending.names.get(self.topic, self.topic)
         head = BatchHead(topic.encode(), self.partition, sending.acks, sending.idempotent)
         try:
-            return encode(batch, head, Numbering(sending.producer, self._epoch, self._next))
+            return encode(batch, head, Numbering(batch.producer, self._epoch, self._next))
         except WireError as error:
             raise unsendable(error) from error
 
@@ -304,11 +378,25 @@ class Lane:
                 waiter.set_exception(batch.error)
         if batch.error is not None:
             told = {at for at, waiter in batch.waiters if not waiter.cancelled()}
-            self._sending.losses.add(len(batch.values) - len(told), batch.error)
+            self._count_lost(batch, batch.error, told)
+        if batch.ended is not None:
+            batch.ended.set_result(None)
         try:
             self._sending.answered(batch)  # calls `on_answer`, which may raise any exception
         finally:  # a delivery is complete when its batch has no values left
             batch.values, batch.keys, batch.waiters = [], [], []
+            batch.callers, batch.caller, batch.coroutine = [], NOBODY, NOBODY
+
+    def _count_lost(self, batch: Batch, error: CursusError, told: set[int]) -> None:
+        """Count the records of each caller, except those that are ``told`` or were withdrawn."""
+        losses = self._sending.losses
+        batch.lost, batch.told = [], told.union(batch.withdrawn)
+        ends = [start for start, _ in batch.callers[1:]]
+        ends.append(len(batch.values) + len(batch.withdrawn))
+        for (start, caller), end in zip(batch.callers, ends, strict=False):
+            records = end - start - len(batch.told.intersection(range(start, end)))
+            own = losses.own(caller)
+            batch.lost.append((start, losses.add(records, error, batch.era, own), own))
 
     # -- the end ---------------------------------------------------------------------------
 
@@ -316,20 +404,28 @@ class Lane:
         """If the task was cancelled or has failed, report an error for the remaining batches."""
         if task is not self._task:
             return
-        self._task, self._hurry = None, False
+        self._task = None
+        error = stopped(NotAccepted)
+        error.__cause__ = None if task.cancelled() else task.exception()
+        self._fail_all(error)
+
+    def _fail_all(self, error: CursusError) -> None:
         while self._waiting:
             batch = self._waiting.popleft()
             batch.close()
             batch.remove(batch.withdrawn)
-            batch.error = stopped(NotAccepted)
-            batch.error.__cause__ = None if task.cancelled() else task.exception()
+            batch.error = error
             self._finish(batch)
+
+    def give_up(self, error: CursusError) -> None:
+        """Fail the remaining batches, because the event loop of this lane will not run again."""
+        for batch in self._waiting:
+            batch.waiters, batch.ended = [], None
+        self._fail_all(error)
 
     async def close(self) -> None:
         """Cancel the task if it is running."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await cancel([self._task])
 
 
 def _may_be_written(error: CursusError) -> bool:

@@ -15,6 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -49,6 +50,9 @@ class Entry(msgspec.Struct, eq=False):
     extras: Extras | None
     size: int
     wants: int
+    #: The thread or task that has sent it, and its era (:mod:`cursus.client.losses`).
+    caller: object = None
+    era: int = 0
     #: Has the record failed, been withdrawn, or got the place for which its caller waits?
     done: bool = False
     error: Exception | None = None
@@ -79,6 +83,7 @@ def entry_for(
     partition: int | None,
     extras: Extras | None,
     wants: int,
+    caller: object,
 ) -> Entry:
     """Copy a record, which the application may change after its call. Raises if it is invalid."""
     if type(value) is not bytes:
@@ -89,12 +94,12 @@ def entry_for(
     if size > LARGEST or len(key) > MAX_TEXT:
         text = f"a record of {size} bytes with a key of {len(key)} bytes is too large"
         raise InvalidRequest(text, code="record_too_large")
-    return Entry(topic, value, key, partition, extras, size, wants)
+    return Entry(topic, value, key, partition, extras, size, wants, caller)
 
 
-def invalid(error: Exception, wants: int) -> Entry:
+def invalid(error: Exception, wants: int, caller: object) -> Entry:
     """Return an entry that takes the error of an invalid record to the next flush."""
-    return Entry("", b"", b"", None, None, OTHER_FIELDS, wants, error=error)
+    return Entry("", b"", b"", None, None, OTHER_FIELDS, wants, caller, error=error)
 
 
 def closed() -> ClientClosed:
@@ -136,6 +141,7 @@ class Line:
         self.tasks: set[asyncio.Task[None]] = set()
         self._entries: deque[Entry] = deque()
         self._aside: dict[str, _Aside] = {}
+        self._moved: asyncio.Future[None] | None = None
         self._place = place
         self._look_up = look_up
         self._counts = counts
@@ -146,6 +152,7 @@ class Line:
 
     def enter(self, entry: Entry) -> None:
         """Add a record to the end of the line."""
+        entry.era = self._losses.era
         self.bytes += entry.size
         self._entries.append(entry)
 
@@ -169,9 +176,25 @@ class Line:
 
     # -- leaving the line ------------------------------------------------------------------
 
+    def next_move(self, era: int) -> asyncio.Future[None] | None:
+        """If records up to an era are in the line, return what ends when some may have left."""
+        queues = [list(queue) for queue in (self._entries, *self._aside.values())]
+        timely = (takewhile(lambda entry: entry is not _END, queue) for queue in queues)
+        if all(entry.done or entry.era > era for queue in timely for entry in queue):
+            return None
+        if self._moved is None:
+            self._moved = asyncio.get_running_loop().create_future()
+        return self._moved
+
+    def _note_move(self) -> None:
+        moved, self._moved = self._moved, None
+        if moved is not None:
+            moved.set_result(None)
+
     def admit(self) -> None:
         """Give places to the records at the front."""
         self.announced = False
+        self._note_move()
         entries, place, loop = self._entries, self._place, asyncio.get_running_loop()
         deadline = loop.time() + self._timeout
         # What is known about the topic of the previous record saves the checks for the next.
@@ -218,7 +241,12 @@ class Line:
             entry.error = error
             self.withdraw(entry)
             if entry.wants < PLACE:
-                self._losses.add_unplaced(error)
+                self._count_lost(entry, error, unplaced=True)
+
+    def _count_lost(self, entry: Entry, error: Exception, *, unplaced: bool) -> None:
+        own = self._losses.own(entry.caller)
+        entry.caller = None  # the traceback of the error would keep the caller alive
+        self._losses.add(1, error, entry.era, own, unplaced=unplaced)
 
     def withdraw(self, entry: Entry) -> None:
         """Take a record out of the line, if it is still there."""
@@ -226,6 +254,7 @@ class Line:
             return
         entry.value = b""
         self._leave(entry)
+        self._note_move()
         if entry.deadline and (aside := self._aside.get(entry.topic)) is not None:
             while aside and aside[0].done:
                 aside.popleft()
@@ -254,9 +283,9 @@ class Line:
     def abandon(self, entry: Entry) -> None:
         """Withdraw the record of an interrupted thread, or else leave its report to a flush."""
         if entry.batch is not None and entry.receipt is not None:
-            entry.batch.lane.unclaim(entry.receipt)
+            entry.batch.lane.unclaim(entry.batch, entry.number - 1, entry.receipt)
         elif entry.error is not None and entry.wants == RECEIPT:
-            self._losses.add(1, entry.error)
+            self._count_lost(entry, entry.error, unplaced=False)
         self.withdraw(entry)
 
     def _expire(self, entry: Entry) -> None:

@@ -16,8 +16,11 @@ Source: docs/spec/wire-v2.md, sections 1 and 2.1.
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import chain
 from typing import Final, cast
 
@@ -131,7 +134,7 @@ class Link(asyncio.BufferedProtocol):
         self._room = memoryview(b"")
         #: If a request has expired since the last answer: the writes that were waiting then.
         self._before_expiry: list[asyncio.Future[bytes]] | None = None
-        self._retired = False
+        self._retired = self._is_dropped = False
 
     @property
     def usable(self) -> bool:
@@ -382,9 +385,30 @@ class Link(asyncio.BufferedProtocol):
 
     async def close(self) -> None:
         """Close the connection immediately, and wait until it is closed."""
+        if self._is_dropped:
+            return
         self.abort()
         if not self.closed.done():
             await asyncio.wait([self.closed])  # a cancelled caller must not cancel the future
+
+    def sever(self) -> None:
+        """Let go of the socket without the event loop, which is closed or shared with the parent.
+
+        An unconnected socket takes its number. So this process no longer keeps the connection open,
+        and cannot read from it, write to it, or remove it from the selector of the parent.
+        """
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        if (connected := transport.get_extra_info("socket")) is not None:
+            with suppress(OSError), socket.socket() as unconnected:
+                unconnected.setblocking(False)
+                os.dup2(unconnected.fileno(), connected.fileno(), inheritable=False)
+
+    def drop(self) -> None:
+        """Give up a severed connection whose event loop will not run again."""
+        self._reason = self._reason or ConnectionResetError("the event loop has ended")
+        self._transport, self._is_dropped = None, True
 
     def _fail(self, reason: BaseException) -> None:
         if self._reason is None:

@@ -1,79 +1,240 @@
-"""Count the lost records of a producer that no call has reported."""
+"""The lost records of a producer, and which flush raises them.
+
+A flush raises the losses
+
+1. of the records for which it has waited,
+2. of earlier records of its own thread or task, unless it has raised them there before,
+3. that no call has raised.
+
+A record whose own call or delivery has raised its error is no loss.
+
+The event loop adds losses, and the thread that flushes takes them. So a flush that a signal
+interrupts leaves them to the next one. That needs no lock, because a loss no longer grows once a
+flush has ended.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import itertools
+from collections.abc import Hashable, Sequence
+from operator import attrgetter
+from typing import Final, TypeAlias
+from weakref import WeakKeyDictionary
+
+from cursus.client.backoff import log
 from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost, lost_and
 from cursus.formats.terminal import counted
 
+#: A warning waits this long for a flush or a delivery to raise the loss.
+_FIRST_WARNING_SECONDS: Final = 0.1
+_BETWEEN_WARNINGS: Final = 10.0
+#: A caller that never flushes has at most about this many losses.
+_MOST_OWN: Final = 64
+_numbers: Final = itertools.count()
 
-class Losses:
-    """The event loop adds losses, and the thread that flushes takes them.
 
-    So a flush that a signal interrupts leaves them to the next one. The sums only grow, which
-    needs no lock.
+class Loss:
+    """Records that have failed in the same way, while the same flushes were waiting for them.
+
+    They are ``unplaced`` if they failed after their ``put()`` returned, and were never in a batch.
     """
 
+    __slots__ = ("error", "is_complete", "number", "records", "unplaced", "warned")
+
+    def __init__(self, error: Exception, unplaced: bool) -> None:
+        self.number = next(_numbers)
+        self.error = error
+        self.unplaced = unplaced
+        self.records = self.warned = 0
+        self.is_complete = False
+
+
+#: How many records of each loss come from one caller.
+Own: TypeAlias = dict[Loss, int]
+
+
+class Flush:
+    """One flush, for the threads or tasks in ``callers``.
+
+    Each flush begins a new era, and waits for the records of the eras up to its own.
+    """
+
+    def __init__(self, callers: Sequence[object]) -> None:
+        self.callers = callers
+        self.era = 0
+        self.losses: list[Loss] = []
+
+
+class Losses:
+    """The losses of one producer. A *caller* stands for a thread or a task while that exists."""
+
     def __init__(self, host: str) -> None:
+        self.era = 0
         self._host = host
-        self._refused = self._unknown = self._invalid = 0
-        self._reported = 0, 0
-        self._reported_invalid = 0
-        self._cause: Exception | None = None
-        #: The first error of a record that got no place in a batch.
-        self._unplaced: Exception | None = None
+        self._flushes: list[Flush] = []
+        self._growing: dict[Hashable, Loss] = {}
+        self._unreported: dict[Loss, bool] = {}
+        self._own: WeakKeyDictionary[object, Own] = WeakKeyDictionary()
+        self._warning: asyncio.TimerHandle | None = None
+        self._next_warning = 0.0
 
     @property
     def count(self) -> int:
-        """The number of lost records that no call has reported."""
-        invalid = self._invalid - self._reported_invalid
-        return self._refused + self._unknown - sum(self._reported) + invalid
+        """The number of lost records that no call has reported. Any thread may ask."""
+        return sum(loss.records for loss in list(self._unreported))
 
     @property
-    def has_unplaced(self) -> bool:
-        """Has one of these records failed before it got a place in a batch?"""
-        return self._unplaced is not None
+    def has_own(self) -> bool:
+        """May the report of a flush depend on its callers?"""
+        return bool(self._own)
 
-    def add(self, records: int, error: Exception) -> None:
-        """Count records that have failed with one error."""
-        if records and self._reported == (self._refused, self._unknown):
-            self._cause = error
-        if isinstance(error, OutcomeUnknown):
-            self._unknown += records
-        else:
-            self._refused += records
+    # -- in the event loop -----------------------------------------------------------------
 
-    def add_unplaced(self, error: Exception) -> None:
-        """Count a record that has failed after its ``put()`` returned, and was never sent."""
-        self._unplaced = self._unplaced or error
-        if isinstance(error, CursusError) or isinstance(self._unplaced, CursusError):
-            self.add(1, error)
-        else:
-            self._invalid += 1
+    def own(self, caller: object) -> Own:
+        """Return the losses of a caller."""
+        return {} if caller is None else self._own.setdefault(caller, {})
 
-    def report(self) -> None:
-        """Raise an error for all losses since the last report, if there are any.
+    def add(
+        self, records: int, error: Exception, era: int, own: Own, *, unplaced: bool = False
+    ) -> Loss:
+        """Count records of one caller that have failed."""
+        flushes = [flush for flush in self._flushes if flush.era >= era]
+        kind = type(error), getattr(error, "code", ""), unplaced, len(flushes)
+        loss = self._growing.get(kind)
+        if loss is None:
+            loss = self._growing[kind] = Loss(error, unplaced)
+            self._unreported[loss] = True
+            for flush in flushes:
+                flush.losses.append(loss)
+        loss.records += records
+        own[loss] = own.get(loss, 0) + records
+        if len(own) > _MOST_OWN:
+            self._fold(own)
+        if self._warning is None:
+            loop = asyncio.get_running_loop()
+            due = max(loop.time() + _FIRST_WARNING_SECONDS, self._next_warning)
+            self._warning = loop.call_at(due, self._warn)
+        return loss
+
+    def _fold(self, own: Own) -> None:
+        """Sum up the losses that other callers have reported."""
+        firsts: dict[tuple[type, bool], Loss] = {}
+        for loss in list(own):
+            if loss not in self._unreported:
+                first = firsts.setdefault((type(loss.error), loss.unplaced), loss)
+                if first is not loss:
+                    own[first] = own.get(first, 0) + own.pop(loss, 0)
+
+    def begin(self, flush: Flush) -> None:
+        """Note that a flush waits for all records so far."""
+        flush.era = self.era
+        self.era += 1
+        self._flushes.append(flush)
+        self._complete()
+
+    def end(self, flush: Flush) -> None:
+        """Note that a flush has stopped waiting."""
+        self._flushes.remove(flush)
+        self._complete()
+
+    def _complete(self) -> None:
+        while self._growing:
+            self._growing.popitem()[1].is_complete = True
+
+    def _warn(self) -> None:
+        """A program that never flushes would hear of no loss."""
+        self._warning = None
+        losses = list(self._unreported)
+        news = [loss for loss in losses if loss.records > loss.warned]
+        if not news:
+            return
+        self._next_warning = asyncio.get_running_loop().time() + _BETWEEN_WARNINGS
+        records = sum(loss.records - loss.warned for loss in news)
+        for loss in news:
+            loss.warned = loss.records
+        log.warning(
+            "%s: a producer has lost %s, and %d in all that no flush() has reported; cause: %s",
+            self._host,
+            counted(records, "record"),
+            sum(loss.records for loss in losses),
+            getattr(news[-1].error, "message", news[-1].error),
+        )
+
+    def stop(self) -> None:
+        """Note that the producer's work in this event loop is over."""
+        if self._warning is not None:
+            self._warning.cancel()
+        self._warning, self._next_warning = None, 0.0
+        self._complete()
+
+    def forget(self) -> None:
+        """Leave the losses to the parent process."""
+        self.stop()
+        self._unreported.clear()
+        self._own.clear()
+
+    # -- in the thread that flushes --------------------------------------------------------
+
+    def _found(self, flush: Flush) -> dict[Loss, int]:
+        """Return the losses that a flush has to raise, with their numbers of records."""
+        found: dict[Loss, int] = {}
+        if self._own:
+            for caller in flush.callers:
+                for loss, records in self._own.get(caller, {}).copy().items():
+                    found[loss] = found.get(loss, 0) + records
+        found |= {loss: loss.records for loss in (*flush.losses, *list(self._unreported))}
+        in_order = sorted(found, key=attrgetter("number"))
+        return {loss: found[loss] for loss in in_order if loss.is_complete}
+
+    def _take(self, flush: Flush, found: dict[Loss, int]) -> int:
+        """Note that a flush raises these losses. Return how many records another has raised."""
+        flush.losses = [loss for loss in flush.losses if loss not in found]
+        for caller in flush.callers:
+            own = self._own.get(caller, {})
+            for loss in found:
+                own.pop(loss, None)
+        return sum(found[loss] for loss in found if not self._unreported.pop(loss, False))
+
+    def has_unplaced(self, flush: Flush) -> bool:
+        """Would the flush raise a record that has failed before it got a place in a batch?"""
+        return any(loss.unplaced for loss in self._found(flush))
+
+    def report(self, flush: Flush) -> None:
+        """Raise an error for the losses of a flush that has ended, if there are any.
 
         A mistake of the program, such as a ``TypeError``, is raised as it is, and the next report
         has the other losses.
         """
-        unplaced, self._unplaced = self._unplaced, None
-        if unplaced is not None and not isinstance(unplaced, CursusError):
-            before, self._reported_invalid = self._reported_invalid, self._invalid
-            records = counted(self._reported_invalid - before, "invalid record")
-            unplaced.add_note(f"The producer has dropped {records}.")
-            raise unplaced
-        cause, now = unplaced or self._cause, (self._refused, self._unknown)
-        before_now, self._reported = self._reported, now
-        refused, unknown = now[0] - before_now[0], now[1] - before_now[1]
-        if refused + unknown <= 0:
+        if not (found := self._found(flush)):
             return
+        unplaced = next((loss.error for loss in found if loss.unplaced), None)
+        if unplaced is not None and not isinstance(unplaced, CursusError):
+            found = {loss: found[loss] for loss in found if not isinstance(loss.error, CursusError)}
+            if not self._take(flush, found):
+                records = counted(sum(found.values()), "invalid record")
+                unplaced.add_note(f"The producer has dropped {records}.")
+            raise unplaced
+        repeated, total = self._take(flush, found), sum(found.values())
+        if total <= 0:
+            return
+        cause = unplaced or next(loss.error for loss in found if found[loss] > 0)
+        unknown = sum(found[loss] for loss in found if isinstance(loss.error, OutcomeUnknown))
         kind = RecordsLost if unplaced is None else lost_and(type(unplaced))
         error = kind(
-            f"{refused + unknown} records were lost: {refused} were not accepted, the outcome of "
+            f"{total} records were lost: {total - unknown} were not accepted, the outcome of "
             f"{unknown} is unknown; first cause: {cause}",
             code=getattr(cause, "code", ""),
             fields=None if unplaced is None else unplaced.fields,
             host=self._host,
         )
-        error.refused, error.unknown = refused, unknown
+        error.refused, error.unknown, error.repeated = total - unknown, unknown, repeated
         raise error from cause
+
+
+def take_back(loss: Loss, own: Own) -> None:
+    """Stop counting a record, because its delivery has raised the error."""
+    loss.records -= 1
+    loss.warned = min(loss.warned, loss.records)
+    if own.get(loss):
+        own[loss] -= 1

@@ -67,6 +67,12 @@ class Membership:
         self._joining = False
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
+        #: Callers that wait for the end of the next join.
+        self._waiters: list[asyncio.Future[None]] = []
+
+    def rename(self) -> None:
+        """Take a new name before the first join, or all forked children would be one member."""
+        self._name = self._client.unique_name()
 
     @property
     def assignment(self) -> Assignment:
@@ -89,6 +95,16 @@ class Membership:
     def rejoin(self) -> None:
         """Join the group again in the background, to get a new assignment."""
         self._again.set()
+
+    async def rejoined(self) -> bool:
+        """Like :meth:`rejoin`, but wait for the join. Return False if the membership has ended."""
+        if self._closing or any(task.done() for task in self._tasks):
+            return False
+        joined = asyncio.get_running_loop().create_future()
+        self._waiters.append(joined)
+        self.rejoin()
+        await asyncio.wait([joined, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
+        return joined.done() and not self._closing
 
     async def commit(self, offsets: Mapping[int, int], timeout: float | None) -> None:
         """Commit the next offset of each given partition."""
@@ -123,12 +139,16 @@ class Membership:
         while True:
             await self._again.wait()
             self._again.clear()
+            waiting = len(self._waiters)  # for later ones, this join may bring an old generation
             try:
                 await self.join()
             except CursusError as error:
                 self._bear(error)
                 self._again.set()
                 await asyncio.sleep(self._client.backoff.wait(error))
+            else:
+                for _ in range(waiting):
+                    self._waiters.pop(0).set_result(None)
 
     async def _beat(self) -> None:
         loop = asyncio.get_running_loop()

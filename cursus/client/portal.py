@@ -21,6 +21,7 @@ from weakref import WeakSet
 
 from cursus.client import greenlets
 from cursus.client.errors import ClientClosed, InvalidRequest
+from cursus.client.owner import belongs_to_parent
 
 log = logging.getLogger("cursus.client")
 _Result = TypeVar("_Result")
@@ -105,8 +106,7 @@ class Portal:
     def require_running(self) -> None:
         """Raise :class:`ClientClosed` unless the loop runs in this process."""
         if self.inherited:
-            text = "the client belongs to the parent process; create a new client after fork"
-            raise ClientClosed(text, code="forked")
+            raise belongs_to_parent("client")
         if self._ending:
             raise ClientClosed("the client is closed", code="client_closed")
 

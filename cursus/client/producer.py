@@ -18,20 +18,23 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
-from collections.abc import Callable
+import sys
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from operator import index
-from types import TracebackType
-from typing import Final, Literal, Self
+from threading import get_ident
+from types import CoroutineType, ModuleType, TracebackType
+from typing import Any, Final, Literal, Self
 from weakref import WeakSet
 
+from cursus.client import waiting
 from cursus.client.backoff import log
 from cursus.client.batches import Extras
 from cursus.client.calls import exact, topic_to_publish
 from cursus.client.client import Client, Shared
-from cursus.client.errors import CursusError, RecordsLost
-from cursus.client.lane import Batch, Delivery, Lane, Receipt, Sending
+from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost
+from cursus.client.lane import NOBODY, Batch, Delivery, Lane, Receipt, Sending, stopped
 from cursus.client.line import (
     LARGEST,
     OTHER_FIELDS,
@@ -42,13 +45,16 @@ from cursus.client.line import (
     entry_for,
     no_partition,
 )
-from cursus.client.losses import Losses
+from cursus.client.losses import Flush, Losses
+from cursus.client.owner import Move, Owner, belongs_to_parent, cancel
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
 from cursus.formats.terminal import counted
 
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that lanes can send.
 _TURN: Final = 1 << 17
+#: Ends a chain of tasks that wait for each other.
+_LONGEST_CHAIN: Final = 8
 #: Selects the partition for a key. The arguments are the key and the number of partitions.
 Partitioner = Callable[[bytes, int], int]
 #: Called with the topic, the partition, the number of records, and the error or ``None``.
@@ -93,15 +99,23 @@ class Producer:
         self.acknowledged = 0
         self._losses = Losses(str(client.address))
         self._shared = Shared(client)
+        self._owner = Owner(
+            "producer",
+            self._uses_loop,
+            self._move_in,
+            client=client._owner,
+            forked=self._close_batches,
+        )
         self._sending = Sending(
             client,
             self._shared,
-            producer=f"{client.random.getrandbits(64):016x}",  # a new ID after each restart
+            producer=_new_id(client),
             acks=acks,
             idempotent=acks == "all" if idempotent is None else idempotent,
             linger=linger,
             timeout=client.timeout if timeout is None else timeout,
             losses=self._losses,
+            owner=self._owner,
             answered=self._answered,
         )
         self._batch_records = min(batch_records, 100_000)
@@ -116,13 +130,13 @@ class Producer:
         self._refreshing: asyncio.Task[None] | None = None
         #: For each topic, the current batch for records without a key.
         self._keyless: dict[str, Batch] = {}
-        self._line = Line(
-            self._place, self._look_up, self._counts, self._losses, self._sending.timeout
-        )
+        self._line = self._new_line()
         self._closing = asyncio.Lock()
         client.join(self)
-        self._process = os.getpid()
-        _producers.add(self)
+        self._watch_exit()
+
+    def _new_line(self) -> Line:
+        return Line(self._place, self._look_up, self._counts, self._losses, self._sending.timeout)
 
     async def __aenter__(self) -> Self:
         return self
@@ -133,8 +147,41 @@ class Producer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        await self._end()
-        self._report_at_end(error)
+        try:
+            await self.close()
+        except RecordsLost as lost:
+            if error is None:
+                raise
+            _add_to(error, lost)
+
+    # -- event loops and processes ---------------------------------------------------------
+
+    def _uses_loop(self) -> bool:
+        refreshes = self._refreshing is not None and not self._refreshing.done()
+        return refreshes or bool(self._line.bytes)
+
+    def _close_batches(self) -> None:
+        """Keep the records of a forked child out of the batches of its parent."""
+        for lane in self._lanes.values():
+            if lane.batch is not None:
+                lane.batch.close()
+
+    def _move_in(self, move: Move) -> None:
+        # The broker would take records with the ID and the numbers of others for repetitions.
+        self._sending.producer = _new_id(self.client)
+        if move.new_loop:
+            error = belongs_to_parent("delivery") if move.new_process else stopped(OutcomeUnknown)
+            was_closed, self._line = self._line.closed, self._new_line()
+            if was_closed:
+                self._line.close()
+            self._keyless.clear()
+            self._refreshing, self._closing = None, asyncio.Lock()
+            self._losses.stop()
+            while self._lanes:
+                self._lanes.popitem()[1].give_up(error)
+            if move.new_process:
+                self._losses.forget()
+        self._watch_exit()
 
     # -- sending ---------------------------------------------------------------------------
 
@@ -177,10 +224,18 @@ class Producer:
             batch = self._newest(topic, key, partition)
         else:
             batch = self._keyless.get(topic)
-        if batch is None or batch.left < size or self._line.bytes:
-            batch = self._at_once(topic, key or b"", partition, size)
+        if (
+            batch is None
+            or batch.left < size
+            or self._line.bytes
+            or not batch.coroutine.cr_running  # quicker than asking for the task and its loop
+            or batch.thread != get_ident()
+        ):
+            batch = self._at_once(batch, topic, key or b"", partition, size)
             if batch is None:
-                return await self._queue(entry_for(topic, value, key, partition, extras, PLACE))
+                task = asyncio.current_task()
+                entry = entry_for(topic, value, key, partition, extras, PLACE, _putter(task))
+                return await self._queue(entry)
         batch.left -= size
         values = batch.values
         values.append(value)
@@ -188,16 +243,36 @@ class Producer:
             batch.add_rare(key or b"", extras)
         return Delivery(batch, len(values))
 
-    def _at_once(self, topic: str, key: bytes, partition: int | None, size: int) -> Batch | None:
+    def _at_once(
+        self, batch: Batch | None, topic: str, key: bytes, partition: int | None, size: int
+    ) -> Batch | None:
         """Return a batch for a record that needs no line, which keeps :meth:`send` fast."""
-        line, count = self._line, self._counts.get(topic)
-        if line.bytes or line.closed or self._room <= 0 or self._since_turn >= _TURN:
+        self._owner.enter()
+        line = self._line
+        if line.bytes:
             return None
-        if not count or (partition or 0) >= count or size > LARGEST or len(key) > MAX_TEXT:
-            return None
-        if partition is None and key:
-            partition = index(self._partitioner(key, count))
-        return self._grant(topic, partition, size)
+        if batch is None or batch.left < size:
+            count = self._counts.get(topic)
+            if line.closed or self._room <= 0 or self._since_turn >= _TURN:
+                return None
+            if not count or (partition or 0) >= count or size > LARGEST or len(key) > MAX_TEXT:
+                return None
+            if partition is None and key:
+                partition = index(self._partitioner(key, count))
+            batch = self._grant(topic, partition, size)
+        loop = batch.lane.loop
+        task = asyncio.current_task(loop)
+        coroutine = None if task is None else task.get_coro()
+        # An eager task begins while the one that creates it is still running.
+        is_lazy = loop.get_task_factory() is None
+        if is_lazy and type(coroutine) is CoroutineType and coroutine.cr_code is not _PUT:
+            batch.coroutine, batch.thread = coroutine, get_ident()
+        else:
+            batch.coroutine, task = NOBODY, _putter(task)
+        if task is not batch.caller:
+            batch.caller = task
+            batch.callers.append((len(batch.values), task))
+        return batch
 
     async def _queue(self, entry: Entry) -> Delivery:
         """Take a record through the line."""
@@ -238,6 +313,11 @@ class Producer:
             if self._room <= 0:
                 return False
             batch = self._grant(topic, partition, size)
+        if entry.caller is not batch.caller:
+            batch.caller, batch.coroutine = entry.caller, NOBODY
+            batch.callers.append((len(batch.values), entry.caller))
+        if entry.era < batch.era:  # noqa: PLR1730 - min() is slower
+            batch.era = entry.era
         batch.left -= size
         batch.values.append(entry.value)
         if key or entry.extras is not None:
@@ -341,61 +421,87 @@ class Producer:
     # -- the end ---------------------------------------------------------------------------
 
     async def flush(self, timeout: float | None = None) -> None:
-        """Wait until every record has been acknowledged or has failed.
+        """Wait until every earlier record has been acknowledged or has failed.
 
-        Raises :class:`RecordsLost` if records were lost since the last call. Records whose delivery
-        was awaited do not count. After a ``TimeoutError``, the producer continues to send.
+        Raises :class:`RecordsLost` if one of them is lost, or an earlier one of this task, or one
+        that no call has reported. Records whose delivery was awaited do not count. After a
+        ``TimeoutError``, the producer continues to send.
         """
-        await self._settle(timeout)
-        self._losses.report()
+        flush = Flush(())
+        await self._settle(flush, timeout)
+        if self._losses.has_own:
+            flush.callers = _flushers()
+        self._losses.report(flush)
 
-    async def _settle(self, timeout: float | None) -> None:
-        async with asyncio.timeout(timeout):
-            while True:
+    async def _settle(self, flush: Flush, timeout: float | None) -> None:
+        self._owner.enter()
+        self._losses.begin(flush)
+        try:
+            async with asyncio.timeout(timeout):
                 self._line.admit()
-                tasks = [lane.hurry() for lane in self._lanes.values() if lane.busy]
-                if not tasks and not self._line.tasks:
-                    return
-                await asyncio.wait([*tasks, *self._line.tasks])
+                while (moved := self._line.next_move(flush.era)) is not None:
+                    self._hurry(self._losses.era)  # later records may take up the room
+                    await asyncio.wait([moved])
+                if ends := self._hurry(flush.era):
+                    await asyncio.wait(ends)
+        finally:
+            self._losses.end(flush)
+
+    def _hurry(self, era: int) -> list[asyncio.Future[None]]:
+        return [end for lane in self._lanes.values() if lane.busy and (end := lane.hurry(era))]
 
     async def close(self) -> None:
         """Send all remaining records and close. Raises :class:`RecordsLost`.
 
         Waits for a close that has already begun, and reports what a cancelled one has lost.
         """
-        await self._end()
-        self._report_at_end(None)
+        if not self._owner.enter_to_close():
+            return
+        if getattr(self.flush, "__func__", None) is _FLUSH:
+            await self._end(self.flush)
+            return
+        try:
+            await self.flush()  # that of a subclass may still put records
+        except BaseException as error:
+            # After a time-out or a cancellation, the program wants to wait no longer.
+            waits = isinstance(error, Exception) and not isinstance(error, TimeoutError)
+            await self._end(partial(self._settle, Flush(()), None) if waits else None)
+            raise
+        await self._end(partial(_FLUSH, self))
 
-    async def _end(self) -> None:
+    async def _end(self, flush: Callable[[], Awaitable[object]] | None) -> None:
         self._line.close()
         async with self._closing:
             try:
-                await self._settle(None)
+                if flush is not None:
+                    await flush()
             finally:
                 await self._line.stop()
-                if self._refreshing is not None:
-                    self._refreshing.cancel()
-                    await asyncio.wait([self._refreshing])
+                await cancel([self._refreshing])
                 for lane in self._lanes.values():
                     await lane.close()
+                self._losses.stop()
                 await self._shared.close()
                 self.client.leave(self)
 
-    def _report_at_end(self, error: BaseException | None) -> None:
+    def _report_at_end(self, flush: Flush, error: BaseException | None) -> None:
         """Raise the losses, or add them to the ``error`` that ends the ``with`` block."""
         losses = self._losses
-        if error is None or losses.has_unplaced:
+        if error is None or losses.has_unplaced(flush):
             try:
-                losses.report()
+                losses.report(flush)
             finally:
-                losses.report()  # there is no later call for what a `TypeError` has left
+                losses.report(flush)  # there is no later call for what a `TypeError` has left
             return
         try:
-            losses.report()
+            losses.report(flush)
         except RecordsLost as lost:
-            error.add_note(str(lost))
-            if not isinstance(error, Exception):  # nobody sees the note of an exit
-                log.warning("%s", lost)
+            _add_to(error, lost)
+
+    def _watch_exit(self) -> None:
+        self._process = os.getpid()
+        _producers.add(self)
+        _watch_worker()
 
     def _warn(self) -> None:
         """Log the records about which the program will never hear."""
@@ -416,7 +522,51 @@ class Producer:
         self._warn()
 
 
+_PUT: Final = Producer.put.__code__
+_FLUSH: Final = Producer.flush
 _producers: Final[WeakSet[Producer]] = WeakSet()
+
+
+def _new_id(client: Client) -> str:
+    return f"{client.random.getrandbits(64):016x}"
+
+
+def _putter(task: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
+    """Return the task of a record. ``wait_for()`` may have made one just for the call."""
+    if task is not None and getattr(task.get_coro(), "cr_code", None) is _PUT:
+        return waiting.awaiting_task(task) or task
+    return task
+
+
+def _flushers() -> list[object]:
+    """Return the running task, and those that wait for it alone, as with ``wait_for()``."""
+    tasks: list[object] = []
+    task = asyncio.current_task()
+    while task is not None and len(tasks) < _LONGEST_CHAIN:
+        tasks.append(task)
+        task = waiting.awaiting_task(task)
+    return tasks
+
+
+def _add_to(error: BaseException, lost: RecordsLost) -> None:
+    error.add_note(str(lost))
+    if not isinstance(error, Exception):  # nobody sees the note of an exit
+        log.warning("%s", lost)
+
+
+def _watch_worker() -> None:
+    """A forked worker of ``multiprocessing`` ends without the inherited ``atexit`` functions."""
+    util = sys.modules.get("multiprocessing.util")
+    if util is not None:
+        _ask_multiprocessing(util, os.getpid(), util.process.parent_process() is not None)
+
+
+@cache
+def _ask_multiprocessing(util: ModuleType, _process: int, is_worker: bool) -> None:
+    if not is_worker:  # a worker imports the program before it knows that it is one
+        util.register_after_fork(_producers, lambda _: _watch_worker())
+    elif sys.modules["multiprocessing"].get_start_method(allow_none=True) != "spawn":
+        util.Finalize(None, _at_exit, exitpriority=-sys.maxsize)  # after those of the program
 
 
 @atexit.register  # on import, so that it runs after the functions of the program, which may flush

@@ -22,7 +22,7 @@ import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
-from functools import wraps
+from functools import partial, wraps
 from types import TracebackType
 from typing import (
     Any,
@@ -46,6 +46,7 @@ from cursus.client.cursor import check_max_records
 from cursus.client.errors import ClientClosed
 from cursus.client.lane import Receipt
 from cursus.client.line import NOTHING, RECEIPT, ROOM, Entry, closed, entry_for, invalid
+from cursus.client.losses import Flush
 from cursus.client.portal import Portal as Portal
 
 _Result = TypeVar("_Result")
@@ -170,6 +171,10 @@ class Client:
         return Transaction(self, transactional_id, consumer=consumer)
 
 
+class _Thread:
+    """Stands for a thread or a greenlet that uses a producer, and ends with it."""
+
+
 class Producer:
     """The producer for programs without asyncio; see :class:`cursus.client.Producer`.
 
@@ -184,6 +189,7 @@ class Producer:
         self.portal = client.portal
         self.inner = producing.Producer(client.inner, **options)
         self._line = self.inner._line
+        self._callers = threading.local()
         self._open = client.producers
         self._open.add(self)
 
@@ -199,11 +205,17 @@ class Producer:
         if self.portal.inherited:
             return
         self.portal.require_other_thread()
+        flush = Flush([self._this_thread()])
         try:
-            self.portal.end(self.inner._end())
+            self.portal.end(self.inner._end(partial(self.inner._settle, flush, None)))
         finally:
             self._open.discard(self)
-        self.inner._report_at_end(error)
+        self.inner._report_at_end(flush, error)
+
+    def _this_thread(self) -> object:
+        if not hasattr(self._callers, "thread"):
+            self._callers.thread = _Thread()
+        return self._callers.thread
 
     @property
     def acknowledged(self) -> int:
@@ -222,7 +234,7 @@ class Producer:
         """Send a record and return its :class:`Receipt`. Raises a :class:`CursusError`."""
         self.portal.require_other_thread()
         self._require_open()
-        entry = entry_for(topic, value, key, partition, extras, RECEIPT)
+        entry = entry_for(topic, value, key, partition, extras, RECEIPT, self._this_thread())
         try:
             self._line.enter(entry)
             self._require_in_time(entry)
@@ -256,9 +268,13 @@ class Producer:
         if line.bytes >= self.inner._room and line.holds(self._backlog) and not portal.is_current:
             wants = ROOM
         try:
-            entry = entry_for(topic, value, key, partition, None, wants)
+            caller = self._callers.thread
+        except AttributeError:
+            caller = self._this_thread()
+        try:
+            entry = entry_for(topic, value, key, partition, None, wants, caller)
         except Exception as error:
-            entry = invalid(error, wants)
+            entry = invalid(error, wants, caller)
         line.enter(entry)
         if line.closed:
             self._require_in_time(entry)
@@ -297,12 +313,14 @@ class Producer:
             self.portal.loop.call_soon_threadsafe(self._line.abandon, entry)
 
     def flush(self, timeout: float | None = None) -> None:
-        """Wait until every record has been acknowledged or has failed.
+        """Wait until every earlier record has been acknowledged or has failed.
 
-        Raises :class:`RecordsLost` or ``TimeoutError``.
+        Raises ``TimeoutError``, or :class:`RecordsLost` if one of them is lost, or an earlier one
+        of this thread, or one that no call has reported.
         """
-        self.portal.call(self.inner._settle(timeout))
-        self.inner._losses.report()
+        flush = Flush([self._this_thread()])
+        self.portal.call(self.inner._settle(flush, timeout))
+        self.inner._losses.report(flush)
 
     def close(self) -> None:
         """Send all remaining records and close. Raises :class:`RecordsLost`."""
@@ -351,7 +369,7 @@ class Consumer:
 
     def let_go(self, *, failed: bool) -> None:
         """Decide about the records in hand, because the calling thread is about to close."""
-        if self._cursor.unfinished:
+        if self._cursor.unfinished and not self.portal.inherited:
             interrupted = waiting.is_interrupted(threading.current_thread())
             self._cursor.closed_by(None if interrupted else waiting.current(), failed=failed)
         if not self._cursor.unfinished:
@@ -455,7 +473,8 @@ class Transaction:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.portal.call(self.inner.__aexit__(kind, error, trace))
+        if error is None or not self.portal.inherited:  # a forked child may leave with sys.exit()
+            self.portal.call(self.inner.__aexit__(kind, error, trace))
 
     initialise = _waits(transacting.Transaction.initialise)
     begin = _waits(transacting.Transaction.begin)

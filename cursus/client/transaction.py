@@ -41,6 +41,7 @@ from cursus.client.errors import (
     recast,
 )
 from cursus.client.link import Link
+from cursus.client.owner import Move, Owner
 from cursus.wire import reasons
 from cursus.wire.arguments import MAX_OFFSET_PAIRS, format_offsets
 from cursus.wire.command import CommandPayload
@@ -129,6 +130,22 @@ class Transaction:
         self._answers: deque[tuple[Link, asyncio.Future[bytes]]] = deque()
         #: The reason why the transaction cannot commit.
         self._failure: CursusError | None = None
+        self._owner = Owner(
+            "transaction", self._uses_loop, self._move_in, client=client._owner, stays=True
+        )
+
+    def _uses_loop(self) -> bool:
+        return self.state == "open"
+
+    def _move_in(self, move: Move) -> None:
+        if move.new_loop:
+            self._lock = asyncio.Lock()
+            self._answers.clear()
+
+    def _turn(self) -> asyncio.Lock:
+        """Return the lock for a call, or refuse a call from another event loop or process."""
+        self._owner.enter()
+        return self._lock
 
     async def __aenter__(self) -> Self:
         await self.begin()
@@ -151,6 +168,7 @@ class Transaction:
 
     async def initialise(self, *, timeout: float | None = None) -> None:
         """Get a new epoch, which fences earlier producers. :meth:`begin` does this if necessary."""
+        self._owner.enter()
         self._require("new")
         self.producer_id, self.epoch = await self._new_epoch(Attempts(self._client, timeout))
 
@@ -175,7 +193,7 @@ class Transaction:
 
     async def begin(self, *, timeout: float | None = None) -> None:
         """Begin the transaction. Raises :class:`NotAccepted` or one of its subclasses."""
-        async with self._lock:
+        async with self._turn():
             self._require("new")
             attempts = Attempts(self._client, timeout)
             try:
@@ -226,8 +244,9 @@ class Transaction:
     @asynccontextmanager
     async def _adding(self) -> AsyncIterator[None]:
         """Hold the lock. After any error, a step is missing, so the transaction must not commit."""
+        turn = self._turn()  # a refused caller must not spoil the owner's transaction
         try:
-            async with self._lock:
+            async with turn:
                 yield
         except BaseException as error:
             if self.state == "open" and self._failure is None:
@@ -281,7 +300,7 @@ class Transaction:
 
     async def flush(self, *, timeout: float | None = None) -> None:
         """Wait until the broker has accepted all records. They are still not visible."""
-        async with self._lock:
+        async with self._turn():
             self._require("open")
             await self._deliver(0, Attempts(self._client, timeout))
 
@@ -345,7 +364,7 @@ class Transaction:
         Raises :class:`OutcomeUnknown` if the broker may have committed the transaction. You can
         then call this method again. After every other error, the transaction has no effect.
         """
-        async with self._lock:
+        async with self._turn():
             if self.state == "committed":
                 return
             attempts = Attempts(self._client, timeout)
@@ -403,7 +422,7 @@ class Transaction:
         never commits. After a commit without an answer, it raises :class:`Conflict` if the broker
         has committed, and :class:`OutcomeUnknown` if the result is still unknown.
         """
-        async with self._lock:
+        async with self._turn():
             self._failure = None  # the application knows that nothing will be committed
             if self.state in {"new", "aborted"}:
                 return await self._end("aborted")
@@ -428,7 +447,12 @@ class Transaction:
                 await self._end("aborted")
 
     async def close(self) -> None:
-        """Abort the transaction if it is open, and release its connection. Raises no error."""
+        """Abort the transaction if it is open, and release its connection.
+
+        Raises no error, unless the transaction is in use in another event loop.
+        """
+        if not self._owner.enter_to_close():
+            return
         async with self._lock:
             if self.state == "open":
                 await self._give_up()

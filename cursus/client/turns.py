@@ -14,6 +14,7 @@ from cursus.client import answers
 from cursus.client.calls import Shared, sendable
 from cursus.client.client import Client
 from cursus.client.errors import CursusError
+from cursus.client.owner import cancel
 from cursus.wire.frame import Command
 
 #: Maximum number of pages that are in transit or waiting for the application.
@@ -79,7 +80,5 @@ class Turns:
 
     async def close(self) -> None:
         """End the task and close the connection."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await cancel([self._task])
         await self.shared.close()

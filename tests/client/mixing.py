@@ -56,7 +56,7 @@ class Book:
         try:
             yield
         except RecordsLost as lost:
-            self.reports.append((lost.refused, lost.unknown))
+            self.reports.append((lost.refused, lost.unknown, lost.repeated))
         except TimeoutError:
             pass
 

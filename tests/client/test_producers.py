@@ -113,9 +113,9 @@ def test_a_mix_of_calls_signals_and_outages_agrees_with_the_log(served, client, 
         elif call["told"] in {"refused", "cancelled"}:
             assert number not in places
     told = Counter(call["told"] for call in calls.values())
-    refused, unknown = map(sum, zip((0, 0), *book["reports"], strict=True))
+    refused, unknown, repeated = map(sum, zip((0, 0, 0), *book["reports"], strict=True))
     acknowledged = book["acknowledged"] - told["receipt"]
-    assert acknowledged + refused + unknown == told["put"] > 0
+    assert acknowledged + refused + unknown - repeated == told["put"] > 0
     in_log = sum(calls[number]["told"] == "put" for number in places)
     assert acknowledged <= in_log <= acknowledged + unknown
 

@@ -81,7 +81,7 @@ class Batch(Outgoing):
     """
 
     __slots__ = (
-        *("born", "caller", "callers", "coroutine", "ended", "era", "error", "first", "granted"),
+        *("born", "caller", "callers", "coroutine", "era", "error", "first", "flushes", "granted"),
         *("held", "hurried", "lane", "left", "lost", "open", "producer", "shut", "thread", "timer"),
         *("told", "waiters", "withdrawn"),
     )
@@ -109,7 +109,7 @@ class Batch(Outgoing):
         self.coroutine: Running = NOBODY
         self.timer: asyncio.TimerHandle | None = None
         #: What flushes wait for.
-        self.ended: asyncio.Future[None] | None = None
+        self.flushes: tuple[asyncio.Future[None], ...] = ()
 
     def close(self) -> None:
         """Accept no more records."""
@@ -117,6 +117,12 @@ class Batch(Outgoing):
             self.open, self.left, self.shut = False, 0, self.lane.loop.time()
             if self.timer is not None:
                 self.timer.cancel()
+
+    def next_end(self) -> asyncio.Future[None]:
+        """Return a future that ends when the batch has been acknowledged or has failed."""
+        ended: asyncio.Future[None] = self.lane.loop.create_future()
+        self.flushes = (*(flush for flush in self.flushes if not flush.done()), ended)
+        return ended
 
     def find_loss(self, at: int) -> int:
         """Return the index in ``lost`` for a record."""
@@ -137,7 +143,10 @@ class Delivery(msgspec.Struct, frozen=True, gc=False):
     _number: int
 
     def __await__(self) -> Generator[Any, None, Receipt]:
-        return self._batch.lane.receipt(self._batch, self._number - 1).__await__()
+        batch = self._batch
+        if batch.values:
+            batch.lane.owner.enter()
+        return batch.lane.receipt(batch, self._number - 1).__await__()
 
     @property
     def done(self) -> bool:
@@ -176,6 +185,7 @@ class Lane:
     def __init__(self, sending: Sending, topic: str, partition: int) -> None:
         self.topic = topic
         self.partition = partition
+        self.owner = sending.owner
         #: The newest batch, which may still accept records.
         self.batch: Batch | None = None
         self._sending = sending
@@ -217,10 +227,8 @@ class Lane:
 
     async def receipt(self, batch: Batch, at: int) -> Receipt:
         """Wait for the answer to one record."""
-        if batch.values:
-            self._sending.owner.enter()
         if batch.error is not None:
-            self._sending.owner.call_soon(partial(batch.tell, at))
+            self.owner.call_soon(partial(batch.tell, at))
             raise batch.error
         if not batch.values:
             return self._receipt(batch, at)
@@ -302,17 +310,15 @@ class Lane:
         if self._ripe is not None and not self._ripe.done():
             self._ripe.set_result(None)
 
-    def hurry(self, era: int) -> asyncio.Future[None] | None:
-        """Send the records up to an era immediately. Returns what ends after the last, if any."""
-        batch = next((batch for batch in reversed(self._waiting) if batch.era <= era), None)
-        if batch is None:
-            return None
-        if batch is self.batch:
-            batch.hurried = True
-            self._wake()
-        if batch.ended is None:
-            batch.ended = self.loop.create_future()
-        return batch.ended
+    def hurry(self, era: int) -> Batch | None:
+        """Send the records up to an era immediately. Returns the batch of the last, if any."""
+        for batch in reversed(self._waiting):
+            if batch.era <= era:
+                if batch is self.batch:
+                    batch.hurried = True
+                    self._wake()
+                return batch
+        return None
 
     async def _deliver(self, batch: Batch) -> int | None:
         """Send a batch, and resend it if necessary. Returns its first offset."""
@@ -379,8 +385,9 @@ class Lane:
         if batch.error is not None:
             told = {at for at, waiter in batch.waiters if not waiter.cancelled()}
             self._count_lost(batch, batch.error, told)
-        if batch.ended is not None:
-            batch.ended.set_result(None)
+        for flush in batch.flushes:
+            if not flush.done():
+                flush.set_result(None)
         try:
             self._sending.answered(batch)  # calls `on_answer`, which may raise any exception
         finally:  # a delivery is complete when its batch has no values left
@@ -420,7 +427,7 @@ class Lane:
     def give_up(self, error: CursusError) -> None:
         """Fail the remaining batches, because the event loop of this lane will not run again."""
         for batch in self._waiting:
-            batch.waiters, batch.ended = [], None
+            batch.waiters, batch.flushes = [], ()
         self._fail_all(error)
 
     async def close(self) -> None:

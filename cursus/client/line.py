@@ -178,6 +178,8 @@ class Line:
 
     def next_move(self, era: int) -> asyncio.Future[None] | None:
         """If records up to an era are in the line, return what ends when some may have left."""
+        if not (self._entries or self._aside):
+            return None
         queues = [list(queue) for queue in (self._entries, *self._aside.values())]
         timely = (takewhile(lambda entry: entry is not _END, queue) for queue in queues)
         if all(entry.done or entry.era > era for queue in timely for entry in queue):

@@ -20,7 +20,7 @@ import itertools
 from collections.abc import Hashable, Sequence
 from operator import attrgetter
 from typing import Final, TypeAlias
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from cursus.client.backoff import log
 from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost, lost_and
@@ -54,6 +54,17 @@ class Loss:
 Own: TypeAlias = dict[Loss, int]
 
 
+class Thread:
+    """The losses of a thread or a greenlet, which holds this object until it ends.
+
+    Its records carry only the ``number``, so the garbage collector need not look at them.
+    """
+
+    def __init__(self) -> None:
+        self.number = next(_numbers)
+        self.own: Own = {}
+
+
 class Flush:
     """One flush, for the threads or tasks in ``callers``.
 
@@ -67,7 +78,7 @@ class Flush:
 
 
 class Losses:
-    """The losses of one producer. A *caller* stands for a thread or a task while that exists."""
+    """The losses of one producer. A *caller* is a task, or the number of a :class:`Thread`."""
 
     def __init__(self, host: str) -> None:
         self.era = 0
@@ -76,6 +87,7 @@ class Losses:
         self._growing: dict[Hashable, Loss] = {}
         self._unreported: dict[Loss, bool] = {}
         self._own: WeakKeyDictionary[object, Own] = WeakKeyDictionary()
+        self._threads: WeakValueDictionary[int, Thread] = WeakValueDictionary()
         self._warning: asyncio.TimerHandle | None = None
         self._next_warning = 0.0
 
@@ -86,13 +98,21 @@ class Losses:
 
     @property
     def has_own(self) -> bool:
-        """May the report of a flush depend on its callers?"""
+        """Has any task lost a record?"""
         return bool(self._own)
+
+    def add_thread(self) -> Thread:
+        """Begin to count the losses of the calling thread."""
+        thread = Thread()
+        self._threads[thread.number] = thread
+        return thread
 
     # -- in the event loop -----------------------------------------------------------------
 
     def own(self, caller: object) -> Own:
         """Return the losses of a caller."""
+        if isinstance(caller, int):
+            return {} if (thread := self._threads.get(caller)) is None else thread.own
         return {} if caller is None else self._own.setdefault(caller, {})
 
     def add(
@@ -179,10 +199,9 @@ class Losses:
     def _found(self, flush: Flush) -> dict[Loss, int]:
         """Return the losses that a flush has to raise, with their numbers of records."""
         found: dict[Loss, int] = {}
-        if self._own:
-            for caller in flush.callers:
-                for loss, records in self._own.get(caller, {}).copy().items():
-                    found[loss] = found.get(loss, 0) + records
+        for caller in flush.callers:
+            for loss, records in self.own(caller).copy().items():
+                found[loss] = found.get(loss, 0) + records
         found |= {loss: loss.records for loss in (*flush.losses, *list(self._unreported))}
         in_order = sorted(found, key=attrgetter("number"))
         return {loss: found[loss] for loss in in_order if loss.is_complete}
@@ -191,7 +210,7 @@ class Losses:
         """Note that a flush raises these losses. Return how many records another has raised."""
         flush.losses = [loss for loss in flush.losses if loss not in found]
         for caller in flush.callers:
-            own = self._own.get(caller, {})
+            own = self.own(caller)
             for loss in found:
                 own.pop(loss, None)
         return sum(found[loss] for loss in found if not self._unreported.pop(loss, False))

@@ -81,6 +81,8 @@ class Portal:
         self._stopped = False
         _portals.add(self)
         self._ending = False
+        #: Would :meth:`require_running` pass? This is quicker to ask.
+        self.is_open = True
         #: No call may begin after the last tasks were cancelled, because it would wait for ever.
         self._beginning = threading.RLock()
         self._thread = threading.Thread(target=self._run, name=_THREAD_NAME, daemon=True)
@@ -187,7 +189,7 @@ class Portal:
         if self._ending or self.inherited:
             return
         with self._beginning:
-            self._ending = True
+            self._ending, self.is_open = True, False
             if self._stopped:  # by a signal handler, since the check above
                 return
             ended = asyncio.run_coroutine_threadsafe(_end_others(), self.loop)
@@ -204,7 +206,7 @@ _portals: Final[WeakSet[Portal]] = WeakSet()
 
 def _forked() -> None:
     for portal in _portals:
-        portal.inherited = True
+        portal.inherited, portal.is_open = True, False
 
 
 os.register_at_fork(after_in_child=_forked)

@@ -195,7 +195,11 @@ class Producer:
         extras: Extras | None = None,
     ) -> Receipt:
         """Send a record and return its :class:`Receipt`. Raises a :class:`CursusError`."""
-        return await (await self.put(topic, value, key=key, partition=partition, extras=extras))
+        delivery = await self.put(topic, value, key=key, partition=partition, extras=extras)
+        if type(delivery) is not Delivery:  # from the put() of a subclass
+            return await delivery
+        batch = delivery._batch  # this saves a second check of the event loop
+        return await batch.lane.receipt(batch, delivery._number - 1)
 
     async def put(
         self,
@@ -224,18 +228,20 @@ class Producer:
             batch = self._newest(topic, key, partition)
         else:
             batch = self._keyless.get(topic)
-        if (
-            batch is None
-            or batch.left < size
-            or self._line.bytes
-            or not batch.coroutine.cr_running  # quicker than asking for the task and its loop
-            or batch.thread != get_ident()
-        ):
-            batch = self._at_once(batch, topic, key or b"", partition, size)
+        if batch is None or batch.left < size or self._line.bytes:
+            batch = self._at_once(topic, key or b"", partition, size)
             if batch is None:
-                task = asyncio.current_task()
-                entry = entry_for(topic, value, key, partition, extras, PLACE, _putter(task))
-                return await self._queue(entry)
+                task = _putter(asyncio.current_task())
+                return await self._queue(
+                    entry_for(topic, value, key, partition, extras, PLACE, task)
+                )
+        # This is quicker than asking for the task and its loop.
+        if not (
+            (batch.coroutine.cr_running and batch.thread == get_ident()) or self._note_task(batch)
+        ):
+            return await Producer.put(
+                self, topic, value, key=key, partition=partition, extras=extras
+            )
         batch.left -= size
         values = batch.values
         values.append(value)
@@ -243,36 +249,40 @@ class Producer:
             batch.add_rare(key or b"", extras)
         return Delivery(batch, len(values))
 
-    def _at_once(
-        self, batch: Batch | None, topic: str, key: bytes, partition: int | None, size: int
-    ) -> Batch | None:
+    def _at_once(self, topic: str, key: bytes, partition: int | None, size: int) -> Batch | None:
         """Return a batch for a record that needs no line, which keeps :meth:`send` fast."""
         self._owner.enter()
-        line = self._line
-        if line.bytes:
+        line, count = self._line, self._counts.get(topic)
+        if line.bytes or line.closed or self._room <= 0 or self._since_turn >= _TURN:
             return None
-        if batch is None or batch.left < size:
-            count = self._counts.get(topic)
-            if line.closed or self._room <= 0 or self._since_turn >= _TURN:
-                return None
-            if not count or (partition or 0) >= count or size > LARGEST or len(key) > MAX_TEXT:
-                return None
-            if partition is None and key:
-                partition = index(self._partitioner(key, count))
-            batch = self._grant(topic, partition, size)
-        loop = batch.lane.loop
+        if not count or (partition or 0) >= count or size > LARGEST or len(key) > MAX_TEXT:
+            return None
+        if partition is None and key:
+            partition = index(self._partitioner(key, count))
+        return self._grant(topic, partition, size)
+
+    def _note_task(self, batch: Batch) -> bool:
+        """Note which task adds the next records to a batch, or refuse one of another loop.
+
+        Returns False if the producer has moved to this loop, and has left the batch behind.
+        """
+        loop, thread = batch.lane.loop, get_ident()
         task = asyncio.current_task(loop)
-        coroutine = None if task is None else task.get_coro()
-        # An eager task begins while the one that creates it is still running.
-        is_lazy = loop.get_task_factory() is None
-        if is_lazy and type(coroutine) is CoroutineType and coroutine.cr_code is not _PUT:
-            batch.coroutine, batch.thread = coroutine, get_ident()
+        if task is None or thread != batch.thread:
+            self._owner.enter()
+            if not batch.open:
+                return False
+            # An eager task begins while the one that creates it is still running.
+            batch.thread = 0 if loop.get_task_factory() else thread
+        coroutine = task and task.get_coro()
+        if type(coroutine) is CoroutineType and coroutine.cr_code is not _PUT:
+            batch.coroutine = coroutine
         else:
             batch.coroutine, task = NOBODY, _putter(task)
         if task is not batch.caller:
             batch.caller = task
             batch.callers.append((len(batch.values), task))
-        return batch
+        return True
 
     async def _queue(self, entry: Entry) -> Delivery:
         """Take a record through the line."""
@@ -442,13 +452,13 @@ class Producer:
                 while (moved := self._line.next_move(flush.era)) is not None:
                     self._hurry(self._losses.era)  # later records may take up the room
                     await asyncio.wait([moved])
-                if ends := self._hurry(flush.era):
-                    await asyncio.wait(ends)
+                for ended in [batch.next_end() for batch in self._hurry(flush.era)]:
+                    await ended
         finally:
             self._losses.end(flush)
 
-    def _hurry(self, era: int) -> list[asyncio.Future[None]]:
-        return [end for lane in self._lanes.values() if lane.busy and (end := lane.hurry(era))]
+    def _hurry(self, era: int) -> list[Batch]:
+        return [batch for lane in self._lanes.values() if (batch := lane.hurry(era)) is not None]
 
     async def close(self) -> None:
         """Send all remaining records and close. Raises :class:`RecordsLost`.

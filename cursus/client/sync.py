@@ -171,10 +171,6 @@ class Client:
         return Transaction(self, transactional_id, consumer=consumer)
 
 
-class _Thread:
-    """Stands for a thread or a greenlet that uses a producer, and ends with it."""
-
-
 class Producer:
     """The producer for programs without asyncio; see :class:`cursus.client.Producer`.
 
@@ -212,10 +208,13 @@ class Producer:
             self._open.discard(self)
         self.inner._report_at_end(flush, error)
 
-    def _this_thread(self) -> object:
-        if not hasattr(self._callers, "thread"):
-            self._callers.thread = _Thread()
-        return self._callers.thread
+    def _this_thread(self) -> int:
+        callers = self._callers
+        if not hasattr(callers, "number"):
+            # A signal handler may get here in between, and both must use the same thread.
+            thread = callers.__dict__.setdefault("thread", self.inner._losses.add_thread())
+            callers.number = thread.number
+        return cast(int, callers.number)
 
     @property
     def acknowledged(self) -> int:
@@ -261,14 +260,13 @@ class Producer:
         :meth:`flush` raises an error if records were lost or invalid.
         """
         line, portal = self._line, self.portal
-        portal.require_running()
-        if line.closed:
-            raise closed()
+        if line.closed or not portal.is_open:
+            self._require_open()
         wants = NOTHING
         if line.bytes >= self.inner._room and line.holds(self._backlog) and not portal.is_current:
             wants = ROOM
         try:
-            caller = self._callers.thread
+            caller = self._callers.number
         except AttributeError:
             caller = self._this_thread()
         try:

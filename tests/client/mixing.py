@@ -61,9 +61,9 @@ class Book:
             pass
 
 
-async def disturb(proxy, book, dice):
+async def disturb(proxy, book, dice, longest=0.5):
     """Every other outage is longer than the time-out."""
-    for seconds in itertools.cycle([0.5, 0.05]):
+    for seconds in itertools.cycle([longest, 0.05]):
         proxy.stalled, proxy.requests, proxy.answers = False, everything, everything
         await asyncio.sleep(dice.uniform(0.05, 0.2))
         book.past += 1

@@ -16,7 +16,6 @@ from server.running import RunningBroker, free_port
 from client.help import BrokerProcess, Proxy, first, run
 from cursus.client import (
     Client,
-    CommitFenced,
     ConnectionFailed,
     Consumer,
     CursusError,
@@ -236,7 +235,7 @@ def test_closing_a_consumer_does_not_wait_for_a_dead_broker(tmp_path: Path, how:
         run(main())
 
 
-def test_a_fenced_commit_names_its_offsets_and_reading_goes_on(tmp_path: Path) -> None:
+def test_a_commit_in_an_old_generation_joins_again_and_reading_goes_on(tmp_path: Path) -> None:
     async def main() -> None:
         async with Client(f"127.0.0.1:{broker.port}") as client:
             await client.create_topic("t", 1)
@@ -247,16 +246,9 @@ def test_a_fenced_commit_names_its_offsets_and_reading_goes_on(tmp_path: Path) -
                 await consumer.get(60)
                 async with Consumer(client, "t", group="g"):
                     pass  # two new generations
-                with pytest.raises(CommitFenced) as error:
-                    await consumer.commit()
-                assert error.value.offsets == {0: 1}
+                await consumer.commit()
+                assert await client.committed("g", "t", 0) == 1
                 assert (await consumer.get(60)).offset == 1
-                async with asyncio.timeout(60):
-                    while not await client.committed("g", "t", 0):
-                        try:
-                            await consumer.commit()
-                        except CommitFenced:
-                            await asyncio.sleep(0.01)
 
     with RunningBroker(tmp_path / "logs") as broker:
         run(main())

@@ -26,7 +26,7 @@ from cursus.client.batches import Numbering, Outgoing, encode
 from cursus.client.client import Client, Shared
 from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, unsendable
 from cursus.client.losses import Loss, Losses, Own, take_back
-from cursus.client.owner import Owner, cancel
+from cursus.client.owner import NO_THREAD, Owner, cancel
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
@@ -99,7 +99,8 @@ class Batch(Outgoing):
         self.era = era
         self.open = True
         self.hurried = False
-        self.granted = self.left = self.held = self.thread = 0
+        self.granted = self.left = self.held = 0
+        self.thread = NO_THREAD
         self.withdrawn: tuple[int, ...] = ()
         self.waiters: list[tuple[int, asyncio.Future[Receipt]]] = []
         self.first: int | None = None

@@ -9,12 +9,13 @@ A forked child that runs the loop of its parent is a daemon, which goes on in pl
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import os
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol, cast
 from weakref import WeakSet
 
 from cursus.client.errors import ClientClosed, CursusError, InvalidRequest
@@ -23,6 +24,23 @@ from cursus.client.waiting import running_loop
 #: How long the close of a daemon waits for the parent to end.
 _PARENT_SECONDS: Final = 0.5
 _NOWHERE: Final = object()
+
+
+class Pin(Protocol):
+    """Marks a thread. Asking it takes a quarter of the time of comparing ``get_ident()``."""
+
+    def _is_owned(self) -> bool:
+        """Is the caller running in the thread?"""
+
+
+NO_THREAD: Final = cast(Pin, _thread.RLock())
+
+
+def pin_thread() -> Pin:
+    """Return a mark for the running thread."""
+    lock = _thread.RLock()
+    lock.acquire()
+    return cast(Pin, lock)
 
 
 class Move(NamedTuple):

@@ -23,7 +23,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from operator import index
-from threading import get_ident
 from types import CoroutineType, ModuleType, TracebackType
 from typing import Any, Final, Literal, Self
 from weakref import WeakSet
@@ -46,7 +45,7 @@ from cursus.client.line import (
     no_partition,
 )
 from cursus.client.losses import Flush, Losses
-from cursus.client.owner import Move, Owner, belongs_to_parent, cancel
+from cursus.client.owner import Move, Owner, belongs_to_parent, cancel, pin_thread
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
 from cursus.formats.terminal import counted
@@ -237,7 +236,7 @@ class Producer:
                 )
         # This is quicker than asking for the task and its loop.
         if not (
-            (batch.coroutine.cr_running and batch.thread == get_ident()) or self._note_task(batch)
+            (batch.coroutine.cr_running and batch.thread._is_owned()) or self._note_task(batch)
         ):
             return await Producer.put(
                 self, topic, value, key=key, partition=partition, extras=extras
@@ -266,14 +265,15 @@ class Producer:
 
         Returns False if the producer has moved to this loop, and has left the batch behind.
         """
-        loop, thread = batch.lane.loop, get_ident()
+        loop = batch.lane.loop
         task = asyncio.current_task(loop)
-        if task is None or thread != batch.thread:
+        if task is None or not batch.thread._is_owned():
             self._owner.enter()
             if not batch.open:
                 return False
             # An eager task begins while the one that creates it is still running.
-            batch.thread = 0 if loop.get_task_factory() else thread
+            if loop.get_task_factory() is None:
+                batch.thread = pin_thread()
         coroutine = task and task.get_coro()
         if type(coroutine) is CoroutineType and coroutine.cr_code is not _PUT:
             batch.coroutine = coroutine

@@ -29,7 +29,7 @@ Source: docs/spec/segments.md, section 4; docs/design.md, principle 10.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Final, Self, TypeVar
 
@@ -119,17 +119,29 @@ class RecordColumns:
             return self
         return self.rows(np.argsort(self.offset, kind="stable"))
 
-    def transaction_keys(self, chosen: Mask | NDArray[np.intp]) -> Iterator[tuple[bytes, int]]:
-        """Return the transactional ID and the epoch of the given rows."""
-        names = self.transactional_id.rows(chosen).values()
-        return zip(names, self.epoch[chosen].tolist(), strict=True)
+    def transaction_runs(
+        self, chosen: NDArray[np.intp]
+    ) -> tuple[NDArray[np.intp], Iterator[tuple[bytes, int]]]:
+        """Divide the given rows into runs with one transactional ID and epoch.
+
+        A marker is a run of its own. Returns where in ``chosen`` each run begins, and its key.
+        """
+        names, codes = self.transactional_id.rows(chosen).distinct()
+        epochs, begins = self.epoch[chosen], self.transaction_marker.present[chosen]
+        begins[1:] |= begins[:-1] | (codes[1:] != codes[:-1]) | (epochs[1:] != epochs[:-1])
+        begins[:1] = True
+        ids = map(names.__getitem__, codes[begins].tolist())
+        return np.flatnonzero(begins), zip(ids, epochs[begins].tolist(), strict=True)
 
     def has_transaction_key(
-        self, chosen: NDArray[np.intp], keys: Container[tuple[bytes, int]]
+        self, chosen: NDArray[np.intp], keys: Collection[tuple[bytes, int]]
     ) -> Mask:
         """For each of the given rows: are its transactional ID and epoch among ``keys``?"""
-        found = map(keys.__contains__, self.transaction_keys(chosen))
-        return np.fromiter(found, np.bool_, len(chosen))
+        if not keys:
+            return np.zeros(len(chosen), np.bool_)
+        heads, own = self.transaction_runs(chosen)
+        found = np.fromiter(map(keys.__contains__, own), np.bool_, len(heads))
+        return np.repeat(found, np.diff(heads, append=len(chosen)))
 
     def record(self, row: int) -> Record:
         """Return one row as a :class:`Record`."""

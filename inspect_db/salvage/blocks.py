@@ -97,13 +97,17 @@ def last_of_keys(log: Log) -> Iterator[tuple[Record, int]]:
 
 
 def transaction_entries(log: Log) -> Iterator[Entry]:
-    """The good markers and records of transactions, in the order that ``Decisions`` needs."""
+    """The good markers and records of transactions, in the order that ``Decisions`` needs.
+
+    The first record of a run may stand for the others, because the same marker follows them all.
+    """
     for rows, row in parts(log.good[log.good["transactional"]]):
         if row and (columns := columns_of(log.segments[row.segment], row)):
-            chosen = in_transactions(columns) | columns.transaction_marker.present
-            offsets, markers = columns.offset[chosen], columns.transaction_marker.rows(chosen)
-            keys = columns.transaction_keys(chosen)
-            yield from zip(keys, offsets.tolist(), markers.values(), strict=True)
+            chosen = np.flatnonzero(in_transactions(columns) | columns.transaction_marker.present)
+            heads, keys = columns.transaction_runs(chosen)
+            kinds, codes = columns.transaction_marker.rows(chosen[heads]).distinct()
+            markers = map(kinds.__getitem__, codes.tolist())
+            yield from zip(keys, columns.offset[chosen[heads]].tolist(), markers, strict=True)
         else:
             entries = [
                 ((it.transactional_id, it.epoch), it.offset, it.transaction_marker)

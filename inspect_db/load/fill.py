@@ -12,7 +12,7 @@ import logging
 import os
 import time
 from collections.abc import Generator, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -280,7 +280,8 @@ def _doubt_scans(writer: Writer, paths: Iterable[str]) -> None:
     for path in paths:
         delete = "delete from _scans where file_id = ? returning scan"
         for (scan,) in writer.connection.execute(delete, (writer.ids.get(path),)).fetchall():
-            _insert_scan(writer, structs.replace(decode_scan(scan), doubtful=True))
+            with suppress(CacheError):  # without the old scan, all rows count as outdated
+                _insert_scan(writer, structs.replace(decode_scan(scan), doubtful=True))
 
 
 def create_schema(connection: apsw.Connection) -> None:

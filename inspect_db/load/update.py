@@ -58,6 +58,8 @@ _LONG: Final = ("transaction_partitions", "producer_runs")
 _STAY: Final = {*SCANNED, "files", "_record_headers", "_histories", *ASSESSED}
 #: If more than this share of a database would be replaced, a new build is faster.
 _MOST: Final = 0.5
+#: All records are searched for unused headers if this share of them were discarded transactions.
+_WORTH_A_SEARCH: Final = 0.001
 _DIGEST_THREADS: Final = 2
 
 
@@ -77,6 +79,11 @@ class Start:
     cached: list[tuple[int, SegmentFiles, CachedScan]] = field(default_factory=list)
     items: list[Item] = field(default_factory=list)
     outdated: Outdated | None = None
+
+    def kept(self) -> set[int]:
+        """The IDs of the segments whose old rows are still valid."""
+        grown = {item.file_id for item in self.items if item.resume is not None}
+        return grown | {file_id for file_id, _, _ in self.cached}
 
 
 def from_nothing(evidence: LogDirectory, survey: Survey) -> Start:
@@ -200,6 +207,7 @@ def from_database(connection: apsw.Connection, evidence: LogDirectory, survey: S
     staying = _STAY if start.outdated is None else {*_STAY, *_LONG}
     connection.execute("begin")
     old.drop(start.items, start.ids.values())
+    _drop_unused_headers(connection, start)
     for (table,) in connection.execute(
         "select name from sqlite_schema where type = 'table' and name not like 'sqlite_%'"
     ).fetchall():
@@ -208,6 +216,20 @@ def from_database(connection: apsw.Connection, evidence: LogDirectory, survey: S
     connection.execute("delete from files")
     connection.execute("commit")
     return start
+
+
+def _drop_unused_headers(connection: apsw.Connection, start: Start) -> None:
+    """Each transaction has headers of its own, which would stay after retention."""
+    kept, discarded, records = start.kept(), 0, 0
+    rows = connection.execute("select file_id, transactional_records, records from segments")
+    for file_id, transactional, count in cast(Iterable[tuple[int, int, int]], rows):
+        discarded += 0 if file_id in kept else transactional
+        records += count
+    if discarded > _WORTH_A_SEARCH * records:
+        connection.execute(
+            "delete from _record_headers "
+            "where header_id not in (select header_id from _record_rows)"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,8 +305,7 @@ class _Old:
         """What the old journal and the discarded scans mention, or ``None`` if that is unknown."""
         rows = self.connection.execute("select file_id, records from segments").fetchall()
         stored = dict(cast(list[tuple[int, int]], rows))
-        kept = {file_id for file_id, _, _ in start.cached}
-        kept |= {item.file_id for item in start.items if item.resume is not None}
+        kept = start.kept()
         if not kept <= stored.keys():
             return None
         found, known = Outdated(), KnownSegments(self.connection)

@@ -164,6 +164,18 @@ def test_an_update_does_not_write_old_transactions_again(busy: bool, tmp_path: P
     assert rows(store.database, "select records from producer_runs") == counts
 
 
+def test_an_update_after_retention_keeps_nothing_of_old_transactions(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    for epoch in range(3):
+        store.roll(0)
+        store.append(0, *staged("a", epoch, 1), marker("a", epoch))
+    store.build()
+    store.logs(0)[0].unlink()
+    store.update_and_compare()
+    headers = "select producer_epoch from _record_headers where transactional_id = 'a' order by 1"
+    assert rows(store.database, headers) == [(1,), (1,), (2,), (2,)]
+
+
 @pytest.mark.parametrize("step", [0, 1, 127, 128, -128, -129, 2**15, 2**31, 2**63, 2**64 // 3])
 def test_a_stored_batch_keeps_numbers_with_any_step(step: int) -> None:
     offsets = [(2**63 - 50 + step * at) % 2**64 for at in range(100)]

@@ -12,7 +12,8 @@ from cursus.config import ConsumerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected
 from cursus.errors import ConnectionError, ProtocolError, official
 from cursus.formats.consumer_keys import DEFAULT_GROUP
-from cursus.types import Message, TransactionalOffsetMetadata, message_of
+from cursus.formats.enum_names import plain_text
+from cursus.types import Message, TransactionalOffsetMetadata, message_of, text_of
 
 
 def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
@@ -20,14 +21,15 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
 
     Raises ``ValueError`` for an invalid setting.
     """
-    reset = str(config.auto_offset_reset)
+    reset = str(plain_text(config.auto_offset_reset) or "earliest")
     if reset not in {"earliest", "latest", "error"}:
         raise ValueError(f"auto_offset_reset {reset!r} is none of earliest, latest, error")
-    if str(config.isolation_level) not in {"read_committed", "read_uncommitted"}:
+    isolation = str(plain_text(config.isolation_level) or "read_uncommitted")
+    if isolation not in {"read_committed", "read_uncommitted"}:
         raise ValueError(f"isolation_level {config.isolation_level!r} is unknown")
     found = ConsumerOptions(
-        group=config.group_id or DEFAULT_GROUP,
-        committed_only=str(config.isolation_level) == "read_committed",
+        group=text_of(config.group_id or DEFAULT_GROUP),
+        committed_only=isolation == "read_committed",
         commit=config.auto_commit_interval_s,
         heartbeat=config.heartbeat_interval_ms / 1000,
     )

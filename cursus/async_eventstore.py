@@ -7,9 +7,9 @@ from typing import Self
 
 from cursus.client import AggregateSnapshot, Client, EventStore, History
 from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import CALL_SECONDS, connected, official_errors
+from cursus.connecting import CALL_SECONDS, connected, official_errors, require_owner
 from cursus.errors import ProtocolError
-from cursus.types import AppendResult, Event, Snapshot, StreamData, StreamEvent
+from cursus.types import AppendResult, Event, Key, Snapshot, StreamData, StreamEvent, text_of
 
 
 def snapshot_of(found: AggregateSnapshot | None) -> Snapshot | None:
@@ -62,14 +62,29 @@ class AsyncEventStore:
             ConnectionConfig(compression_type, tls_cert_path, tls_key_path, principal, auth_token)
         )
         self._arguments = ([addr] if isinstance(addr, str) else addr, options, CALL_SECONDS)
-        self._lock = asyncio.Lock()
         self._client: Client | None = None
+        self._connecting: tuple[asyncio.AbstractEventLoop | None, asyncio.Lock] = (
+            None,
+            asyncio.Lock(),
+        )
 
     async def _connected(self) -> Client:
-        async with self._lock:
-            if self._client is None:
-                self._client = await connected(*self._arguments)
-            return self._client
+        while self._client is None:
+            async with self._lock():
+                if self._client is None:
+                    client = await connected(*self._arguments)
+                    if self._client is None:
+                        self._client = client
+                    else:  # another event loop was faster
+                        await client.close()
+        return self._client
+
+    def _lock(self) -> asyncio.Lock:
+        """Return a lock for the running loop. A lock cannot wake the task of another loop."""
+        owner, lock = self._connecting
+        if owner is not (loop := asyncio.get_running_loop()):
+            _, lock = self._connecting = loop, asyncio.Lock()
+        return lock
 
     async def _store(self) -> EventStore:
         return EventStore(await self._connected(), self._topic)
@@ -80,7 +95,7 @@ class AsyncEventStore:
             client = await self._connected()
             await client.create_topic(self._topic, partitions, event_sourcing=True)
 
-    async def append(self, key: str, expected_version: int, event: Event) -> AppendResult:
+    async def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
         """Append an event with the version ``expected_version`` to an aggregate.
 
         If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
@@ -89,44 +104,45 @@ class AsyncEventStore:
         with official_errors(refusals=False):
             store = await self._store()
             found = await store.append(
-                key,
-                event.payload,
+                text_of(key),
+                text_of(event.payload),
                 version=expected_version,
                 event_type=event.type,
                 schema_version=event.schema_version,
-                metadata=event.metadata,
+                metadata=text_of(event.metadata),
             )
             return AppendResult(found.version, found.offset, found.partition)
 
-    async def read_stream(self, key: str, from_version: int = 0) -> StreamData:
+    async def read_stream(self, key: Key, from_version: int = 0) -> StreamData:
         """Return the newest usable snapshot of an aggregate, and the events after it."""
         with official_errors(refusals=False):
             store = await self._store()
-            return stream_data(await store.read(key, max(from_version, 1)))
+            return stream_data(await store.read(text_of(key), max(from_version or 1, 1)))
 
-    async def save_snapshot(self, key: str, version: int, payload: str) -> None:
+    async def save_snapshot(self, key: Key, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""
         with official_errors(refusals=False):
             store = await self._store()
-            await store.save_snapshot(key, payload, version=version)
+            await store.save_snapshot(text_of(key), text_of(payload), version=version)
 
-    async def read_snapshot(self, key: str) -> Snapshot | None:
+    async def read_snapshot(self, key: Key) -> Snapshot | None:
         """Return the newest snapshot of an aggregate."""
         with official_errors(refusals=False):
             store = await self._store()
-            return snapshot_of(await store.snapshot(key))
+            return snapshot_of(await store.snapshot(text_of(key)))
 
-    async def stream_version(self, key: str) -> int:
+    async def stream_version(self, key: Key) -> int:
         """Return the version of the last event of an aggregate."""
         with official_errors(refusals=False):
             store = await self._store()
-            return await store.version(key)
+            return await store.version(text_of(key))
 
     async def close(self) -> None:
         """Close the event store."""
-        async with self._lock:
-            client, self._client = self._client, None
-            if client is not None:
+        async with self._lock():
+            if (client := self._client) is not None:
+                require_owner(client)
+                self._client = None
                 await client.close()
 
     async def __aenter__(self) -> Self:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict, deque
 from types import TracebackType
 from typing import Self
 
 from cursus import client
 from cursus.client import CursusError
 from cursus.config import ProducerConfig, connection_options
-from cursus.connecting import attempt_seconds, connected
-from cursus.errors import ProducerClosedError, official
+from cursus.connecting import attempt_seconds, connected, require_owner
+from cursus.errors import ProducerClosedError, official, sending_error
 from cursus.producer import Bookkeeping, producer_options, start_error
+from cursus.types import Key, text_of
 
 
 class AsyncProducer:
@@ -22,6 +25,9 @@ class AsyncProducer:
         self._options = producer_options(config)
         self._client: client.Client | None = None
         self._producer: client.Producer | None = None
+        self._closed = False
+        #: The calls that wait for room in each partition, oldest first.
+        self._waiters: dict[int, deque[asyncio.Future[None]]] = defaultdict(deque)
 
     @property
     def unique_ack_count(self) -> int:
@@ -30,54 +36,119 @@ class AsyncProducer:
 
     async def start(self) -> None:
         """Connect to a broker. Raises an error if the connection fails or the topic is missing."""
+        if self._is_open():
+            return
         config = self._config
         seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
-        self._client = await connected(config.brokers, connection_options(config), seconds)
+        opened = await connected(config.brokers, connection_options(config), seconds)
         try:
             if config.auto_create_topics:
-                found = await self._client.create_topic(config.topic, config.partitions)
+                found = await opened.create_topic(config.topic, config.partitions)
             else:
-                found = await self._client.topic(config.topic)
+                found = await opened.topic(config.topic)
         except CursusError as error:
-            await self._client.close()
+            await opened.close()
             raise start_error(error) from error
+        if self._client is not None and not self._closed:  # another call was faster
+            await opened.close()
+            return
         self._books.limit(found.partitions)
-        self._producer = client.Producer(self._client, **self._options)
-        self._producer.on_answer = self._books.answered
+        self._client, self._closed = opened, False
+        self._producer = client.Producer(opened, **self._options)
+        self._producer.on_answer = self._answered
 
-    async def send(self, payload: str, *, key: str = "") -> int:
-        """Add a record to the queue.
+    def _is_open(self) -> bool:
+        """Is the producer started and not closed? Raises if it belongs to another event loop."""
+        if self._client is None or self._closed:
+            return False
+        require_owner(self._client)
+        return True
+
+    async def send(self, payload: str, *, key: Key | None = "") -> int:
+        """Add a record to the queue. Waits while its partition has ``buffer_size`` records.
 
         Returns its sequence number in the partition, starting at 1.
         """
-        if self._producer is None:
+        producer, books = self._producer, self._books
+        if producer is None or not self._is_open():
             raise ProducerClosedError("the producer is not started, or it is closed")
-        partition, sequence = self._books.take(key)
-        await self._producer.put(self._config.topic, payload, key=key, partition=partition)
+        if type(key) is not str:
+            key = text_of(key)
+        partition = books.choose(key)
+        waiters = self._waiters[partition]
+        try:
+            if waiters or not books.has_room(partition):
+                await self._wait_for_room(partition)
+            sequence = books.enter(partition)
+            try:
+                await producer.put(self._config.topic, payload, key=key, partition=partition)
+            except BaseException:
+                books.withdraw(partition)
+                raise
+        except CursusError as error:
+            raise sending_error(error) from error
+        finally:
+            if waiters:
+                self._wake(partition)
         return sequence
+
+    async def _wait_for_room(self, partition: int) -> None:
+        """Every queued record is answered or fails within its time, so this wait ends too."""
+        waiters, waiter = self._waiters[partition], asyncio.get_running_loop().create_future()
+        waiters.append(waiter)
+        try:
+            self._wake(partition)
+            await waiter
+        finally:
+            if waiter in waiters:
+                waiters.remove(waiter)
+
+    def _wake(self, partition: int) -> None:
+        """Let the oldest waiting call go on, or send the batch that it waits for."""
+        waiters, loop = self._waiters[partition], asyncio.get_running_loop()
+        while waiters and waiters[0].get_loop() is not loop:  # the producer has left that loop
+            waiters.popleft()
+        if not waiters or waiters[0].done() or self._producer is None:
+            return
+        if self._books.has_room(partition):
+            waiters[0].set_result(None)
+        elif (lane := self._producer._lanes.get((self._config.topic, partition))) is not None:
+            lane.complete()
+
+    def _answered(self, topic: str, partition: int, count: int, error: CursusError | None) -> None:
+        self._books.answered(topic, partition, count, error)
+        if self._waiters[partition]:
+            self._wake(partition)
 
     async def flush(self) -> None:
         """Wait until every record has been acknowledged or has failed.
 
         Raises the first error, or ``TimeoutError``.
         """
-        if self._producer is not None:
+        if self._producer is not None and self._is_open():
             try:
                 await self._producer.flush(self._config.flush_timeout_ms / 1000)
             except CursusError as error:
                 raise official(error) from error
 
     async def close(self) -> None:
-        """Send all queued records and close the producer. Raises the first error."""
-        producer, self._producer = self._producer, None
-        if producer is None or self._client is None:
+        """Send all queued records and close the producer. Raises the first error.
+
+        Waits for a close that has already begun.
+        """
+        producer, opened = self._producer, self._client
+        if producer is None or opened is None:
             return
+        require_owner(opened)
+        self._closed = True
         try:
             await producer.close()
         except CursusError as error:
             raise official(error) from error
         finally:
-            await self._client.close()
+            await opened.close()
+            if self._producer is producer:
+                self._producer = None
 
     async def __aenter__(self) -> Self:
         await self.start()

@@ -101,21 +101,23 @@ class ConnectionConfig:
 def connection_options(config: ProducerConfig | ConsumerConfig | ConnectionConfig) -> ClientOptions:
     """Convert these settings to arguments for :class:`cursus.client.Client`.
 
-    Raises ``ValueError`` for an invalid setting.
+    ``None`` and an empty text mean absent. Raises ``ValueError`` for an invalid setting.
     """
-    if (config.principal is None) != (config.auth_token is None):
+    login = config.principal, config.auth_token
+    if None in login and any(login):
         raise ValueError("principal and auth_token are given together or not at all")
-    if config.compression_type not in {"none", "gzip", "snappy", "lz4"}:
+    compression = config.compression_type or "none"
+    if compression not in {"none", "gzip", "snappy", "lz4"}:
         raise ValueError(f"compression_type {config.compression_type!r} is unknown")
     options = ClientOptions(
-        compression=config.compression_type,
+        compression=compression,
         principal=config.principal or "",
         token=config.auth_token or "",
     )
-    if config.tls_cert_path is not None:
+    if config.tls_cert_path:
         context = client_context()
         context.load_verify_locations(config.tls_cert_path)
-        if config.tls_key_path is not None:
+        if config.tls_key_path:
             context.load_cert_chain(config.tls_cert_path, config.tls_key_path)
         options["tls"] = context
     return options

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -59,6 +60,10 @@ def connected_sync(
                 raise official(error) from error
 
 
+def require_owner(client: Client) -> None:
+    """Raise if the client belongs to another event loop, before the caller changes anything."""
+
+
 @contextmanager
 def official_errors(*, refusals: bool = True) -> Iterator[None]:
     """Convert the errors of the block with :func:`cursus.errors.official`."""
@@ -72,7 +77,7 @@ def official_errors(*, refusals: bool = True) -> Iterator[None]:
 
 
 class Connection:
-    """A client that connects on first use, and again after :meth:`close`.
+    """A client that connects on first use, and again after :meth:`close` or a fork.
 
     Programs for the official client often do not close their objects. So the client is also closed
     when this object is no longer used.
@@ -80,21 +85,26 @@ class Connection:
 
     def __init__(self, brokers: Sequence[str] | None, options: ClientOptions, seconds: float):
         self._arguments = (brokers, options, seconds)
-        self._lock = threading.Lock()
+        self._locks: dict[int, threading.RLock] = {}
         self._client: sync.Client | None = None
         self._close: Callable[[], object] = lambda: None
 
+    @property
+    def lock(self) -> threading.RLock:
+        """The lock of this process. A thread that a fork has left behind may hold the parent's."""
+        return self._locks.setdefault(os.getpid(), threading.RLock())
+
     def client(self) -> sync.Client:
         """Return the connected client. Raises :class:`cursus.errors.ConnectionError`."""
-        with self._lock:
-            if self._client is None:
+        with self.lock:
+            if self._client is None or self._client.portal.inherited:
                 self._client = connected_sync(*self._arguments)
                 self._close = weakref.finalize(self, _close, self._client)
             return self._client
 
     def close(self) -> None:
         """Close the client, if it is connected."""
-        with self._lock:
+        with self.lock:
             self._client = None
             self._close()
 

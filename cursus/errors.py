@@ -1,12 +1,14 @@
 """The exceptions of the official client.
 
 Programs that were written for the official client catch these exceptions. The classes in
-:mod:`cursus.client` raise more detailed exceptions, which are available as ``__cause__``.
+:mod:`cursus.client` raise more detailed exceptions, which are available as ``__cause__``. If a
+program may expect either of two classes, the exception has both.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from cursus.client import errors as client
 from cursus.client.errors import CursusError
@@ -106,6 +108,7 @@ class NotLeaderError(CursusError):
     """This client never raises this exception. It exists because programs may import it."""
 
 
+_BOTH: dict[tuple[type, type], type[CursusError]] = {}
 _BY_CLASS = {"validation": ValidationError, "authorization": AuthorizationDeniedError}
 _BY_CODE = {
     "authentication_required": AuthenticationRequiredError,
@@ -118,29 +121,78 @@ def official(error: CursusError, *, refusals: bool = True) -> CursusError:
     """Convert an error to the exception that the official client would raise.
 
     If the broker refused a request, the result is a :class:`BrokerError`. With ``refusals=False``,
-    it is a :class:`ConnectionError`.
+    it is a :class:`ConnectionError` too. A version conflict is only that, because programs tell it
+    from other refusals by this class.
     """
     if isinstance(error, BrokerError | ConnectionError | ProtocolError):
         return error
     if isinstance(error, client.RecordsLost) and isinstance(error.__cause__, CursusError):
         return official(error.__cause__, refusals=refusals)
-    found: CursusError
     login = (
         isinstance(error, client.AuthenticationFailed) and error.code != "authentication_required"
     )
     if login or error.code in {"not_a_broker", "bad_answer"}:
-        found = ProtocolError(error.message, code=error.code, fields=error.fields, host=error.host)
-    elif isinstance(error, client.TransactionAborted) and refusals:
-        kind, _ = classify(error.code)
-        found = BrokerError(
-            error.code, kind.name.lower(), False, error.message, error.fields, response=str(error)
-        )
-    elif isinstance(error, client.ConnectionFailed | client.OutcomeUnknown) or not refusals:
-        text = f"{error.code}: {error}"
-        found = ConnectionError(text, code=error.code, fields=error.fields)
-    else:
-        kind, retryable = classify(error.code)
-        name = kind.name.lower()
-        made = _BY_CODE.get(error.code) or _BY_CLASS.get(name, BrokerError)
-        found = made(error.code, name, retryable, error.message, error.fields, response=str(error))
-    return found
+        return ProtocolError(error.message, code=error.code, fields=error.fields, host=error.host)
+    failed = ConnectionError(f"{error.code}: {error}", code=error.code, fields=error.fields)
+    if _is_network_failure(error) or isinstance(error, client.VersionConflict):
+        return failed
+    if isinstance(error, client.OutcomeUnknown) or not refusals:
+        return with_class_of(failed, refusal_of(error))
+    cause = error.__cause__
+    if isinstance(cause, CursusError) and _is_network_failure(cause):
+        return with_class_of(refusal_of(error), failed)
+    return refusal_of(error)
+
+
+def _is_network_failure(error: CursusError) -> bool:
+    unanswered = isinstance(error, client.OutcomeUnknown) and "outcome" not in error.fields
+    return unanswered or isinstance(error, client.ConnectionFailed)
+
+
+def refusal_of(error: CursusError) -> BrokerError:
+    """Convert an error to the :class:`BrokerError` for its code."""
+    kind, retryable = classify(error.code)
+    name = kind.name.lower()
+    made = _BY_CODE.get(error.code) or _BY_CLASS.get(name, BrokerError)
+    retryable &= not isinstance(error, client.TransactionAborted)
+    code = "" if error.code in error.message else f" ({error.code})"  # programs search for it
+    text, response = error.message + code, f"{error}{code}"
+    return made(error.code, name, retryable, text, error.fields, response=response)
+
+
+def with_class_of(error: CursusError, other: CursusError) -> CursusError:
+    """Return a copy of ``error`` that also has the class and the attributes of ``other``."""
+    return _joined(type(error), type(other), error.args, vars(other) | vars(error), None)
+
+
+def _joined(
+    first: type[CursusError],
+    second: type[CursusError],
+    args: tuple[Any, ...],
+    state: Mapping[str, Any],
+    cause: BaseException | None,
+) -> CursusError:
+    kind = _both(first, second)
+    error = kind.__new__(kind, *args)
+    error.__dict__.update(state)
+    error.__cause__ = cause
+    return error
+
+
+def _both(first: type[CursusError], second: type[CursusError]) -> type[CursusError]:
+    def reduce(error: CursusError) -> tuple[Any, ...]:  # pickle cannot find the class by its name
+        return _joined, (first, second, *CursusError.__reduce__(error)[1][1:])
+
+    if issubclass(second, first):
+        return second
+    if (first, second) not in _BOTH:
+        members = {"__reduce__": reduce, "__module__": first.__module__}
+        _BOTH[first, second] = type(first.__name__, (first, second), members)
+    return _BOTH[first, second]
+
+
+def sending_error(error: CursusError) -> CursusError:
+    """Give an error of ``send()`` the official class, besides the class that it has."""
+    if isinstance(error, client.ClientClosed):
+        return with_class_of(error, ProducerClosedError(error.message))
+    return with_class_of(error, official(error))

@@ -8,7 +8,7 @@ from cursus.async_eventstore import snapshot_of, stream_data
 from cursus.client import sync
 from cursus.config import ConnectionConfig, connection_options
 from cursus.connecting import CALL_SECONDS, Connection, official_errors
-from cursus.types import AppendResult, Event, Snapshot, StreamData, StreamEvent
+from cursus.types import AppendResult, Event, Key, Snapshot, StreamData, StreamEvent, text_of
 
 __all__ = ["AppendResult", "Event", "EventStore", "Snapshot", "StreamData", "StreamEvent"]
 
@@ -47,7 +47,7 @@ class EventStore:
             client = self._connection.client()
             client.create_topic(self._topic, partitions, event_sourcing=True)
 
-    def append(self, key: str, expected_version: int, event: Event) -> AppendResult:
+    def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
         """Append an event with the version ``expected_version`` to an aggregate.
 
         If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
@@ -55,34 +55,34 @@ class EventStore:
         """
         with official_errors(refusals=False):
             found = self._store().append(
-                key,
-                event.payload,
+                text_of(key),
+                text_of(event.payload),
                 version=expected_version,
                 event_type=event.type,
                 schema_version=event.schema_version,
-                metadata=event.metadata,
+                metadata=text_of(event.metadata),
             )
             return AppendResult(found.version, found.offset, found.partition)
 
-    def read_stream(self, key: str, from_version: int = 0) -> StreamData:
+    def read_stream(self, key: Key, from_version: int = 0) -> StreamData:
         """Return the newest usable snapshot of an aggregate, and the events after it."""
         with official_errors(refusals=False):
-            return stream_data(self._store().read(key, max(from_version, 1)))
+            return stream_data(self._store().read(text_of(key), max(from_version or 1, 1)))
 
-    def save_snapshot(self, key: str, version: int, payload: str) -> None:
+    def save_snapshot(self, key: Key, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""
         with official_errors(refusals=False):
-            self._store().save_snapshot(key, payload, version=version)
+            self._store().save_snapshot(text_of(key), text_of(payload), version=version)
 
-    def read_snapshot(self, key: str) -> Snapshot | None:
+    def read_snapshot(self, key: Key) -> Snapshot | None:
         """Return the newest snapshot of an aggregate."""
         with official_errors(refusals=False):
-            return snapshot_of(self._store().snapshot(key))
+            return snapshot_of(self._store().snapshot(text_of(key)))
 
-    def stream_version(self, key: str) -> int:
+    def stream_version(self, key: Key) -> int:
         """Return the version of the last event of an aggregate."""
         with official_errors(refusals=False):
-            return self._store().version(key)
+            return self._store().version(text_of(key))
 
     def close(self) -> None:
         """Close the event store."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
+from typing import cast
 
 from cursus.errors import BrokerError, ConnectionError, ProtocolError
 
@@ -60,8 +61,10 @@ class ClientMetrics:
 
 def classify_error(error: BaseException) -> str:
     """Return a metric label for an error: the error code of the broker, or the type of error."""
-    if isinstance(error, BrokerError):
-        return error.code
+    # An error with two classes gets the label of the first.
+    kinds = (kind for kind in type(error).__mro__ if kind in {BrokerError, ConnectionError})
+    if next(kinds, None) is BrokerError:
+        return cast(BrokerError, error).code
     if isinstance(error, ProtocolError):
         return "protocol"
     if isinstance(error, TimeoutError):

@@ -13,8 +13,10 @@ from cursus.client import CursusError, sync
 from cursus.client.sync import ProducerOptions
 from cursus.config import ProducerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected_sync
-from cursus.errors import ProducerClosedError, official
+from cursus.errors import ProducerClosedError, official, sending_error
+from cursus.formats.enum_names import plain_text
 from cursus.metrics import ClientMetrics
+from cursus.types import Key, text_of
 
 _FNV_BASIS: Final = 0x811C9DC5
 _FNV_PRIME: Final = 0x01000193
@@ -44,7 +46,7 @@ class Bookkeeping:
         self.acknowledged = 0
         self._partitions = config.partitions
         self._most = config.buffer_size
-        self._counts_acks = str(config.acks) != "0"
+        self._counts_acks = str(plain_text(config.acks)) != "0"
         self._turn = 0
         self._sequences: dict[int, Iterator[int]] = defaultdict(partial(itertools.count, 1))
         self._waiting: dict[int, int] = defaultdict(int)
@@ -58,14 +60,32 @@ class Bookkeeping:
 
         Raises ``BufferError`` if the queue of the partition is full.
         """
-        partition = (fnv1a32(key) if key else self._turn) % self._partitions
+        partition = self.choose(key)
         if self._waiting[partition] >= self._most:
+            self._turn -= not key
             raise BufferError(f"partition {partition} has {self._most} records in its queue")
+        return partition, self.enter(partition)
+
+    def choose(self, key: str) -> int:
+        """Return the partition for the next record."""
+        partition = (fnv1a32(key) if key else self._turn) % self._partitions
         self._turn += not key
+        return partition
+
+    def has_room(self, partition: int) -> bool:
+        """Can one more record wait for this partition? An empty queue always takes one."""
+        return self._waiting[partition] < max(self._most, 1)
+
+    def enter(self, partition: int) -> int:
+        """Count a record that joins the queue of a partition, and return its sequence number."""
         self._waiting[partition] += 1
         sequence = next(self._sequences[partition])
         self.metrics.increment("cursus.producer.messages.sent")
-        return partition, sequence
+        return sequence
+
+    def withdraw(self, partition: int) -> None:
+        """Free the place of a record that will get no answer, because its call has failed."""
+        self._waiting[partition] -= 1
 
     def answered(self, _topic: str, partition: int, count: int, error: CursusError | None) -> None:
         """Count records that were acknowledged or have failed."""
@@ -81,7 +101,7 @@ def producer_options(config: ProducerConfig) -> ProducerOptions:
 
     Raises ``ValueError`` for an invalid setting.
     """
-    acks = _ACKS.get(str(config.acks))
+    acks = _ACKS.get(str(plain_text(config.acks)))
     if acks is None:
         raise ValueError(f"acks {config.acks!r} is none of '0', '1', '-1'")
     if config.idempotent and acks != "all":
@@ -148,7 +168,7 @@ class Producer:
         """The number of acknowledged records."""
         return self._books.acknowledged
 
-    def send(self, payload: str, *, key: str = "") -> int:
+    def send(self, payload: str, *, key: Key | None = "") -> int:
         """Add a record to the queue. Returns its sequence number in the partition, starting at 1.
 
         Raises ``BufferError`` if the queue is full, and :class:`ProducerClosedError` if the
@@ -156,8 +176,14 @@ class Producer:
         """
         if self._closed:
             raise ProducerClosedError("the producer is closed")
+        if type(key) is not str:
+            key = text_of(key)
         partition, sequence = self._books.take(key)
-        self._producer.put(self._config.topic, payload, key=key, partition=partition)
+        try:
+            self._producer.put(self._config.topic, payload, key=key, partition=partition)
+        except CursusError as error:
+            self._books.withdraw(partition)
+            raise sending_error(error) from error
         return sequence
 
     def flush(self) -> None:

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn, Self
 
-from cursus.client import Fenced, sync
+from cursus.client import Fenced, TransactionAborted, sync
 from cursus.config import ConnectionConfig, connection_options
 from cursus.connecting import Connection, official_errors
-from cursus.errors import BrokerError, ProducerFencedError, ValidationError
-from cursus.types import ProducerSession, TransactionStatus
+from cursus.errors import BrokerError, ProducerFencedError, ValidationError, refusal_of
+from cursus.types import Key, ProducerSession, TransactionStatus, text_of
 
 __all__ = ["ProducerSession", "TransactionStatus", "TransactionalProducer", "unsupported"]
 
@@ -19,6 +19,15 @@ def unsupported(what: str) -> NoReturn:
     """Raise an error about a missing feature. It exists because programs may import it."""
     text = f"this version of the Cursus broker does not support {what} yet"
     raise BrokerError("unsupported", "validation", False, text)
+
+
+@contextmanager
+def _as_result() -> Iterator[None]:
+    """Let no abort look like a network failure, after which programs repeat their commit."""
+    try:
+        yield
+    except TransactionAborted as error:
+        raise refusal_of(error) from error
 
 
 class TransactionalProducer:
@@ -72,7 +81,7 @@ class TransactionalProducer:
     def _renewed(self) -> sync.Transaction:
         if self._transaction is not None:
             self._transaction.close()
-        self._transaction = self._connection.client().transaction(self.transactional_id)
+        self._transaction = self._connection.client().transaction(text_of(self.transactional_id))
         return self._transaction
 
     def _current(self) -> sync.Transaction:
@@ -83,7 +92,7 @@ class TransactionalProducer:
 
     def init_producer_id(self) -> ProducerSession:
         """Get a new epoch, so that the broker refuses earlier producers with the same ID."""
-        with self._call():
+        with self._connection.lock, self._call():
             self._renewed().initialise()
         self._fenced = None
         return ProducerSession(self.transactional_id, self.producer_id, self.epoch)
@@ -92,18 +101,20 @@ class TransactionalProducer:
         """Begin a transaction."""
         if self._fenced is not None:
             raise self._fenced
-        with self._call():
+        with self._connection.lock, self._call():
             transaction = self._transaction
             # An open transaction refuses to begin again, so its records are not lost silently.
             if transaction is None or transaction.inner.state not in {"new", "open"}:
                 transaction = self._renewed()
             transaction.begin()
 
-    def publish(self, topic: str, message: str, *, partition: int = -1, key: str = "") -> None:
+    def publish(
+        self, topic: str, message: str, *, partition: int | None = -1, key: Key | None = ""
+    ) -> None:
         """Add a record to the transaction. After a refusal, the transaction cannot commit."""
         with self._call():
-            chosen = None if partition < 0 else partition
-            self._current().send(topic, message, key=key, partition=chosen)
+            chosen = None if partition is None or partition < 0 else partition
+            self._current().send(topic, text_of(message), key=text_of(key), partition=chosen)
 
     def send_offsets_to_transaction(
         self, topic: str, group: str, member: str, generation: int, offsets: dict[int, int]
@@ -117,7 +128,7 @@ class TransactionalProducer:
 
         After a :class:`cursus.errors.ConnectionError`, call this method again to get the result.
         """
-        with self._call():
+        with self._call(), _as_result():
             self._current().commit()
 
     def abort_transaction(self) -> None:
@@ -148,5 +159,5 @@ class TransactionalProducer:
 
     def __exit__(self, *_exception: Any) -> None:
         if self._transaction is not None:
-            with self._call():
+            with self._call(), _as_result():
                 self._transaction.__exit__(*_exception)

@@ -4,9 +4,25 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
+from uuid import UUID
 
 from cursus.client.batches import Record
+
+#: A key is stored as its text.
+Key: TypeAlias = str | int | float | UUID
+
+
+def text_of(value: object) -> str:
+    """Return the text for a key or field, as the official client does. ``None`` means absent.
+
+    Bytes are stored as they are, and enum members are left to :mod:`cursus.client.old_names`.
+    """
+    if isinstance(value, str):
+        return value
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value).decode("utf-8", "surrogateescape")
+    return "" if value is None else str(value)
 
 
 class Acks(StrEnum):
@@ -114,7 +130,7 @@ class Event:
     type: str
     payload: str
     schema_version: int = 1
-    metadata: str = ""
+    metadata: str | None = ""
 
 
 @dataclass

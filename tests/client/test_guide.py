@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import io
+import json
 import re
 import socket
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 from pathlib import Path
 
+import pytest
 from server.running import RunningBroker
+from support.broker_process import BrokerProcess
+
+from cursus.client import Extras, sync
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "client.md"
 #: An example, and the output that the page shows after it.
@@ -43,6 +50,12 @@ def answer_of_web_application(example: str, folder: Path) -> bytes:
                 server.terminate()
 
 
+def printed_by(example: str) -> str:
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        exec(example, {})
+    return output.getvalue()
+
+
 def test_the_examples_of_the_guide(tmp_path: Path) -> None:
     examples = EXAMPLE.findall(PAGE.read_text("utf-8"))
     assert len(examples) > 5
@@ -55,7 +68,62 @@ def test_the_examples_of_the_guide(tmp_path: Path) -> None:
             if "Starlette" in example:  # two notices and a marker are there
                 assert answer_of_web_application(example, tmp_path) == b'{"offset":3}'
                 continue
-            output = io.StringIO()
-            with contextlib.redirect_stdout(output):
-                exec(example, {})
-            assert output.getvalue() == shown, example
+            assert printed_by(example) == shown, example
+
+
+def test_the_projection_continues_and_can_be_rebuilt(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with RunningBroker(tmp_path / "logs") as broker:
+        address = f"127.0.0.1:{broker.port}"
+        page = PAGE.with_name("events.md").read_text("utf-8").replace("localhost:9000", address)
+        (aggregate, booked), (projection, balances) = EXAMPLE.findall(page)
+        assert printed_by(aggregate) == booked
+        assert printed_by(projection) == balances
+        with sync.Client(address) as client, sync.Producer(client) as producer:
+            store, other = sync.EventStore(client, "accounts"), json.dumps({"cents": 9000})
+            store.append("bob", json.dumps({"cents": 5}), version=2, metadata="trace 7")
+            producer.send("accounts", "no version", key="bob")
+            producer.send("accounts", other, key="bob", extras=Extras(aggregate_version=2))
+            assert [event.metadata for event in store.read("bob").events] == [b"", b"trace 7"]
+        expected = "[('alice', 20, 13), ('bob', 75, 2)]\n"
+        assert printed_by(projection) == expected
+        (tmp_path / "balances.db").unlink()
+        assert printed_by(projection) == expected
+
+
+@pytest.mark.parametrize("line", ["try:", "for entry in entries:"])
+def test_the_exactly_once_loop_survives_a_long_outage(tmp_path, monkeypatch, line) -> None:
+    """The broker is killed before or within a transaction, for longer than every default limit."""
+    (example,) = (text for text, _ in EXAMPLE.findall(PAGE.read_text()) if "notify-1" in text)
+    example = re.sub(f"^( +){line}", r"\1interrupt()\n\g<0>", example, flags=re.MULTILINE)
+    example = example[: example.index("    print(")]
+    defaults = sync.core.Client.__init__.__kwdefaults__
+    values, batches = [b"%d" % n for n in range(250)], []
+
+    def restart():
+        time.sleep(1.5)
+        broker.start()
+        # Enough for a loaded machine, now that the outage is over.
+        scope["client"].inner.timeout = 30
+
+    def interrupt():
+        batches.append(None)
+        if len(batches) == 2:
+            scope["client"].inner.timeout = 0.3
+            broker.kill()
+            pool.submit(restart)
+
+    scope = {"interrupt": interrupt}
+    with BrokerProcess(tmp_path / "logs") as broker, ThreadPoolExecutor(1) as pool:
+        with sync.Client(broker.address) as client, sync.Producer(client) as producer:
+            client.create_topic("ledger", 1)
+            for value in values:
+                producer.put("ledger", value, key="k")
+        monkeypatch.setitem(defaults, "reconnect_timeout", 0.3)
+        exec(example.replace("localhost:9000", broker.address), scope)
+        with (
+            sync.Client(broker.address) as client,
+            sync.Consumer(client, "notices", until="end") as notices,
+        ):
+            assert [notice.value for notice in notices] == [b"k: " + value for value in values]
+    assert len(batches) > 3, "no batch was repeated"

@@ -25,7 +25,7 @@ from support.warm_commands import warm_commands
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("docs/*.md"), ROOT / "README.md"])
 #: These pages are run by tests of their own, against a broker.
-ELSEWHERE = {"client.md": "tests/client/test_guide.py"}
+ELSEWHERE = dict.fromkeys(("client.md", "events.md"), "tests/client/test_guide.py")
 BLOCK = re.compile(r"^```(sh|python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 #: The pages show this path in place of the temporary directory.
 SHOWN = "/srv/cursus"

@@ -67,3 +67,41 @@ def test_an_unused_old_topic_gives_way_to_the_value(client):
     with Producer(client) as producer:
         producer.send("orders", "one")
     assert values(client, Name.TOPIC) == [b"one"]
+
+
+@pytest.mark.parametrize("old", [False, True])
+def test_a_program_continues_where_its_data_is(client, caplog, old):
+    names = Name.TOPIC, Name.GROUP, Name.ID
+    topic, group, name = (f"Name.{each.name}" if old else each.value for each in names)
+    client.create_topic(topic, 1)
+    with client.transaction(name) as transaction:
+        transaction.put(topic, "read")
+    assert values(client, topic, group=group) == [b"read"]
+
+    client.create_topic(Name.TOPIC, 1)
+    with Producer(client) as producer:
+        producer.send(Name.TOPIC, "sent")
+    with Consumer(client, Name.TOPIC, group=Name.GROUP, commit=None, start="latest") as records:
+        record = records.get(20)
+        assert (record.topic, record.value) == (Name.TOPIC, b"sent")
+        with client.transaction(Name.ID, consumer=records) as transaction:
+            transaction.put(Name.TOPIC, "committed")
+    with Consumer(client, Name.TOPIC, push=True) as records:
+        assert records.get(20).value == b"read"
+
+    assert values(client, topic, group=group) == [b"committed"]
+    assert client.transaction_status(name).offsets == 1
+    assert client.group(Name.GROUP).partition_count == 1
+    assert set(client.groups()) == {group, "default-group"}
+    assert set(client.topics()) == {topic, "__consumer_offsets"}
+    assert caplog.text.count("an earlier release stored it") == (3 if old else 0)
+
+
+def test_a_producer_keeps_sending_to_the_value(client):
+    for topic in ("Name.TOPIC", "orders"):
+        client.create_topic(topic, 1)
+    with client.transaction("id") as transaction:
+        transaction.put("Name.TOPIC", "old")
+    with Producer(client) as producer:
+        producer.send(Name.TOPIC, "new")
+    assert values(client, "orders") == [b"new"]

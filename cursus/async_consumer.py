@@ -9,7 +9,7 @@ from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.sync import ConsumerOptions
 from cursus.config import ConsumerConfig, connection_options
-from cursus.connecting import attempt_seconds, connected
+from cursus.connecting import attempt_seconds, connected, require_owner
 from cursus.errors import ConnectionError, ProtocolError, official
 from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.formats.enum_names import plain_text
@@ -82,9 +82,16 @@ class AsyncConsumer:
 
     async def start(self) -> None:
         """Connect and join the group."""
-        config = self._config
+        config, earlier = self._config, self._client
+        if earlier is not None:
+            require_owner(earlier)
         seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
-        self._client = await connected(config.brokers, connection_options(config), seconds)
+        opened = await connected(config.brokers, connection_options(config), seconds)
+        if self._client is not None and self._client is not earlier:  # another call was faster
+            await opened.close()
+            require_owner(self._client)
+            return
+        self._client = opened
         self._consumer = client.Consumer(self._client, config.topic, **self._options)
         try:
             await self._consumer.start()

@@ -7,7 +7,7 @@ from typing import Self
 
 from cursus.client import AggregateSnapshot, Client, EventStore, History
 from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import CALL_SECONDS, connected, official_errors, require_owner
+from cursus.connecting import CALL_SECONDS, connected, may_close, official_errors
 from cursus.errors import ProtocolError
 from cursus.types import AppendResult, Event, Key, Snapshot, StreamData, StreamEvent, text_of
 
@@ -140,8 +140,7 @@ class AsyncEventStore:
     async def close(self) -> None:
         """Close the event store."""
         async with self._lock():
-            if (client := self._client) is not None:
-                require_owner(client)
+            if (client := self._client) is not None and may_close(client):
                 self._client = None
                 await client.close()
 

@@ -10,8 +10,8 @@ from typing import Self
 from cursus import client
 from cursus.client import CursusError
 from cursus.config import ProducerConfig, connection_options
-from cursus.connecting import attempt_seconds, connected, require_owner
-from cursus.errors import ProducerClosedError, official, sending_error
+from cursus.connecting import attempt_seconds, connected, may_close, require_owner
+from cursus.errors import ProducerClosedError, also_official, official
 from cursus.producer import Bookkeeping, producer_options, start_error
 from cursus.types import Key, text_of
 
@@ -49,8 +49,9 @@ class AsyncProducer:
         except CursusError as error:
             await opened.close()
             raise start_error(error) from error
-        if self._client is not None and not self._closed:  # another call was faster
+        if self._producer is not None and not self._closed:  # another call was faster
             await opened.close()
+            require_owner(self._producer)
             return
         self._books.limit(found.partitions)
         self._client, self._closed = opened, False
@@ -59,9 +60,9 @@ class AsyncProducer:
 
     def _is_open(self) -> bool:
         """Is the producer started and not closed? Raises if it belongs to another event loop."""
-        if self._client is None or self._closed:
+        if self._producer is None or self._closed:
             return False
-        require_owner(self._client)
+        require_owner(self._producer)
         return True
 
     async def send(self, payload: str, *, key: Key | None = "") -> int:
@@ -86,7 +87,7 @@ class AsyncProducer:
                 books.withdraw(partition)
                 raise
         except CursusError as error:
-            raise sending_error(error) from error
+            raise also_official(error) from error
         finally:
             if waiters:
                 self._wake(partition)
@@ -137,9 +138,8 @@ class AsyncProducer:
         Waits for a close that has already begun.
         """
         producer, opened = self._producer, self._client
-        if producer is None or opened is None:
+        if producer is None or opened is None or not may_close(producer):
             return
-        require_owner(opened)
         self._closed = True
         try:
             await producer.close()

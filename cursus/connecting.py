@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from cursus.client import Client, ConnectionFailed, CursusError, sync
+from cursus.client import Client, ConnectionFailed, CursusError, Producer, sync
 from cursus.client.sync import ClientOptions
 from cursus.config import LOCAL
-from cursus.errors import official
+from cursus.errors import also_official, official
 
 #: The time limit in seconds for calls of classes that have no setting for it.
 CALL_SECONDS: Final = 10.0
@@ -60,8 +60,20 @@ def connected_sync(
                 raise official(error) from error
 
 
-def require_owner(client: Client) -> None:
-    """Raise if the client belongs to another event loop, before the caller changes anything."""
+def require_owner(part: Client | Producer) -> None:
+    """Refuse a call from another event loop, before the caller changes anything."""
+    try:
+        part._owner.enter()
+    except CursusError as error:
+        raise also_official(error) from error
+
+
+def may_close(part: Client | Producer) -> bool:
+    """Like :func:`require_owner`, for a close. Return False if the parent process has to close."""
+    try:
+        return part._owner.enter_to_close()
+    except CursusError as error:
+        raise also_official(error) from error
 
 
 @contextmanager

@@ -191,8 +191,8 @@ def _both(first: type[CursusError], second: type[CursusError]) -> type[CursusErr
     return _BOTH[first, second]
 
 
-def sending_error(error: CursusError) -> CursusError:
-    """Give an error of ``send()`` the official class, besides the class that it has."""
+def also_official(error: CursusError) -> CursusError:
+    """Give an error the official class, besides the class that it has."""
     if isinstance(error, client.ClientClosed):
         return with_class_of(error, ProducerClosedError(error.message))
     return with_class_of(error, official(error))

@@ -13,7 +13,7 @@ from cursus.client import CursusError, sync
 from cursus.client.sync import ProducerOptions
 from cursus.config import ProducerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected_sync
-from cursus.errors import ProducerClosedError, official, sending_error
+from cursus.errors import ProducerClosedError, also_official, official
 from cursus.formats.enum_names import plain_text
 from cursus.metrics import ClientMetrics
 from cursus.types import Key, text_of
@@ -183,7 +183,7 @@ class Producer:
             self._producer.put(self._config.topic, payload, key=key, partition=partition)
         except CursusError as error:
             self._books.withdraw(partition)
-            raise sending_error(error) from error
+            raise also_official(error) from error
         return sequence
 
     def flush(self) -> None:

@@ -126,7 +126,7 @@ class AsyncProducer:
 
         Raises the first error, or ``TimeoutError``.
         """
-        if self._producer is not None and self._is_open():
+        if self._producer is not None:
             try:
                 await self._producer.flush(self._config.flush_timeout_ms / 1000)
             except CursusError as error:
@@ -147,8 +147,6 @@ class AsyncProducer:
             raise official(error) from error
         finally:
             await opened.close()
-            if self._producer is producer:
-                self._producer = None
 
     async def __aenter__(self) -> Self:
         await self.start()

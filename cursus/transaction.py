@@ -79,7 +79,7 @@ class TransactionalProducer:
                     self.producer_id, self.epoch = inner.producer_id, inner.epoch
 
     def _renewed(self) -> sync.Transaction:
-        if self._transaction is not None:
+        if self._transaction is not None and not self._transaction.portal.inherited:
             self._transaction.close()
         self._transaction = self._connection.client().transaction(text_of(self.transactional_id))
         return self._transaction

@@ -259,9 +259,9 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
             yield from ("", text.NOT_STORED)
         return
     first = [item for item in judged.offers if item.kind in machine.KINDS]
-    yield from text.lines(found, everything=everything, first=first)
     late = [item for item in judged.offers if item.kind == overdue.KIND]
-    yield from text.of_overdue(late, overdue.ADVICE, everything=everything)
+    section = text.of_overdue(late, overdue.ADVICE, everything=everything)
+    yield from text.lines(found, everything=everything, first=first, overdue=section)
     others = [item for item in judged.offers if item.kind not in {*machine.KINDS, overdue.KIND}]
     yield from text.of_offers(others, everything=everything)
     if everything or any(item.kind == "unknown" for item in found.incidents):

@@ -102,6 +102,8 @@ def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
     """Has the segment missed a whole roll time? That cannot happen while a broker runs."""
     if log.topic == layout.INTERNAL_TOPIC or log.settings.event_sourcing:
         return False
+    if log.segment.written_ns <= 0:  # a copy without times, such as a regression case
+        return False
     slack = (log.settings.log_segment_roll_ms + roll_check_ms(log.settings)) * _MS
     return has_to_close(log.settings, log.segment.size, now_ns - log.segment.began_ns - slack)
 

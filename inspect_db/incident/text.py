@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus.formats.display import safe_text
@@ -106,8 +106,13 @@ def figure(item: Impact) -> str:
     return f"{bound}{item.records:,}"
 
 
-def lines(found: Assessment, *, everything: bool, first: Sequence[Offer] = ()) -> Iterator[str]:
-    """The sections, each after an empty line. The way out needs the corrections in ``first``."""
+def lines(
+    found: Assessment, *, everything: bool, first: Sequence[Offer] = (), overdue: Iterable[str] = ()
+) -> Iterator[str]:
+    """The sections, each after an empty line. The way out needs the corrections in ``first``.
+
+    The lines in ``overdue`` must be read before the way out starts a broker.
+    """
     # The notice about another release is the first line of the verdict.
     if told := [item for item in found.incidents if item.kind != "other_release"]:
         yield from ("", "What happened")
@@ -125,6 +130,7 @@ def lines(found: Assessment, *, everything: bool, first: Sequence[Offer] = ()) -
         yield from (f"  {safe_text(text)}" for text in _about_offsets(found))
     if first:
         yield from ("", "Before a broker runs here", *_offered(first))
+    yield from overdue
     if found.way_out:
         yield from ("", "Way out")
     for number, step in enumerate(found.way_out, 1):

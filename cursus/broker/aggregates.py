@@ -50,7 +50,8 @@ from cursus.storage.door import unaffected
 from cursus.storage.durable import FileSystem
 from cursus.storage.errors import ReadError, StoreError
 from cursus.storage.log_reading import Extent, read
-from cursus.storage.partition_log import PartitionLog
+from cursus.storage.owner import require_owner
+from cursus.storage.partition_log import PartitionLog, Surroundings
 from cursus.storage.raw_reading import read_at
 from cursus.storage.segment_files import PartitionPaths
 
@@ -78,9 +79,10 @@ class PartitionAggregates:
     """
 
     def __init__(
-        self, fs: FileSystem, log_dir: str, log: PartitionLog, found: FoundEvents | None = None
+        self, around: Surroundings, log: PartitionLog, found: FoundEvents | None = None
     ) -> None:
-        self._log = log
+        self._around, self._log = around, log
+        fs, log_dir = around.fs, around.log_dir
         self._fs, self._paths = fs, PartitionPaths(log_dir, log.topic, log.partition)
         self._found = found if found is not None and found.end <= log.next else None
         least = min(MIN_SUPERSEDED_BYTES, log.settings.log_segment_bytes)
@@ -127,6 +129,7 @@ class PartitionAggregates:
             if self.gap is not None:
                 raise self.gap.with_traceback(None)
             if self._loading is None:
+                require_owner(self._around.loop, self._around.door)
                 self._loading = asyncio.get_running_loop().create_task(self._load())
             await unaffected(self._loading)
 
@@ -252,7 +255,8 @@ class PartitionAggregates:
         if not batch.events or self.gap is not None:
             return
         self._catch_up(self._log.next)
-        if fetched is not None and (self._table is None or self.has_stale_snapshots(batch)):
+        stale = self._stale and any(key in self._stale for key, _, _ in batch.events)
+        if fetched is not None and (self._table is None or stale):
             raise NotReadyError(partial(self.prepare, batch))
         table = self._table or self._early_table()
         if table is not None:
@@ -338,6 +342,7 @@ class PartitionAggregates:
         return self._store(key, version, payload)
 
     def _store(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
+        require_owner(self._around.loop, self._around.door)
         if self._last_write is None or not self._gathered:
             # The table must match the file even if the client disconnects.
             write = self._write_gathered(self._last_write)
@@ -365,9 +370,10 @@ class PartitionAggregates:
         """Must :meth:`withdraw_snapshots` be called before the next event of this key?"""
         return key in self._stale
 
-    def has_stale_snapshots(self, batch: EventBatch) -> bool:
-        """Does one of the keys of a batch have a stale snapshot?"""
-        return bool(self._stale) and any(key in self._stale for key, _, _ in batch.events)
+    @property
+    def has_stale_snapshots(self) -> bool:
+        """Does any key have a stale snapshot?"""
+        return bool(self._stale)
 
     async def withdraw_snapshots(self, keys: Iterable[bytes]) -> None:
         """Supersede the stale snapshots of these keys durably. Raises :class:`StoreError`."""

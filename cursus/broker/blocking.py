@@ -3,15 +3,19 @@
 Each call returns when its work is done. During the call, the caller's thread runs the event loop
 (``callers_loop``), and file jobs run immediately. Everything is on disk when a call returns without
 an error. Nothing runs between two calls, so the caller also has to call the maintenance operations.
-Programs with an event loop use :class:`cursus.broker.runtime.Runtime`.
+Threads and forked processes take turns (``cursus.storage.turns``). Programs with an event loop use
+:class:`cursus.broker.runtime.Runtime`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterator, Mapping, Sequence
+import os
+from collections.abc import Callable, Coroutine, ItemsView, Iterator, Mapping, Sequence, ValuesView
+from types import MappingProxyType
 from typing import Any, Self, TypeVar
 
 from cursus.broker.aggregates import PartitionAggregates
+from cursus.broker.event_batch import EventBatch
 from cursus.broker.machine import Machine
 from cursus.broker.partition import Key, Partition
 from cursus.broker.producers import Producers
@@ -28,32 +32,85 @@ from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.callers_loop import CallersLoop
 from cursus.storage.compaction import CompactionResult
 from cursus.storage.door import inline_door
-from cursus.storage.journal_log import Journal
+from cursus.storage.errors import StoreError
 from cursus.storage.log_queue import Told
 from cursus.storage.manifest_store import TopicChange
 from cursus.storage.retention import RetentionResult
+from cursus.storage.turns import Turns, looking, writing
 
 T = TypeVar("T")
 
 
-class _Transactions(Mapping[str, Transaction]):
+class _View(Mapping[str, T]):
+    """The current content of a table, which another thread can change during an iteration."""
+
+    def __init__(self, turns: Turns, table: Callable[[], Mapping[str, T]]) -> None:
+        self._turns, self._table = turns, table
+
+    @looking
+    def __getitem__(self, name: str) -> T:
+        return self._table()[name]
+
+    @looking
+    def __contains__(self, name: object) -> bool:
+        return name in self._table()
+
+    @looking
+    def __iter__(self) -> Iterator[str]:
+        return iter(list(self._table()))
+
+    @looking
+    def __len__(self) -> int:
+        return len(self._table())
+
+
+class _Topics(_View[TopicDefinition]):
+    """What a ``MappingProxyType`` needs to behave as it does around a ``dict``."""
+
+    @looking
+    def copy(self) -> dict[str, TopicDefinition]:
+        return dict(self._table())
+
+    def items(self) -> ItemsView[str, TopicDefinition]:
+        return self.copy().items()
+
+    def values(self) -> ValuesView[TopicDefinition]:
+        return self.copy().values()
+
+    def __reversed__(self) -> Iterator[str]:
+        return reversed(self.copy())
+
+    def __or__(self, other: dict[str, Any]) -> dict[str, Any]:
+        return self.copy() | other
+
+    def __ror__(self, other: dict[str, Any]) -> dict[str, Any]:
+        return other | self.copy()
+
+    def __repr__(self) -> str:
+        return repr(self.copy())
+
+
+class _Transactions(_View[Transaction]):
     """The engine keeps only an outline of a finished transaction, so a look-up reads the rest."""
 
-    def __init__(self, journal: Journal, loop: CallersLoop) -> None:
-        self._journal, self._loop = journal, loop
+    def __init__(self, storage: BlockingStorage, turns: Turns) -> None:
+        super().__init__(turns, lambda: storage.inner.transactions.journal.states)
+        self._storage = storage
 
+    @looking
     def __getitem__(self, name: str) -> Transaction:
-        state = self._journal.states[name]
-        return (self._loop.run(self._journal.whole(name)) or state) if is_outline(state) else state
+        name = self._storage.inner.transactions.name(name)
+        state = self._table()[name]
 
+        async def whole() -> Transaction | None:
+            return await self._storage.inner.transactions.journal.whole(name)
+
+        return (self._storage.run(whole()) or state) if is_outline(state) else state
+
+    @looking
     def __contains__(self, name: object) -> bool:
-        return name in self._journal.states
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._journal.states)
-
-    def __len__(self) -> int:
-        return len(self._journal.states)
+        stored = self._storage.inner.transactions.name
+        return isinstance(name, str) and stored(name) in self._table()
 
 
 class BlockingRuntime:
@@ -64,11 +121,13 @@ class BlockingRuntime:
         self._runtime = runtime
         storage = runtime.storage
         self.storage = BlockingStorage(loop, storage) if storage is not None else None
+        if storage is not None:
+            loop.turns.reopen = self._reopen
 
     @classmethod
     def start(
         cls,
-        log_dir: str,
+        log_dir: str | os.PathLike[str],
         settings: Settings | None = None,
         machine: Machine | None = None,
         *,
@@ -109,13 +168,42 @@ class BlockingRuntime:
         return self._runtime.ready
 
     def close(self) -> None:
-        """Close everything, and release the lock last. You can call this twice."""
+        """Close everything, and release the lock last. You can call this twice.
+
+        If another process has the turn after a fork, this writes nothing.
+        """
+        self._loop.turns.close(self._close, self._forsake)
+
+    def _close(self) -> None:
         if not self._loop.is_closed():
+            self._loop.require_free()
             self.storage = None
             try:
                 self._loop.run(self._runtime.close())
             finally:
                 self._loop.close()
+
+    def _forsake(self) -> None:
+        self.storage = None
+        self._runtime._forsake()
+        self._loop.discard_work()
+        self._loop.close()
+
+    def _reopen(self) -> None:
+        """Replace the state that another process has outdated."""
+        self._loop.require_free()
+        assert self.storage is not None
+        old = self.storage.inner
+        waiting = any(it.log.writable and it.log.next != it.log.hwm for it in old.topics.used)
+        old._forsake()
+        self._loop.discard_work()
+        self.storage._adopt(self._loop.run(self._runtime._reopen(inline_door)))
+        if waiting and self._loop.turns.has_written:
+            raise StoreError(
+                "storage_not_owned",
+                "a forked process took over while enqueued records waited for the disk, so they "
+                "may be missing; look at the log, and repeat this call",
+            )
 
     def __enter__(self) -> Self:
         return self
@@ -129,7 +217,14 @@ class BlockingStorage:
 
     def __init__(self, loop: CallersLoop, inner: Storage) -> None:
         self.inner = inner
-        self._loop = loop
+        self._loop, self._turns = loop, loop.turns
+        self._logs: dict[Key, BlockingLog] = {}
+
+    def _adopt(self, inner: Storage) -> None:
+        """Go on with a storage that was opened again, also in the logs that were handed out."""
+        self.inner = inner
+        for key in self._logs.keys() & set(inner.topics.declared()):
+            self._logs[key].inner = inner._partition(*key).log
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop of this storage."""
@@ -140,45 +235,55 @@ class BlockingStorage:
     @property
     def topics(self) -> Mapping[str, TopicDefinition]:
         """Every declared topic."""
-        return self.inner.topics.definitions
+        return MappingProxyType(_Topics(self._turns, lambda: self.inner.topics.definitions))
 
     @property
+    @looking
     def groups(self) -> Mapping[str, GroupState]:
         """The durable state of each existing consumer group."""
         return self.inner.groups.states
 
+    @looking
     def group_epoch(self, group: str) -> int:
         """Return the highest epoch that any group with this name has had, or 0."""
-        return self.inner.groups.epoch(group)
+        return self.inner.groups.epoch(self.inner.groups.name(group))
 
     @property
     def transactions(self) -> Mapping[str, Transaction]:
         """The last state of every transactional ID."""
-        return _Transactions(self.inner.transactions.journal, self._loop)
+        return _Transactions(self, self._turns)
 
+    @looking
     def partition(self, topic: str, partition: int) -> BlockingLog:
         """Return the log of a partition.
 
         Raises ``StoreError`` with the code ``topic_not_found``.
         """
-        return BlockingLog(self._loop, self._partition(topic, partition).log)
+        found = self._partition(topic, partition)
+        log = self._logs.get(found.key)
+        if log is None or log.inner is not found.log:
+            log = self._logs[found.key] = BlockingLog(self._loop, found.log)
+        return log
 
     @property
+    @looking
     def partitions(self) -> Mapping[Key, BlockingLog]:
         """The logs of all partitions that can be used now."""
         topics = self.inner.topics
         usable = [key for key in topics.declared() if not topics.is_marked(key[0])]
         return {key: self.partition(*key) for key in usable}
 
+    @looking
     def producers(self, topic: str, partition: int) -> Producers:
         """The producers of a partition."""
         return self._partition(topic, partition).producers
 
     def _partition(self, topic: str, partition: int) -> Partition:
-        return self.inner.topics.partition(topic, partition)
+        return self.inner._partition(topic, partition)
 
     # -- records ---------------------------------------------------------------------------
 
+    @writing
     def publish(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Append records in one write. Return their offsets when the records are on disk."""
 
@@ -187,18 +292,35 @@ class BlockingStorage:
             accepted.when_durable(told)
             return accepted.offsets
 
+        self._withdraw_snapshots(topic, partition, records)
         return self._loop.wait(begin)
 
+    def _withdraw_snapshots(self, topic: str, partition: int, records: Sequence[Record]) -> None:
+        """New events must not make a snapshot valid again whose own events were lost."""
+        found = self._partition(topic, partition).aggregates
+        if found is not None and found.has_stale_snapshots:
+            batch = EventBatch(records)
+            if any(found.has_stale_snapshot(key) for key, _, _ in batch.events):
+                self._loop.run(found.prepare(batch))
+
+    @writing
     def enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Add records without waiting for the disk. Return their offsets."""
+        self._withdraw_snapshots(topic, partition, records)
         return self.inner.enqueue(topic, partition, records)
 
+    @looking
     def aggregates(self, topic: str, partition: int) -> BlockingAggregates:
         """The aggregates of a partition, built from its log at first use."""
-        found = self._partition(topic, partition).events
-        self._loop.run(found.ready())
-        return BlockingAggregates(self._loop, found)
+        found = BlockingAggregates(self._loop, self._partition(topic, partition).events)
+        opened = self.inner
+        found._find = lambda known: (
+            known if self.inner is opened else self._partition(topic, partition).events
+        )
+        found._ready()
+        return found
 
+    @writing
     def append_event(self, topic: str, partition: int, record: Record) -> int:
         """Append an event whose ``aggregate_version`` is the next version of its key."""
 
@@ -207,6 +329,7 @@ class BlockingStorage:
 
         return self._loop.run(appended())[0]
 
+    @writing
     def save_aggregate_snapshot(
         self, topic: str, partition: int, key: bytes, version: int, payload: bytes
     ) -> None:
@@ -215,26 +338,34 @@ class BlockingStorage:
 
     # -- topics and groups -----------------------------------------------------------------
 
+    @writing
     def create_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
         """Create a topic, or change the partition count or the policy of an existing topic."""
         return self._loop.run(self.inner.lifecycle.create_topic(name, given))
 
+    @writing
     def delete_topic(self, name: str) -> bool:
         """Delete a topic with its groups. Return False if its directory still exists."""
+        name = self.inner.topics.name(name)
+        self._logs = {key: log for key, log in self._logs.items() if key[0] != name}
         return self._loop.run(self.inner.lifecycle.delete_topic(name))
 
+    @writing
     def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
         return self._loop.run(self.inner.lifecycle.truncate_topic(name, expected_revision))
 
+    @writing
     def register_group(self, group: str, topic: str, partition_count: int) -> bool:
         """Register a group. Return False if an identical group already exists."""
         return self._loop.run(self.inner.lifecycle.register_group(group, topic, partition_count))
 
+    @writing
     def delete_group(self, group: str) -> bool:
         """Delete a group. Return False if it does not exist."""
         return self._loop.run(self.inner.lifecycle.delete_group(group))
 
+    @writing
     def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> bool:
         """Commit the next offsets to read. Return False if nothing changes."""
 
@@ -245,6 +376,7 @@ class BlockingStorage:
 
     # -- transactions ----------------------------------------------------------------------
 
+    @writing
     def journal_append(self, values: Mapping[str, Any]) -> None:
         """Store a state of a transaction durably. Fields that ``values`` omits are zero."""
 
@@ -254,32 +386,39 @@ class BlockingStorage:
 
         self._loop.run(appended())
 
+    @writing
     def compact_journal(self) -> None:
         """Rewrite the journal without superseded frames."""
         self._loop.run(self.inner.transactions.journal.compact())
 
+    @writing
     def finish_transaction(self, transactional_id: str) -> Transaction:
         """Complete a commit that was already decided."""
         return self._loop.run(self.inner.transactions.finish(transactional_id))
 
+    @looking
     def require_possible_commit(self, values: Mapping[str, Any]) -> None:
         """Raise an error if this commit cannot be completed. Call this before the decision."""
         self.inner.transactions.require_possible_commit(values)
 
+    @looking
     def next_transaction_epoch(self, transactional_id: str) -> int:
         """Return the epoch for the next initialisation of a transactional ID."""
         return self.inner.transactions.next_epoch(transactional_id)
 
     # -- maintenance -----------------------------------------------------------------------
 
+    @writing
     def retain(self, topic: str, partition: int) -> RetentionResult:
         """Run one retention pass over a partition."""
         return self._loop.run(self.inner.retain(topic, partition))
 
+    @writing
     def compact(self, topic: str, partition: int) -> CompactionResult:
         """Run one compaction pass over a partition."""
         return self._loop.run(self.inner.compact(topic, partition))
 
+    @writing
     def forget_producers(self, topic: str, partition: int, ttl_ns: int) -> int | None:
         """Forget the producers of a partition that have been inactive for ``ttl_ns``.
 
@@ -287,6 +426,7 @@ class BlockingStorage:
         """
         return self._loop.run(self.inner.forget_producers(topic, partition, ttl_ns))
 
+    @writing
     def checkpoint(self) -> dict[Key, str | None]:
         """Write the changed checkpoints. Return a warning or ``None`` for each partition."""
         return self._loop.run(self.inner.checkpoint())
@@ -296,15 +436,33 @@ class BlockingAggregates:
     """The aggregates of one partition."""
 
     def __init__(self, loop: CallersLoop, inner: PartitionAggregates) -> None:
-        self._loop = loop
+        self._loop, self._turns = loop, loop.turns
         self._inner = inner
-        self.version = inner.version
-        self.offsets = inner.offsets
+        #: Returns the aggregates of the same partition if the storage was opened again.
+        self._find: Callable[[PartitionAggregates], PartitionAggregates] = lambda known: known
 
+    def _ready(self) -> PartitionAggregates:
+        if not self._find(self._inner).is_ready:
+            self._turns.write(lambda: self._loop.run(self._find(self._inner).ready()))
+        return self._find(self._inner)
+
+    @looking
+    def version(self, key: bytes) -> int:
+        """Return the durable version of a key, or 0 if the key is unknown."""
+        return self._ready().version(key)
+
+    @looking
+    def offsets(self, key: bytes, first_version: int) -> list[int]:
+        """Return the log offsets of a key's durable events, starting at ``first_version``."""
+        return self._ready().offsets(key, first_version)
+
+    @writing
     def save_snapshot(self, key: bytes, version: int, payload: bytes) -> None:
         """Save the state of an aggregate at a version, and return when this state is on disk."""
-        self._loop.run(self._inner.save_snapshot(key, version, payload))
+        self._loop.run(self._ready().save_snapshot(key, version, payload))
 
+    @looking
     def snapshot(self, key: bytes) -> tuple[int, bytes] | None:
         """Return the version and payload of the latest snapshot of a key, or ``None``."""
-        return self._loop.run(self._inner.snapshot(key))
+        found = self._ready()
+        return self._loop.read(lambda: found.snapshot(key))

@@ -137,11 +137,11 @@ class Coordinator:
 
     def pending(self, transactional_id: str) -> PendingState:
         """Return the object that reports when the latest state of an ID is on disk."""
-        return self._journal.pending(transactional_id)
+        return self._journal.pending(self._transactions.name(transactional_id))
 
     def state(self, transactional_id: str) -> Transaction:
         """Return the latest state of an ID. Raises ``transaction_not_found``."""
-        state = self._journal.latest(transactional_id)
+        state = self._journal.latest(self._transactions.name(transactional_id))
         if state is None or state.expired:
             raise StoreError("transaction_not_found", f"transaction {transactional_id} not found")
         return state
@@ -171,6 +171,7 @@ class Coordinator:
         return timeout_ms if state is not None and aborted and state.epoch == epoch else None
 
     def _open(self, owner: Owner) -> Transaction:
+        self._journal.require_owner()
         state = self.owned(owner)
         if state.state != "open":
             raise StoreError("transaction_not_open", reasons.not_open(owner.id, state.state))
@@ -186,6 +187,7 @@ class Coordinator:
 
     def initialise(self, transactional_id: str) -> Transaction:
         """Give an ID its next epoch. This fences its producer and drops an open transaction."""
+        transactional_id = self._transactions.name(transactional_id)
         name = _utf8(transactional_id, "transactional ID", MAX_ID_BYTES)
         known = self._journal.latest(transactional_id)
         if known is None:
@@ -226,6 +228,8 @@ class Coordinator:
         commit appends the record once.
         """
         state = self._open(owner)
+        if (topic := self._topics.name(request.topic)) is not request.topic:
+            request = request._replace(topic=topic)
         staged = self._index(state)
         item = first = staged.by_request.get(request)
         if item is None:
@@ -300,6 +304,7 @@ class Coordinator:
         offsets: Mapping[int, int],
     ) -> None:
         """Add next offsets to an open transaction. ``member`` is (group, member, generation)."""
+        topic, member = self._topics.name(topic), (self._groups.name(member[0]), *member[1:])
         state, group = self._open(owner), self._groups.get(member[0])
         if max(offsets) >= self._topics.definition(topic).partitions:  # a group on a pattern
             raise StoreError(
@@ -335,9 +340,10 @@ class Coordinator:
 
     def abort(self, owner: Owner) -> None:
         """Abort an open transaction. The logs have none of its records, so they need no marker."""
-        self._journal.add(self._next(self._open(owner), state="aborted"))
-        self._staged.pop(owner.id, None)
-        self._timeouts.pop(owner.id, None)  # the write of an earlier abort has failed
+        state = self._open(owner)
+        self._journal.add(self._next(state, state="aborted"))
+        self._staged.pop(state.id, None)
+        self._timeouts.pop(state.id, None)  # the write of an earlier abort has failed
 
     def decide(self, owner: Owner) -> None:
         """Decide to commit an open transaction. After a refusal, the transaction is still open.
@@ -347,7 +353,7 @@ class Coordinator:
         state = self._next(self._open(owner), state="committing")
         self._transactions.require_possible_now(state, checked=self._index(state).checked)
         self._journal.add_measured(state)
-        self._staged.pop(owner.id, None)
+        self._staged.pop(state.id, None)
 
     async def abort_overdue(self, timeout_ms: int) -> int:
         """Abort the transactions that have been open for too long. Return how many there were."""

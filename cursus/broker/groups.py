@@ -31,6 +31,7 @@ from typing import Final
 import msgspec
 
 from cursus import layout
+from cursus.broker.names import Names
 from cursus.broker.partition import Accepted, Partition
 from cursus.findings import FormatError
 from cursus.formats import consumer_metadata as cm
@@ -109,6 +110,7 @@ class Groups:
         self._clock = clock
         self._groups = {name: LiveGroup(_copy(group)) for name, group in groups.items()}
         self._epochs = dict(epochs)
+        self.name = Names("group", self._groups.__contains__)
         #: Groups that cannot be used now, each with its topic and the error that requests for the
         #: group receive.
         self._marked: dict[str, tuple[str, StoreError]] = {}

@@ -27,15 +27,17 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from difflib import get_close_matches
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from cursus import layout
 from cursus.broker.groups import Groups
 from cursus.broker.steps import Steps
 from cursus.broker.topics import Topics, in_progress
 from cursus.findings import FormatError
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.enum_names import plain_text
+from cursus.formats.topic_manifest import POLICY, TopicDefinition
 from cursus.storage.door import Door, through
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.journal_log import Journal
@@ -44,6 +46,13 @@ from cursus.storage.manifest_store import ManifestStore, TopicChange, unfinished
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+_SETTINGS: Final = (
+    "partitions",
+    "replication_factor",
+    "idempotent",
+    "event_sourcing",
+    *POLICY.members,
+)
 
 
 class Lifecycle:
@@ -70,7 +79,7 @@ class Lifecycle:
         self._topics = topics
         self._groups = groups
         self._journal = journal
-        self._steps = Steps(loop)
+        self._steps = Steps(loop, door)
 
     async def _do(self, job: Callable[[], T]) -> T:
         found: T = await through(self._door, self._loop, job)
@@ -79,6 +88,10 @@ class Lifecycle:
     async def end(self) -> None:
         """Accept no more steps, and wait until the accepted steps are complete."""
         await self._steps.end()
+
+    def forsake(self) -> None:
+        """Accept no more steps, because another process owns the directory."""
+        self._steps.forsake()
 
     async def between_steps(self, work: Callable[[], T]) -> T:
         """Call ``work`` when no topic or group is half changed."""
@@ -92,7 +105,8 @@ class Lifecycle:
 
     async def create_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
         """Create a topic, or change the partition count or the policy of an existing topic."""
-        return await self._steps.run(partial(self._create, name, given))
+        name = self._topics.name(name)
+        return await self._steps.run(partial(self._create, name, _settings(name, given)))
 
     async def _create(self, name: str, given: Mapping[str, Any]) -> TopicChange:
         self._topics.refuse_if_marked(name)
@@ -107,7 +121,9 @@ class Lifecycle:
 
     async def alter_topic(self, name: str, min_in_sync_replicas: int | None) -> TopicDefinition:
         """Set how many replicas ``acks=all`` needs. ``None`` restores the broker's default."""
-        return await self._steps.run(partial(self._alter, name, min_in_sync_replicas))
+        return await self._steps.run(
+            partial(self._alter, self._topics.name(name), min_in_sync_replicas)
+        )
 
     async def _alter(self, name: str, minimum: int | None) -> TopicDefinition:
         self._topics.refuse_if_marked(name)
@@ -135,7 +151,7 @@ class Lifecycle:
         bring back the topic, and it would still need its groups. Call this again to continue an
         incomplete deletion.
         """
-        return await self._steps.run(partial(self._delete, name))
+        return await self._steps.run(partial(self._delete, self._topics.name(name)))
 
     def is_partly_deleted(self, name: str) -> bool:
         """Does the directory or a group of a deleted topic still exist?"""
@@ -167,7 +183,9 @@ class Lifecycle:
 
     async def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
-        return await self._steps.run(partial(self._truncate, name, expected_revision))
+        return await self._steps.run(
+            partial(self._truncate, self._topics.name(name), expected_revision)
+        )
 
     async def _truncate(self, name: str, expected_revision: int) -> TopicDefinition:
         if name not in self.manifest.pending:
@@ -273,6 +291,7 @@ class Lifecycle:
         Without ``partition_count``, the topic must exist after all earlier steps, and the group
         gets all of its partitions.
         """
+        group, topic = self._groups.name(group), self._topics.name(topic)
         return await self._steps.run(partial(self._register, group, topic, partition_count))
 
     async def _register(self, group: str, topic: str, partition_count: int | None) -> bool:
@@ -292,7 +311,9 @@ class Lifecycle:
         This is refused with ``group_referenced`` while a decided commit has an offset for the
         group.
         """
-        return await self._steps.run(partial(self._unregister, group, active_members))
+        return await self._steps.run(
+            partial(self._unregister, self._groups.name(group), active_members)
+        )
 
     async def _unregister(self, group: str, active_members: int) -> bool:
         self._topics.refuse_if_marked(layout.INTERNAL_TOPIC)
@@ -332,3 +353,14 @@ class Lifecycle:
         self.growth_warning = None
         self._topics.declare(change.definition)
         self._groups.partitions = change.definition.partitions
+
+
+def _settings(topic: str, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a topic as plain values, and warn of those that have no effect."""
+    found = {plain_text(key): plain_text(value) for key, value in given.items()}
+    for key in found:
+        if key not in _SETTINGS:
+            meant = get_close_matches(str(key).lower(), _SETTINGS, 1)
+            advice = f"did you mean {meant[0]!r}?" if meant else f"use {', '.join(_SETTINGS)}"
+            log.warning("topic %r: %r is not a setting, and is ignored; %s", topic, key, advice)
+    return found

@@ -108,7 +108,7 @@ class Partition:
         self.visibility = visibility
         self.aggregates: PartitionAggregates | None = None
         if definition.event_sourcing:
-            self.aggregates = PartitionAggregates(around.fs, around.log_dir, self.log, events)
+            self.aggregates = PartitionAggregates(around, self.log, events)
         self._around = around
         self._moved = moved
         self._stored_hwm = found.hwm

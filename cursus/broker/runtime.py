@@ -25,6 +25,7 @@ decisions 12, 22, 32 and 33.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -103,7 +104,7 @@ class Judgement:
 
 
 def judge(
-    log_dir: str,
+    log_dir: str | os.PathLike[str],
     settings: Settings,
     machine: Machine,
     locked: Callable[[], None] = lambda: None,
@@ -116,6 +117,7 @@ def judge(
     Raises ``StorageLockedError`` if another process holds the lock, and ``LogDirectoryError`` or
     ``OSError`` if the directory cannot be used.
     """
+    log_dir = os.fspath(log_dir)
     machine.make_log_dir(log_dir)
     lock: HeldLock | None = None
     try:
@@ -184,12 +186,13 @@ class Runtime:
         self.upkeep: Upkeep | None = None
         self._lock = judgement.lock
         self._threads: ThreadDoor | None = None
+        self._process = os.getpid()
 
     @classmethod
     @also_blocking
     async def start(
         cls,
-        log_dir: str,
+        log_dir: str | os.PathLike[str],
         settings: Settings | None = None,
         machine: Machine | None = None,
         *,
@@ -206,7 +209,7 @@ class Runtime:
         Raises the same errors as :func:`judge`. Problems *in* the directory never raise an error,
         but are stored in :attr:`diagnostics`.
         """
-        loop = asyncio.get_running_loop()
+        loop, log_dir = asyncio.get_running_loop(), os.fspath(log_dir)
         machine = this_machine() if machine is None else machine
         settings = settings or Settings()
         threads = ThreadDoor(loop) if door is None else None
@@ -238,7 +241,7 @@ class Runtime:
             self.upkeep = Upkeep(storage, self.settings.upkeep, loop)
             self.upkeep.start()
 
-    def reduce_plan(self) -> None:
+    def _reduce_plan(self) -> None:
         """Free the parts of :attr:`plan` that grow with the data, after the storage has opened.
 
         The verdict, the findings, the topics and the status of the groups remain.
@@ -274,12 +277,24 @@ class Runtime:
         """Close everything, and release the lock last. You can call this twice.
 
         Later operations are refused with ``storage_closed``. If a write fails, this still releases
-        everything, and then raises the first error.
+        everything, and then raises the first error. In a forked process, this writes nothing, and
+        the parent keeps its locks.
         """
+        if self.storage is not None and self.storage._is_orphaned:
+            self._forsake()
+            if self._process != os.getpid():
+                return
+            raise StoreError(
+                "storage_not_owned",
+                "the event loop of the engine has ended, so the engine was closed without its last "
+                "writes; start, use and close it within one asyncio.run()",
+            )
+        if self.storage is not None:
+            self.storage._require_owner()
         storage, self.storage = self.storage, None
         upkeep, self.upkeep = self.upkeep, None
         lock, self._lock = self._lock, None
-        threads, self._threads = self._threads, None
+        threads = self._take_threads()
         try:
             if upkeep is not None:
                 await upkeep.stop()
@@ -290,6 +305,38 @@ class Runtime:
                 lock.close()
             if threads is not None:
                 threads.close()
+
+    def _take_threads(self) -> ThreadDoor | None:
+        threads, self._threads = self._threads, None
+        return threads if self._process == os.getpid() else None  # a fork copies no threads
+
+    def _forsake(self) -> None:
+        """Close the files and the lock in this process, without a write."""
+        storage, lock = self.storage, self._lock
+        self.storage = self.upkeep = self._lock = None
+        if (threads := self._take_threads()) is not None:
+            threads.close()
+        if storage is not None:
+            storage._forsake()
+        if lock is not None:
+            lock.close()
+
+    async def _reopen(self, door: Door) -> Storage:
+        """Check and open the directory again, after a forked process has written to it.
+
+        The old storage must be forsaken. Raises ``StoreError`` if the directory does not start.
+        """
+        assert self.storage is not None
+        old, loop = self.storage, asyncio.get_running_loop()
+        # The other process can still hold locks of partitions. The lock of the directory remains.
+        machine = replace(old.machine, lock_partition=None)
+        self.plan, self.diagnostics = _judged(self.log_dir, self.settings, machine, _nobody)
+        if self.diagnostics is None:
+            new = Storage(self.log_dir, self.settings, machine, loop, door)
+            await self._open(new, loop, self.upkeep is not None)
+        if (found := self.diagnostics) is not None:
+            raise StoreError(found.code, found.reason, path=found.path, position=found.position)
+        return self.storage
 
     async def __aenter__(self) -> Self:
         return self

@@ -10,8 +10,9 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from cursus.storage.door import unaffected
+from cursus.storage.door import Door, unaffected
 from cursus.storage.errors import StoreError
+from cursus.storage.owner import require_owner
 
 T = TypeVar("T")
 
@@ -19,8 +20,8 @@ T = TypeVar("T")
 class Steps:
     """The queue of steps."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+    def __init__(self, loop: asyncio.AbstractEventLoop, door: Door) -> None:
+        self._loop, self._door = loop, door
         self._last: asyncio.Task[Any] | None = None
         self._closed = False
 
@@ -31,6 +32,7 @@ class Steps:
         """
         if self._closed:
             raise StoreError("storage_closed")
+        require_owner(self._loop, self._door)
         task = self._loop.create_task(self._after(self._last, work))
         self._last = task
         return await unaffected(task)
@@ -42,8 +44,13 @@ class Steps:
             await asyncio.wait([before])
         return await work()
 
+    def forsake(self) -> None:
+        """Accept no more steps, and do not wait."""
+        self._closed = True
+
     async def end(self) -> None:
         """Accept no more steps, and wait until the accepted steps are complete."""
+        require_owner(self._loop, self._door)
         self._closed = True
         while self._last is not None and not self._last.done():
             await asyncio.wait([self._last])

@@ -4,7 +4,8 @@
 recovery steps (``cursus.broker.opening``). The stores then start with the state from the plan. The
 files of a partition are opened on first use.
 
-One callback checks a request and adds its records, so no locks are needed.
+One callback checks a request and adds its records, so no locks are needed. A call from another
+event loop or process is refused (``cursus.storage.owner``).
 
 Source: docs/spec/broker.md, section 2; docs/spec/journal.md, sections 2.2 and 4;
 docs/spec/manifest.md, section 5.
@@ -13,10 +14,11 @@ docs/spec/manifest.md, section 5.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from cursus import layout
 from cursus.broker.aggregates import Fetched
@@ -34,6 +36,7 @@ from cursus.findings import Step
 from cursus.formats.record import Record
 from cursus.replay.changes.storage_state import StorageState
 from cursus.replay.plan import Plan
+from cursus.storage.callers_loop import CallersLoop
 from cursus.storage.compaction import CompactionResult
 from cursus.storage.cut import Cut, Cuts
 from cursus.storage.door import WORKERS, Door, Job, inline_door, through
@@ -43,10 +46,14 @@ from cursus.storage.journal_log import Journal
 from cursus.storage.journal_store import JournalStore
 from cursus.storage.manifest_store import ManifestStore
 from cursus.storage.open_logs import OpenLogs
+from cursus.storage.owner import ProcessDoor, is_inherited, require_owner
 from cursus.storage.partition_files import take_lock
 from cursus.storage.partition_log import Surroundings
 from cursus.storage.retention import RetentionResult
+from cursus.storage.turns import Turns
 from cursus.wire.stored_frames import PublishedBatch
+
+T = TypeVar("T")
 
 
 class Storage:
@@ -64,19 +71,20 @@ class Storage:
 
     def __init__(
         self,
-        log_dir: str,
+        log_dir: str | os.PathLike[str],
         settings: Settings,
         machine: Machine,
         loop: asyncio.AbstractEventLoop,
         door: Door,
     ) -> None:
-        self.log_dir = log_dir
+        self.log_dir = log_dir = os.fspath(log_dir)
         self.settings = settings
         self.machine = machine
         self._loop = loop
         self._cuts = Cuts(machine.files, door)
         # A script runs its jobs on its own thread, and nobody can ask it for a cut.
-        self._door = door if door is inline_door else self._cuts.door
+        self._door = door if door is inline_door else ProcessDoor(self._cuts.door)
+        self._turns = loop.turns if isinstance(loop, CallersLoop) else Turns(inheritable=False)
         self._opener = Opener(machine.files, log_dir)
         self._journal: Journal | None = None
         self._topics: Topics | None = None
@@ -92,6 +100,19 @@ class Storage:
     async def beside(self, job: Job) -> Any:
         """Run a file job that belongs to no log."""
         return await through(self._door, self._loop, job)
+
+    def _require_owner(self) -> None:
+        """Raise ``storage_not_owned`` for a caller on another event loop or in a forked process."""
+        require_owner(self._loop, self._door)
+
+    def _in_turn(self, work: Callable[..., T], /, *arguments: Any) -> T:
+        """Call ``work`` on the event loop, or for one thread at a time while no loop runs."""
+        if self._turns.is_mine():
+            return work(*arguments)
+        self._require_owner()
+        if asyncio._get_running_loop() is self._loop:
+            return work(*arguments)
+        return self._turns.write(work, *arguments)
 
     # -- opening ---------------------------------------------------------------------------
 
@@ -177,6 +198,11 @@ class Storage:
 
     # -- records and offsets ---------------------------------------------------------------
 
+    def _partition(self, topic: str, partition: int) -> Partition:
+        """Return a partition by the name that a program has given; see ``Topics.partition``."""
+        topics = self.topics
+        return topics.partition(topic if type(topic) is str else topics.name(topic), partition)
+
     def publish(
         self,
         topic: str,
@@ -195,10 +221,20 @@ class Storage:
         read the log on the event loop. A server passes ``fetched`` to get ``NotReadyError``
         instead, and then the result of its ``prepare()``.
         """
+        return self._in_turn(self._publish, topic, partition, records, idempotent, fetched)
+
+    def _publish(
+        self,
+        topic: str,
+        partition: int,
+        records: Sequence[Record] | PublishedBatch,
+        idempotent: bool,
+        fetched: Fetched | None,
+    ) -> Accepted:
         if topic == layout.INTERNAL_TOPIC:
             text = f"{topic} cannot be written to"
             raise StoreError("internal_topic_write_forbidden", text)
-        found = self.topics.partition(topic, partition)
+        found = self._partition(topic, partition)
         if isinstance(records, PublishedBatch):
             return found.accept_frames(records, idempotent=idempotent, fetched=fetched)
         return found.accept(records, idempotent=idempotent, fetched=fetched)
@@ -210,7 +246,7 @@ class Storage:
         errors as :meth:`publish`, and ``append_queue_full`` if too many records are not on disk
         yet.
         """
-        log, limit = self.topics.partition(topic, partition).log, self.settings.log
+        log, limit = self._partition(topic, partition).log, self.settings.log
         waiting = log.next - log.hwm
         if waiting and waiting + len(records) > limit.channel_buffer_size:
             text = f"{waiting} records wait for the disk; the limit is {limit.channel_buffer_size}"
@@ -219,8 +255,9 @@ class Storage:
 
     def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> Accepted:
         """Commit the next offsets to read. Readers see the new offsets when they are durable."""
+        group, topic = self.groups.name(group), self.topics.name(topic)
         self.topics.refuse_if_marked(topic)
-        return self.groups.commit(group, topic, offsets.items())
+        return self._in_turn(self.groups.commit, group, topic, offsets.items())
 
     def decision(self, transactional_id: bytes, epoch: int) -> tuple[str, int] | None:
         """Return the state and epoch of a transaction in the journal, or ``None``.
@@ -260,7 +297,8 @@ class Storage:
         The producer checkpoint is written before records are removed. Otherwise, after a crash, a
         retried record could be appended twice.
         """
-        found = self.topics.partition(topic, partition)
+        self._require_owner()
+        found = self._partition(topic, partition)
         if self._cuts.crowded:
             return RetentionResult(skipped_reason="active_readers")
         *closed, active = found.log.extent.bases
@@ -270,7 +308,8 @@ class Storage:
 
     async def compact(self, topic: str, partition: int) -> CompactionResult:
         """Run one compaction pass over a partition."""
-        found = self.topics.partition(topic, partition)
+        self._require_owner()
+        found = self._partition(topic, partition)
         return CompactionResult("active_readers") if self._cuts.crowded else await found.compact()
 
     async def forget_producers(self, topic: str, partition: int, ttl_ns: int) -> int | None:
@@ -282,7 +321,8 @@ class Storage:
         own records. If the checkpoint cannot be written, this returns ``None`` and does not forget
         any producers.
         """
-        found = self.topics.partition(topic, partition)
+        self._require_owner()
+        found = self._partition(topic, partition)
         since = self.machine.ticks_ns() - ttl_ns
         return await found.forget_producers(since, self.transactions.journal.producers_under_way())
 
@@ -293,6 +333,7 @@ class Storage:
         and the next call tries again.
         """
         self.topics.refuse_if_marked(layout.INTERNAL_TOPIC)
+        self._require_owner()
         moved, self.topics.moved = self.topics.moved, {}
         found: dict[Key, str | None] = {}
         waiting = iter(sorted(moved, key=_key))
@@ -321,13 +362,35 @@ class Storage:
 
     async def abandon(self) -> None:
         """Close everything after a failed startup, without writing any file."""
+        if self._topics is not None and not is_inherited(self._door):
+            self._require_owner()
         with suppress(StoreError, OSError):
             await self._close(checkpoints=False)
 
-    async def _close(self, *, checkpoints: bool) -> None:
+    @property
+    def _is_orphaned(self) -> bool:
+        """Can the storage never work again, because of a fork or the end of its event loop?"""
+        return is_inherited(self._door) or self._loop.is_closed()
+
+    def _forsake(self) -> None:
+        """Close all files without a write, because another process owns them."""
         topics, self._topics = self._topics, None
         if topics is None:
             return
+        topics.closed = True
+        for partition in topics.used:
+            partition.log.forsake()
+        if self._journal is not None:
+            self.lifecycle.forsake()
+            self._journal.forsake()
+
+    async def _close(self, *, checkpoints: bool) -> None:
+        if is_inherited(self._door):
+            self._forsake()
+        if self._topics is None:
+            return
+        self._require_owner()
+        topics, self._topics = self._topics, None
         if checkpoints:
             await self.lifecycle.end()
             await self.transactions.end()

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 
+from cursus.broker.names import Names
 from cursus.broker.partition import Key, Partition
 from cursus.broker.visibility import Visibility
 from cursus.formats.timestamps import MonotonicClock
@@ -22,6 +23,7 @@ from cursus.replay.checks.aggregates import FoundEvents
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings, topic_settings
+from cursus.storage.owner import require_owner
 from cursus.storage.partition_log import PartitionLog, Surroundings
 
 
@@ -48,6 +50,7 @@ class Topics:
         self._definitions = dict(definitions)
         #: Every declared topic.
         self.definitions: Mapping[str, TopicDefinition] = MappingProxyType(self._definitions)
+        self.name = Names("topic", self._definitions.__contains__)
         self._found = dict(found)
         self._visibility = dict(visibility)
         self._events = {key: item for key, item in events.items() if item is not None}
@@ -89,6 +92,7 @@ class Topics:
         return found or self._begin(definition, partition)
 
     def _begin(self, definition: TopicDefinition, partition: int) -> Partition:
+        require_owner(self._around.loop, self._around.door)
         key = (definition.name, partition)
         state = self._found.pop(key, None) or LogState(*key)
         settings = self.settings_of(definition)

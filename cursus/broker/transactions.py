@@ -22,6 +22,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.broker.groups import Groups
+from cursus.broker.names import Names
 from cursus.broker.partition import Accepted, Partition
 from cursus.broker.topics import Topics
 from cursus.findings import FormatError
@@ -65,6 +66,7 @@ class Transactions:
         epochs: Mapping[str, int],
     ) -> None:
         self.journal = journal
+        self.name = Names("transactional ID", lambda name: journal.latest(name) is not None)
         self._epochs = dict(epochs)
         self._topics = topics
         self._groups = groups
@@ -78,6 +80,7 @@ class Transactions:
 
         The logs can contain a higher epoch than the journal (docs/spec/README.md, decision 41).
         """
+        transactional_id = self.name(transactional_id)
         known = self.journal.latest(transactional_id)
         highest = self._epochs.get(transactional_id, -1)
         return max(highest, known.epoch if known is not None else -1) + 1
@@ -89,7 +92,11 @@ class Transactions:
         code of the problem. If the commit were decided, this problem would prevent the next
         startup.
         """
-        self._require_recoverable(tj.Transaction(**values))
+        self._require_recoverable(self._state_of(values))
+
+    def _state_of(self, values: Mapping[str, Any]) -> Transaction:
+        state = tj.Transaction(**values)
+        return structs.replace(state, id=self.name(state.id))
 
     def _require_recoverable(self, state: Transaction) -> None:
         """Plan the commit as a startup would, with only the topics and groups that it needs."""
@@ -162,7 +169,7 @@ class Transactions:
         Returns the new end of the journal. The state is durable when the journal is durable up to
         this end. Raises an error if the state refers to a marked topic or group.
         """
-        state = tj.Transaction(**values)
+        state = self._state_of(values)
         for topic in state.topics():
             self._topics.refuse_if_marked(topic)
         for group in {item.group for item in state.offsets}:
@@ -177,6 +184,8 @@ class Transactions:
         """
         if self._closed:
             raise StoreError("storage_closed")
+        self.journal.require_owner()
+        transactional_id = self.name(transactional_id)
         state = self.journal.latest(transactional_id)
         if state is None or state.expired or state.state != "committing":
             found = state.state if state is not None else "not known"

@@ -7,6 +7,7 @@ time, and runs the event loop while there is no call.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import deque
@@ -32,12 +33,17 @@ class _EngineThread:
 
     def __init__(self) -> None:
         self.loop = CallersLoop(pause=self._pause)
+        # The loop also runs between calls, so a fork can copy any half-done work.
+        self.loop.turns.inheritable = False
+        self._process = os.getpid()
         self._calls: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._arrived = threading.Condition()
         self._between_calls = False
         threading.Thread(target=self._serve, name="cursus-storage", daemon=True).start()
 
     def call(self, work: Callable[[], Any]) -> Any:
+        if self._process != os.getpid():
+            return work()  # a fork copies no threads, and the engine refuses to write
         answer: Future[Any] = Future()
         with self._arrived:
             if self.loop.is_closed():
@@ -146,7 +152,7 @@ class ThreadedRuntime(_Shared):
         *,
         background: bool = True,
     ) -> None:
-        self.log_dir = log_dir
+        self.log_dir = os.fspath(log_dir)
         self.settings = settings or Settings()
         thread = _EngineThread()
         start = partial(BlockingRuntime.start, loop=thread.loop, upkeep=background)

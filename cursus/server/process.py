@@ -170,7 +170,7 @@ class Process:
         else:
             if plan.verdict == "starts_with_damage" or signs_of_loss(plan.findings):
                 log.warning("%s", "\n".join(page(plan)))
-            runtime.reduce_plan()
+            runtime._reduce_plan()
             plan = self.readiness.plan = runtime.plan
             interpreter.opened()
             await self._open(loop, runtime)

@@ -1,16 +1,18 @@
 """The log of one partition for a caller without an event loop.
 
-Each call returns when its work is complete.
+Each call returns when its work is complete. Threads take turns (``turns``).
 
 Source: see ``cursus.storage.partition_log``.
 """
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator, Sequence
 from typing import Self
 
+from cursus.formats.enum_names import plain_text
 from cursus.formats.record import Record
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
@@ -23,6 +25,7 @@ from cursus.storage.log_settings import LogSettings
 from cursus.storage.open_logs import OpenLogs
 from cursus.storage.partition_log import PartitionLog, Surroundings
 from cursus.storage.retention import RetentionResult
+from cursus.storage.turns import looking, writing
 
 _DEFAULTS = LogSettings()
 
@@ -32,13 +35,13 @@ class BlockingLog:
 
     def __init__(self, loop: CallersLoop, inner: PartitionLog) -> None:
         self.inner = inner
-        self._loop = loop
+        self._loop, self._turns = loop, loop.turns
 
     @classmethod
     def open(
         cls,
         fs: FileSystem,
-        log_dir: str,
+        log_dir: str | os.PathLike[str],
         topic: str,
         partition: int,
         found: LogState | None = None,
@@ -56,46 +59,53 @@ class BlockingLog:
         """
         loop = CallersLoop()
         around = Surroundings(
-            loop, inline_door, fs, log_dir, clock, lock, compact_copies, OpenLogs(loop)
+            loop, inline_door, fs, os.fspath(log_dir), clock, lock, compact_copies, OpenLogs(loop)
         )
-        log = cls(loop, PartitionLog(around, topic, partition, settings, found))
+        log = cls(loop, PartitionLog(around, plain_text(topic), partition, settings, found))
         loop.run(log.inner.open())
         return log
 
     # -- offsets ---------------------------------------------------------------------------
 
     @property
+    @looking
     def log_start(self) -> int:
         """The log start offset, which is the base offset of the first segment."""
         return self.inner.log_start
 
     @property
+    @looking
     def leo(self) -> int:
         """The log end offset, which is the offset of the next record."""
         return self.inner.next
 
     @property
+    @looking
     def hwm(self) -> int:
         """The high watermark: all records below it are on disk."""
         return self.inner.hwm
 
     @property
+    @looking
     def segments(self) -> tuple[int, ...]:
         """The base offsets of all segments in ascending order. The last segment is active."""
         return self.inner.extent.bases
 
     @property
+    @looking
     def active_bytes(self) -> int:
         """The size of the active log in bytes."""
         return self.inner.extent.active_bytes
 
     @property
+    @looking
     def writable(self) -> bool:
         """False after a failed write, flush or fsync, and after closing."""
         return self.inner.writable
 
     # -- records ---------------------------------------------------------------------------
 
+    @writing
     def append(self, record: Record) -> int:
         """Append one record. Return its offset when the record is on disk."""
 
@@ -106,6 +116,7 @@ class BlockingLog:
 
         return self._loop.run(appended())
 
+    @writing
     def append_batch(self, records: Sequence[Record]) -> range:
         """Append records with consecutive offsets to the same segment.
 
@@ -120,6 +131,7 @@ class BlockingLog:
 
         return self._loop.run(appended())
 
+    @writing
     def enqueue(self, records: Sequence[Record]) -> range:
         """Accept records without waiting for the disk.
 
@@ -128,10 +140,12 @@ class BlockingLog:
         first = self.inner.next
         return range(first, self.inner.add(records))
 
+    @writing
     def flush(self) -> None:
         """Wait until all accepted records are on disk."""
         self._loop.run(self.inner.until_durable(self.inner.next))
 
+    @looking
     def read(
         self,
         offset: int,
@@ -141,8 +155,8 @@ class BlockingLog:
         end: int | None = None,
     ) -> list[Record]:
         """Return records from ``offset`` onwards, below both ``end`` and the high watermark."""
-        return self._loop.run(
-            self.inner.read(offset, max_records=max_records, max_bytes=max_bytes, end=end)
+        return self._loop.read(
+            lambda: self.inner.read(offset, max_records=max_records, max_bytes=max_bytes, end=end)
         )
 
     def records(self, offset: int | None = None, *, end: int | None = None) -> Iterator[Record]:
@@ -161,6 +175,7 @@ class BlockingLog:
 
     # -- maintenance -----------------------------------------------------------------------
 
+    @writing
     def roll(self) -> bool:
         """Close the active segment and begin a new one.
 
@@ -168,26 +183,35 @@ class BlockingLog:
         """
         return self._loop.run(self.inner.roll())
 
+    @writing
     def tick(self) -> bool:
         """Begin a new segment if the active one is old enough."""
         return self._loop.run(self.inner.roll_if_old())
 
+    @writing
     def apply_retention(self, *, below: int | None = None) -> RetentionResult:
         """Run one retention pass."""
         return self._loop.run(self.inner.retain(below))
 
+    @writing
     def compact(self) -> CompactionResult:
         """Run one compaction pass."""
         return self._loop.run(self.inner.compact())
 
+    @writing
     def truncate(self, offset: int) -> bool:
         """Remove every record from ``offset`` onwards. Return False if there is none."""
         return self._loop.run(self.inner.truncate(offset))
 
     def close(self) -> None:
         """Write all accepted records, and close the files. You can call this twice."""
-        if not self._loop.is_closed():
-            self._loop.run(self.inner.close())
+
+        def close() -> None:
+            if not self._loop.is_closed():
+                self._loop.run(self.inner.close())
+
+        log = self.inner
+        self._turns.close(close, log.forsake, changes=log.next != log.hwm)
 
     def __enter__(self) -> Self:
         return self

@@ -14,9 +14,11 @@ import asyncio
 import time
 from asyncio import events
 from collections.abc import Callable, Coroutine, Sequence
+from threading import get_ident
 from typing import Any, TypeVar
 
 from cursus.storage.errors import StoreError
+from cursus.storage.turns import Turns
 
 T = TypeVar("T")
 
@@ -42,7 +44,8 @@ class _Idle:
 class CallersLoop(asyncio.BaseEventLoop):
     """An event loop that runs only during :meth:`run`.
 
-    ``clock`` returns the time in seconds, and ``pause`` waits for a number of seconds.
+    ``clock`` returns the time in seconds, and ``pause`` waits for a number of seconds. Any thread
+    can run the loop, and ``turns`` lets them do so one after another.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class CallersLoop(asyncio.BaseEventLoop):
     ) -> None:
         super().__init__()
         self._clock = clock
+        self.turns = Turns()
         # ``BaseEventLoop`` expects its subclasses to set the selector.
         self._selector = _Idle(pause)
 
@@ -61,27 +65,84 @@ class CallersLoop(asyncio.BaseEventLoop):
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work`` and return its result. Raises ``storage_closed`` if the loop is closed."""
-        if self.is_closed():
+        begun = False
+
+        def in_turn() -> T:
+            nonlocal begun
+            self.require_free()
+            begun = True
+            return self.run_until_complete(work)
+
+        try:
+            return self.turns.write(in_turn)
+        finally:
+            if not begun:
+                work.close()
+
+    def read(self, begin: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run the coroutine from ``begin``, which only reads.
+
+        After a fork, the loop can have writes that belong to another process. So it runs only if
+        the read has to wait for something.
+        """
+        turns = self.turns
+        if turns.forked and not (turns.is_last_writer and self._has_work()):
+            work = begin()
+            try:
+                work.send(None)
+            except StopIteration as done:
+                result: T = done.value
+                return result
             work.close()
+        return turns.write(lambda: self.run(begin()))
+
+    def require_free(self) -> None:
+        """Raise an error if the loop is closed, or if the calling thread already runs a loop."""
+        if self.is_closed():
             raise StoreError("storage_closed")
-        return self.run_until_complete(work)
+        if events._get_running_loop() is not None:
+            raise StoreError(
+                "storage_not_owned",
+                "a blocking call cannot be made while an event loop runs in this thread; "
+                "use asyncio.to_thread(), or Runtime instead of BlockingRuntime",
+            )
+
+    def discard_work(self) -> None:
+        """Forget all callbacks and timers, because they belong to another process."""
+        for task in asyncio.all_tasks(self):
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
+        self._ready.clear()  # type: ignore[attr-defined]
+        self._scheduled.clear()  # type: ignore[attr-defined]
+        self._thread_id: int | None = None
+        # The fork can have copied the loop while another thread ran a task.
+        if (running := asyncio.current_task(self)) is not None:
+            asyncio.tasks._leave_task(self, running)
+
+    def close(self) -> None:
+        """Close the loop, and leave the engine to the other processes that have a copy."""
+        super().close()
+        self.turns.end()
+
+    def _has_work(self) -> bool:
+        return bool(self._ready or self._scheduled)  # type: ignore[attr-defined]
 
     def wait(self, begin: Callable[[Callable[[BaseException | None], None]], T]) -> T:
         """Call ``begin`` with a callback, run until the callback is called, and return the result.
 
         Raises the error that the callback gets. Unlike :meth:`run`, this creates no task, so a
-        single request takes half the time.
+        single request takes half the time. The caller must have the turn.
         """
-        if self.is_closed():
-            raise StoreError("storage_closed")
+        self.require_free()
         self._check_running()  # type: ignore[attr-defined]
         told: list[BaseException | None] = []
         events._set_running_loop(self)
+        self._thread_id = get_ident()
         try:
             result = begin(told.append)
             while not told:
                 self._run_once()  # type: ignore[attr-defined]
         finally:
+            self._thread_id = None
             events._set_running_loop(None)
         if told[0] is not None:
             raise told[0]

@@ -18,6 +18,8 @@ from collections.abc import Callable
 from threading import Lock, Thread, current_thread
 from typing import Any, Final, Protocol, TypeVar
 
+from cursus.storage.owner import require_owner
+
 T = TypeVar("T")
 #: Number of threads that wait for disks. Each file has at most one fsync in progress.
 WORKERS: Final = 16
@@ -132,6 +134,7 @@ class ThreadDoor:
 
 async def through(door: Door, loop: asyncio.AbstractEventLoop, job: Job) -> Any:
     """Run a job through a door, and return its result."""
+    require_owner(loop, door)
     answer: asyncio.Future[Any] = loop.create_future()
     door(job, lambda result, error: settle(answer, result, error))
     return await answer

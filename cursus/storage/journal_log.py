@@ -37,6 +37,7 @@ from cursus.storage.journal_store import (
     refuse_to_take_back,
 )
 from cursus.storage.log_queue import LogQueue, Told
+from cursus.storage.owner import require_owner
 
 #: A state, and its frame if it is already encoded.
 _Item = tuple[Transaction, bytes | None]
@@ -78,6 +79,8 @@ class Journal:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, door: Door, store: JournalStore) -> None:
         self._loop = loop
+        #: Raises ``storage_not_owned`` for a caller on another event loop.
+        self.require_owner = partial(require_owner, loop, door)
         self._store = store
         self._episode = Episode()
         #: The number of writes in a row that have failed, and its value at the last :meth:`retry`.
@@ -294,6 +297,11 @@ class Journal:
     async def close(self) -> None:
         """Write all added states, notify the waiting callers, then close the file."""
         await self._queue.close(self._store.close)
+
+    def forsake(self) -> None:
+        """Close the file without a write, because another process owns it."""
+        self._queue.closed = True
+        self._store.close()
 
 
 def _is_unfinished(state: Transaction) -> bool:

@@ -13,8 +13,12 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
+import struct
+import tempfile
+import weakref
 from collections.abc import Callable
-from typing import Final, Protocol, Self
+from contextlib import suppress
+from typing import Final, NamedTuple, Protocol, Self
 
 from cursus import layout
 
@@ -45,10 +49,14 @@ class FileLock:
     The file is created with mode 0600 if it is missing, and is never removed. Raises
     :class:`StorageLockedError` immediately if this or another process holds the lock. Raises
     ``OSError`` if the file cannot be opened or is not a regular file.
+
+    Forked processes share the lock, and it ends when the last of them closes it. With ``alone``, it
+    ends when the process that took it closes it.
     """
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, *, alone: bool = False) -> None:
         self.path = path
+        self._taker: int | None = None
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         self._descriptor = os.open(path, flags, 0o600)
         try:
@@ -61,11 +69,15 @@ class FileLock:
         except BaseException:
             self.close()
             raise
+        self._taker = os.getpid() if alone else None
 
     def close(self) -> None:
         """Release the lock. The file remains. You can call this twice."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
+            if self._taker == os.getpid():
+                with suppress(OSError):
+                    fcntl.flock(descriptor, fcntl.LOCK_UN)
             os.close(descriptor)
 
     def __enter__(self) -> Self:
@@ -86,6 +98,68 @@ def lock_log_directory(log_dir: str) -> FileLock:
 
 
 def lock_partition(log_dir: str, topic: str, partition: int) -> FileLock:
-    """Take the lock of one partition."""
+    """Take the lock of one partition.
+
+    A log releases it when it rests. An idle forked child must not keep it from taking it again.
+    """
     name = layout.topic_file(topic, layout.partition_lock(partition))
-    return FileLock(os.path.join(log_dir, name))
+    return FileLock(os.path.join(log_dir, name), alone=True)
+
+
+class Writer(NamedTuple):
+    """The process that wrote last. ``depth`` counts the forks between the start and itself."""
+
+    calls: int
+    pid: int
+    depth: int
+
+
+class TurnRecord:
+    """A file without a name that forked processes share (``turns``). ``with`` locks it.
+
+    This uses POSIX record locks, because a child does not inherit them. The first byte is the lock
+    of a call. A writer also locks the byte at its process ID, until it closes the file or ends.
+    """
+
+    _FORMAT: Final = struct.Struct("qqq")
+
+    def __init__(self) -> None:
+        if hasattr(os, "memfd_create"):
+            self._descriptor = os.memfd_create("cursus-turns")
+        else:
+            self._descriptor, name = tempfile.mkstemp()
+            os.unlink(name)
+        self.close = weakref.finalize(self, os.close, self._descriptor)
+        self.close.atexit = False  # a program can close its engine in an exit handler
+        self._announced = 0
+        self.write(0, 0)
+
+    def read(self) -> Writer:
+        """Return the last writer."""
+        return Writer(*self._FORMAT.unpack(os.pread(self._descriptor, self._FORMAT.size, 0)))
+
+    def write(self, calls: int, depth: int) -> None:
+        """Make this process the last writer."""
+        pid = os.getpid()
+        if self._announced != pid:
+            fcntl.lockf(self._descriptor, fcntl.LOCK_EX, 1, pid)
+            self._announced = pid
+        os.pwrite(self._descriptor, self._FORMAT.pack(calls, pid, depth), 0)
+
+    def is_other_alive(self, writer: Writer) -> bool:
+        """Is ``writer`` another process that has neither closed the file nor ended?"""
+        if writer.pid == os.getpid():
+            return False
+        try:
+            fcntl.lockf(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, writer.pid)
+        except (BlockingIOError, PermissionError):
+            return True
+        fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, writer.pid)
+        return False
+
+    def __enter__(self) -> None:
+        fcntl.lockf(self._descriptor, fcntl.LOCK_EX, 1)
+
+    def __exit__(self, *_exception: object) -> None:
+        if self.close.alive:
+            fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1)

@@ -32,6 +32,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from cursus.storage.door import Done, Door, Job, settle
 from cursus.storage.errors import OpenFailedError, WriteRefusedError
+from cursus.storage.owner import require_owner
 
 Item = TypeVar("Item")
 #: Called with ``None`` when the data is on disk, or with the error.
@@ -139,6 +140,7 @@ class LogQueue(Generic[Item]):
         """Return a future that is done when the running job ends, or ``None`` if no job runs."""
         if not self._busy:
             return None
+        require_owner(self._loop, self._door)
         answer: asyncio.Future[None] = self._loop.create_future()
         self._watching.append(answer)
         return answer
@@ -146,7 +148,8 @@ class LogQueue(Generic[Item]):
     # -- requests from callers -----------------------------------------------------------
 
     def refuse_if_unavailable(self) -> None:
-        """Raise an error if the log accepts no more writes."""
+        """Raise an error if the log accepts no more writes, or none of this caller."""
+        require_owner(self._loop, self._door)
         if self.failure is not None or self.closed or self._cutting:
             raise self._unavailable(self.failure, True)
         if self.stalled is not None:
@@ -171,6 +174,7 @@ class LogQueue(Generic[Item]):
 
         Returns False if it is too late, because the write or a later job has been queued.
         """
+        require_owner(self._loop, self._door)
         write = self._gathering
         if write is None or end <= write.end - len(write.items):
             return False
@@ -187,6 +191,7 @@ class LogQueue(Generic[Item]):
 
         Callbacks run in ascending order of ``end``, and never before this method returns.
         """
+        require_owner(self._loop, self._door)
         if end <= self.durable and self.confirmed:
             self._loop.call_soon(told, None)
             return
@@ -237,6 +242,7 @@ class LogQueue(Generic[Item]):
         ``job`` also runs after a failure. You can call this twice.
         """
         if not self.closed:
+            require_owner(self._loop, self._door)
             self.closed = True
             await self._entered(_Entry(job, self._loop.create_future(), closes=True))
 

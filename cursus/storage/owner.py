@@ -1,0 +1,75 @@
+"""Refuse a call from outside the engine's event loop or process, before it changes anything.
+
+The engine has no locks, so a second thread would give two records one offset. Everything that
+writes passes the queue of a log, a lifecycle step or a door, and these call :func:`require_owner`.
+For the blocking engine, see ``turns``.
+
+Source: docs/design.md, principle 12.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from asyncio import _get_running_loop
+from collections.abc import Callable
+from typing import Any
+
+from cursus.storage.errors import StoreError
+
+_forks = 0
+
+
+def _count_fork() -> None:
+    global _forks  # noqa: PLW0603
+    _forks += 1
+
+
+os.register_at_fork(after_in_child=_count_fork)
+
+
+class ProcessDoor:
+    """A door that works only in the process that made it, because a fork copies no threads."""
+
+    def __init__(self, door: Callable[[Any, Any], None]) -> None:
+        self._door = door
+        self.forks = _forks
+
+    def __call__(self, job: Callable[[], Any], done: Callable[[Any, Exception], None]) -> None:
+        if self.forks == _forks:
+            self._door(job, done)
+        else:
+            done(None, forked_error())
+
+
+def is_inherited(door: object) -> bool:
+    """Does this door belong to the process from which this one was forked?"""
+    return type(door) is ProcessDoor and door.forks != _forks
+
+
+def require_owner(loop: asyncio.AbstractEventLoop, door: object) -> None:
+    """Raise ``storage_not_owned`` unless the caller may use the engine on ``loop`` now.
+
+    While no loop runs, a call can prepare work that ``loop`` does when it runs again.
+    """
+    if type(door) is ProcessDoor and door.forks != _forks:
+        raise forked_error()
+    running = _get_running_loop()
+    if running is loop or (running is None and not loop.is_running()):
+        return
+    turns = getattr(loop, "turns", None)
+    if turns is None or not turns.is_mine():
+        raise StoreError(
+            "storage_not_owned",
+            "the engine belongs to another event loop; pass the call to that loop with "
+            "asyncio.run_coroutine_threadsafe(), or use BlockingRuntime, which threads can share",
+        )
+
+
+def forked_error(why: str = "this engine was started before the process was forked") -> StoreError:
+    """Return the refusal for a process that has only a copy of the engine."""
+    return StoreError(
+        "storage_not_owned",
+        f"{why}; only one process can write to a log directory, so start the engine in that "
+        "process, or run a broker and give each process a client",
+    )

@@ -1,0 +1,388 @@
+"""A call from another thread, event loop or process works, or is refused before it writes."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import inspect
+import os
+import pkgutil
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from support.forks import Child, outcome
+
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.coordinator import Owner
+from cursus.broker.runtime import Runtime
+from cursus.formats.record import Record
+from cursus.storage.blocking_log import BlockingLog
+from cursus.storage.durable import real_file_system
+from cursus.storage.locks import StorageLockedError
+
+REFUSED = "storage_not_owned"
+ONE = [Record(payload=b"one")]
+EVENT = Record(key=b"k", aggregate_version=2)
+TIME = 2 * 10**18 + 62_135_596_800 * 10**9
+DECIDED = {"id": "tx", "producer": "p", "revision": 1, "state": "committing"}
+DECIDED |= {"created_at": TIME, "updated_at": TIME}
+#: The arguments of every public method that needs some.
+ARGUMENTS = {
+    "aggregates": ("carts", 0),
+    "append": (ONE[0],),
+    "append_batch": (ONE,),
+    "append_event": ("carts", 0, EVENT),
+    "beside": (list,),
+    "commit_offsets": ("g", "t", {0: 1}),
+    "compact": ("t", 0),
+    "create_topic": ("new", {"partitions": 1}),
+    "cut": (None,),
+    "decision": (b"tx", 0),
+    "delete_group": ("unused",),
+    "delete_topic": ("deleted",),
+    "enqueue": ("t", 0, ONE),
+    "finish_transaction": ("tx",),
+    "forget_producers": ("t", 0, 0),
+    "group_epoch": ("g",),
+    "journal_append": ({**DECIDED, "id": "other", "state": "open"},),
+    "next_transaction_epoch": ("tx",),
+    "offsets": (b"k", 1),
+    "partition": ("t", 0),
+    "producers": ("t", 0),
+    "publish": ("t", 0, ONE),
+    "read": (0,),
+    "register_group": ("new", "t", 1),
+    "require_possible_commit": (DECIDED,),
+    "retain": ("t", 0),
+    "save_aggregate_snapshot": ("carts", 0, b"k", 1, b"state"),
+    "save_snapshot": (b"k", 1, b"state"),
+    "snapshot": (b"k",),
+    "truncate": (1,),
+    "truncate_topic": ("emptied", 1),
+    "version": (b"k",),
+    "BlockingLog.compact": (),
+    "BlockingLog.enqueue": (ONE,),
+}
+#: These make an object, or are tested below.
+APART = {"start", "open", "close", "run", "__enter__", "__aenter__"}
+#: What the storage hands out, beyond the record.
+HANDED_OUT = {
+    "create": lambda it: it.lifecycle.create_topic("new", {}),
+    "delete": lambda it: it.lifecycle.delete_group("g"),
+    "commit": lambda it: it.groups.commit("g", "t", [(0, 1)]),
+    "initialise": lambda it: it.coordinator.initialise("new"),
+    "abort": lambda it: it.coordinator.abort(Owner("tx", "p", 0)),
+    "finish": lambda it: it.transactions.finish("tx"),
+    "add": lambda it: it.transactions.add({**DECIDED, "id": "other"}),
+    "journal": lambda it: it.transactions.journal.compact(),
+    "accept": lambda it: it.topics.partition("t", 0).accept(ONE),
+    "roll": lambda it: it.topics.partition("t", 0).log.roll(),
+    "read": lambda it: it.topics.partition("t", 0).log.read(0),
+    "event": lambda it: it.topics.partition("carts", 0).append_event(EVENT),
+}
+
+
+def recorded():
+    """The members of each class of the engine that has state, from the newest record."""
+    record = max(Path(__file__).parents[1].glob("released/*.*.*/interface.txt"))
+    found = {}
+    for line in record.read_text().splitlines():
+        if line.startswith(("class cursus.broker.", "class cursus.storage.")):
+            _, place, *members = line.split()
+            kind = pkgutil.resolve_name(place.rstrip(":"))
+            if not issubclass(kind, Exception) and not dataclasses.is_dataclass(kind):
+                found[kind.__name__] = [name for name in members if name not in APART]
+    return found
+
+
+def calls(objects):
+    """A function for each recorded member of ``objects``, by name."""
+
+    def call(target, name, member):
+        found = getattr(target, member)
+        if not inspect.ismethod(found):
+            return found
+        found = found(*ARGUMENTS.get(name, ARGUMENTS.get(member, ())))
+        return list(found) if inspect.isgenerator(found) else found
+
+    return {
+        f"{kind}.{member}": lambda it=(it, f"{kind}.{member}", member): call(*it)
+        for it in objects
+        for kind in [type(it).__name__]
+        for member in recorded()[kind]
+    }
+
+
+def files(log_dir):
+    found = [path for path in log_dir.rglob("*") if path.is_file()]
+    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in found}
+
+
+def payloads(log_dir):
+    with BlockingRuntime.start(log_dir) as runtime:
+        assert runtime.plan.verdict in {"starts_clean", "starts_after_recovery"}
+        return [record.payload for record in runtime.storage.partition("t", 0).records()]
+
+
+def put(storage, text):
+    return storage.publish("t", 0, [Record(payload=text.encode())])[0]
+
+
+@pytest.fixture
+def runtime(tmp_path):
+    with BlockingRuntime.start(tmp_path) as found:
+        found.storage.create_topic("t", {"partitions": 1})
+        put(found.storage, "first")
+        yield found
+
+
+@pytest.fixture
+def objects(runtime):
+    storage = runtime.storage
+    for name in ("carts", "deleted", "emptied"):
+        storage.create_topic(name, {"partitions": 1, "event_sourcing": name == "carts"})
+    storage.append_event("carts", 0, Record(key=b"k", aggregate_version=1))
+    for name in ("g", "unused"):
+        storage.register_group(name, "t", 1)
+    storage.journal_append(DECIDED)
+    return [runtime, storage, storage.partition("t", 0), storage.aggregates("carts", 0)]
+
+
+def done(work):
+    """Run ``work``, on a new event loop if it is a coroutine, and say how it has ended."""
+
+    def run():
+        if inspect.iscoroutine(found := work()):
+            asyncio.run(found)
+        return "works"
+
+    return outcome(run)
+
+
+def test_every_recorded_class_is_tested(objects):
+    assert set(recorded()) == {"Runtime", "Storage", *(type(it).__name__ for it in objects)}
+
+
+def test_every_blocking_call_works_from_another_thread_after_the_running_one(objects, tmp_path):
+    storage, waiting = objects[1], []
+    with ThreadPoolExecutor(100) as pool:
+
+        async def long_call():
+            before = files(tmp_path)
+            waiting.extend(pool.submit(done, work) for work in calls(objects).values())
+            threading.Event().wait(0.1)
+            assert (files(tmp_path), objects[2].inner.next) == (before, 1)
+
+        storage.run(long_call())
+    assert {found.result() for found in waiting} == {"works"}
+    objects[0].close()
+    assert payloads(tmp_path)[0] == b"first"
+
+
+def test_a_blocking_call_inside_an_event_loop_works_or_changes_nothing(objects, tmp_path):
+    async def main():
+        found = {name: done(work) for name, work in calls(objects).items()}
+        return found | {"close": done(objects[0].close)}
+
+    before, found = files(tmp_path), asyncio.run(main())
+    assert set(found.values()) == {"works", REFUSED}
+    assert (found["BlockingStorage.publish"], found["close"]) == (REFUSED, REFUSED)
+    assert files(tmp_path) == before
+    assert put(objects[1], "last") == 3  # after the two records that were enqueued
+
+
+def test_every_blocking_call_works_in_a_child_that_goes_on_alone(objects, tmp_path):
+    works = calls(objects)
+    with Child(lambda: {name: done(work) for name, work in works.items()}) as child:
+        assert child() == dict.fromkeys(works, "works")
+    assert "new" in objects[1].topics
+    objects[0].close()
+    assert payloads(tmp_path)[0] == b"first"
+
+
+def test_a_child_writes_nothing_beside_a_parent_that_writes(objects, tmp_path):
+    works = calls(objects) | {"close a log": objects[2].close, "close": objects[0].close}
+    with Child(lambda: {name: done(work) for name, work in works.items()}) as child:
+        put(objects[1], "second")
+        before, found = files(tmp_path), child()
+        assert files(tmp_path) == before
+    assert set(found.values()) == {"works", REFUSED}
+    assert [found[f"BlockingLog.{name}"] for name in ("records", "enqueue")] == ["works", REFUSED]
+    assert found["close"] == "works"
+    with pytest.raises(StorageLockedError):
+        BlockingRuntime.start(tmp_path)
+    assert put(objects[1], "third") == 2
+
+
+@pytest.mark.parametrize("where", ["thread", "loop", "process"])
+def test_an_engine_on_a_loop_refuses_others(objects, tmp_path, where):
+    objects[0].close()
+
+    async def in_a_loop(work):
+        if inspect.iscoroutine(found := work()):
+            await found
+
+    async def main():
+        async with await Runtime.start(tmp_path, upkeep=False) as runtime:
+            storage = runtime.storage
+            await storage.publish("t", 0, ONE).durable()
+            works = calls([runtime, storage]) | {"close": runtime.close}
+            works |= {name: lambda it=it: it(storage) for name, it in HANDED_OUT.items()}
+            if where == "process":  # these close its copy
+                closing = [works.pop(name) for name in ("Storage.abandon", "close")]
+            if where == "loop":
+                works = {name: lambda it=it: in_a_loop(it) for name, it in works.items()}
+
+            def every_call():
+                return {name: done(work) for name, work in works.items()}
+
+            before = files(tmp_path)
+            if where == "process":
+                with Child(every_call, lambda: [done(work) for work in closing]) as child:
+                    found = child(0)
+                    assert child(1) == ["works", "works"]
+            else:
+                found = await asyncio.to_thread(every_call)
+            await asyncio.sleep(0.01)
+            assert files(tmp_path) == before
+            assert {name for name, result in found.items() if result != REFUSED} == {
+                "Runtime.ready",
+                *(f"Storage.{name}" for name in ("decision", "step", "topics", "groups")),
+                *(f"Storage.{name}" for name in ("lifecycle", "transactions", "coordinator")),
+            }
+            with pytest.raises(StorageLockedError):
+                await Runtime.start(tmp_path)
+            assert await storage.publish("t", 0, ONE).durable() == range(2, 3)
+
+    asyncio.run(main())
+
+
+def test_an_engine_whose_loop_has_ended_releases_its_directory(tmp_path):
+    runtime = asyncio.run(Runtime.start(tmp_path))
+    assert done(lambda: runtime.storage.lifecycle.create_topic("t", {})) == REFUSED
+    assert done(runtime.close) == REFUSED
+    with BlockingRuntime.start(tmp_path) as again:
+        assert "t" not in again.storage.topics
+
+
+def test_a_stopped_loop_takes_calls_and_can_move_to_another_thread(runtime, tmp_path):
+    runtime.close()
+    with asyncio.Runner() as runner, ThreadPoolExecutor(1) as pool:
+        engine = runner.get_loop().run_until_complete(Runtime.start(tmp_path))
+        accepted = pool.submit(engine.storage.publish, "t", 0, ONE).result()
+        run = runner.get_loop().run_until_complete
+        assert pool.submit(run, accepted.durable()).result() == range(1, 2)
+        run(engine.close())
+
+
+def test_of_two_workers_one_writes_and_the_parent_can_always_go_on(runtime, tmp_path):
+    storage, log = runtime.storage, runtime.storage.partition("t", 0)
+    with Child(lambda: put(storage, "a")) as one, Child(lambda: put(storage, "b")) as two:
+        assert [one(), two(), one()] == [1, REFUSED, 2]
+        assert len(list(log.records())) == 1  # reading takes the turn from nobody
+        assert one() == 3
+        assert log.append(Record(payload=b"parent")) == 4
+        assert [one(), two()] == [REFUSED, REFUSED]
+        runtime.close()
+        assert [two(), one()] == [5, REFUSED]
+    assert payloads(tmp_path) == [b"first", b"a", b"a", b"a", b"parent", b"b"]
+
+
+def test_closing_a_child_leaves_the_waiting_records_to_the_parent(runtime, tmp_path):
+    runtime.storage.enqueue("t", 0, ONE)
+    before = files(tmp_path)
+    with Child(runtime.close, lambda: put(runtime.storage, "x")) as child:
+        assert (child(0), files(tmp_path)) == (None, before)
+        runtime.close()
+        assert payloads(tmp_path) == [b"first", b"one"]  # the child has no lock any more
+
+
+def test_a_process_hears_of_enqueued_records_that_may_be_lost(runtime):
+    storage = runtime.storage
+    log = storage.partition("t", 0)
+    with Child(lambda: storage.enqueue("t", 0, ONE), log.flush) as child:
+        assert child(0) == range(1, 2)
+        assert put(storage, "parent") == 1
+        runtime.close()
+        assert child(1) == REFUSED
+
+
+def test_an_idle_child_does_not_keep_a_partition_locked(runtime):
+    with Child():
+        runtime.storage.run(runtime.storage.partition("t", 0).inner.rest())
+        assert put(runtime.storage, "second") == 1
+
+
+def test_a_copy_from_the_middle_of_a_call_is_refused(runtime):
+    inside, leave = threading.Event(), threading.Event()
+
+    async def long_call():
+        inside.set()
+        leave.wait()
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(runtime.storage.run, long_call())
+        inside.wait()
+        with Child(lambda: put(runtime.storage, "child")) as child:
+            refusal = child()
+            leave.set()
+            runtime.close()
+            assert (refusal, child()) == (REFUSED, 1)
+
+
+def test_the_threaded_interface_refuses_a_child(runtime, tmp_path):
+    runtime.close()
+    with Runtime.start(tmp_path) as old, Child(lambda: put(old.storage, "x"), old.close) as child:
+        assert [child(0), child(1), put(old.storage, "parent")] == [REFUSED, None, 1]
+
+
+def test_a_log_of_its_own_has_one_writer(tmp_path):
+    log = BlockingLog.open(real_file_system(), tmp_path, "t", 0)
+    with Child(lambda: log.append(ONE[0])) as one, Child(lambda: log.append(ONE[0])) as two:
+        log.close()
+        assert [one(), two(), one()] == [0, REFUSED, 1]
+
+
+DAEMON = """
+import os, sys
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.record import Record
+
+with BlockingRuntime.start(sys.argv[1], upkeep=True) as runtime:
+    runtime.storage.enqueue("t", 0, [Record(payload=b"parent")])
+    for leave in os._exit, sys.exit:
+        if os.fork():
+            leave(0)
+    print(runtime.storage.publish("t", 0, [Record(payload=b"daemon")]))
+"""
+
+
+def test_a_daemon_goes_on_however_its_parents_end(runtime, tmp_path):
+    runtime.close()
+    ended = subprocess.run(
+        [sys.executable, "-c", DAEMON, os.fspath(tmp_path)], capture_output=True, check=True
+    )
+    assert (ended.stdout, ended.stderr) == (b"range(2, 3)\n", b"")
+    assert payloads(tmp_path) == [b"first", b"parent", b"daemon"]
+
+
+def test_a_block_calls_the_close_of_a_subclass(tmp_path):
+    closed = []
+
+    def noting(base):
+        return type("Own", (base,), {"close": lambda it: closed.append(base) or base.close(it)})
+
+    async def main():
+        async with await noting(Runtime).start(tmp_path):
+            pass
+
+    asyncio.run(main())
+    with noting(BlockingRuntime).start(tmp_path):
+        pass
+    with noting(BlockingLog).open(real_file_system(), tmp_path, "t", 0):
+        pass
+    assert closed == [Runtime, BlockingRuntime, BlockingLog]

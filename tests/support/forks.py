@@ -1,0 +1,51 @@
+"""Run functions in a forked child, one at a time, while the test goes on in the parent."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+import warnings
+
+
+class Child:
+    """A forked copy of this process. ``child(n)`` runs the n-th function there.
+
+    It returns the result, or the code or text of the error. Leaving the block ends the child at
+    once, as a worker of a pool ends.
+    """
+
+    def __init__(self, *works):
+        self._pipe, theirs = multiprocessing.Pipe()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # a fork beside other threads
+            self.pid = os.fork()
+        if not self.pid:
+            try:
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(60)
+                while True:
+                    theirs.send(outcome(works[theirs.recv()]))
+            finally:
+                os._exit(0)
+        theirs.close()
+
+    def __call__(self, number=0):
+        self._pipe.send(number)
+        return self._pipe.recv()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_exception):
+        os.kill(self.pid, signal.SIGKILL)
+        os.waitpid(self.pid, 0)
+        self._pipe.close()
+
+
+def outcome(work):
+    """The result of ``work``, or the code or text of its error."""
+    try:
+        return work()
+    except Exception as error:
+        return getattr(error, "code", None) or repr(error)

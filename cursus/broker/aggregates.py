@@ -212,11 +212,17 @@ class PartitionAggregates:
         if not batch.events:
             return
         self._unsynced.append((offsets, batch))
+        if self._early is not None and self._loading is None and batch.reached is not None:
+            self._early.add_new(batch.events, first, batch.reached)
+            return
         events = [(key, version, first + at) for key, version, at in batch.events]
         if self._loading is not None:
             self._since += events
         try:
-            if self._table is not None:
+            if self._table is not None and batch.reached is not None:
+                self._table.add_new(events, 0, batch.reached)
+                self._unwritten += events
+            elif self._table is not None:
                 self._unwritten += self._table.add_all(events)
             elif self._early is not None:
                 self._early.add_all(events)

@@ -283,31 +283,39 @@ class BlockingStorage:
 
     # -- records ---------------------------------------------------------------------------
 
-    @writing
+    # These two are called most often, and ``@writing`` would add a tenth to their time.
+
     def publish(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Append records in one write. Return their offsets when the records are on disk."""
+        return self._turns.write(self._publish, topic, partition, records)
 
+    def enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
+        """Add records without waiting for the disk. Return their offsets."""
+        return self._turns.write(self._enqueue, topic, partition, records)
+
+    def _publish(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         def begin(told: Told) -> range:
-            accepted = self.inner.publish(topic, partition, records)
+            accepted = self.inner._publish(found, records)
             accepted.when_durable(told)
             return accepted.offsets
 
-        self._withdraw_snapshots(topic, partition, records)
+        found = self.inner._partition(topic, partition)
+        if found.aggregates is not None:
+            self._withdraw_snapshots(found.aggregates, records)
         return self._loop.wait(begin)
 
-    def _withdraw_snapshots(self, topic: str, partition: int, records: Sequence[Record]) -> None:
+    def _enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
+        found = self.inner._partition(topic, partition)
+        if found.aggregates is not None:
+            self._withdraw_snapshots(found.aggregates, records)
+        return self.inner._enqueue(found, records)
+
+    def _withdraw_snapshots(self, found: PartitionAggregates, records: Sequence[Record]) -> None:
         """New events must not make a snapshot valid again whose own events were lost."""
-        found = self._partition(topic, partition).aggregates
-        if found is not None and found.has_stale_snapshots:
+        if found.has_stale_snapshots:
             batch = EventBatch(records)
             if any(found.has_stale_snapshot(key) for key, _, _ in batch.events):
                 self._loop.run(found.prepare(batch))
-
-    @writing
-    def enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
-        """Add records without waiting for the disk. Return their offsets."""
-        self._withdraw_snapshots(topic, partition, records)
-        return self.inner.enqueue(topic, partition, records)
 
     @looking
     def aggregates(self, topic: str, partition: int) -> BlockingAggregates:

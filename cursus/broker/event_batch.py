@@ -36,6 +36,8 @@ class EventBatch:
     def __init__(self, batch: Sequence[Record] | PublishedBatch) -> None:
         # A caller may use its list again while these records wait for the disk.
         self._batch = batch if isinstance(batch, PublishedBatch) else tuple(batch)
+        #: The last version of each key, if :meth:`check` has found only new versions.
+        self.reached: dict[bytes, int] | None = None
         self.events: list[Event]
         if isinstance(batch, PublishedBatch):
             self.events = batch.events
@@ -56,19 +58,23 @@ class EventBatch:
         reached: dict[bytes, int] = {}
         taken: dict[bytes, list[Event]] = {}
         followed: list[Event] = []
+        versions = table.versions
         for event in self.events:
             key, version, _ = event
-            current = reached.get(key) or table.version(key)
-            if version <= current:
-                taken.setdefault(key, []).append(event)
-                continue
-            if version > current + 1 and (current or not table.may_begin_anywhere(key)):
-                raise table.conflict(current, version)
+            current = reached.get(key) or versions.get(key, 0)
+            if version != current + 1:
+                if version <= current:
+                    taken.setdefault(key, []).append(event)
+                    continue
+                if current or not table.may_begin_anywhere(key):
+                    raise table.conflict(current, version)
             reached[key] = version
-            if key in taken:
+            if taken and key in taken:
                 followed += taken.pop(key)
         if followed:
             self._compare(followed, table, contents)
+        elif not taken:
+            self.reached = reached
 
     def _compare(self, taken: list[Event], table: EventTable, contents: Contents) -> None:
         """Raise ``version_conflict`` unless each event repeats the one that has its version."""

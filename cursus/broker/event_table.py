@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from functools import partial
 from itertools import pairwise
 
 import numpy as np
@@ -27,8 +29,9 @@ class EventTable:
     def __init__(self, shown: str, log_start: int = 0) -> None:
         self._shown = shown
         self._log_start = log_start
-        self._bases: dict[bytes, int] = {}
-        self._offsets: dict[bytes, array[int]] = {}
+        #: The last accepted version of each key. Only this class changes it.
+        self.versions: dict[bytes, int] = {}
+        self._offsets: defaultdict[bytes, array[int]] = defaultdict(partial(array, "Q"))
 
     def adopt(self, found: FoundEvents) -> IndexColumns | None:
         """Fill an empty table with the events of the startup check, and return them for the index.
@@ -44,10 +47,17 @@ class EventTable:
         every, cuts = array("Q", rows[order, 2].tobytes()), [*heads.tolist(), len(rows)]
         groups = [every[start:stop] for start, stop in pairwise(cuts)]
         by_age = np.argsort(order[heads])  # the keys are in the order of their first events
-        firsts = rows[order[heads[by_age]]]
-        self._bases = dict(zip(found.keys, firsts[:, 1].tolist(), strict=True))
-        self._offsets = dict(zip(found.keys, map(groups.__getitem__, by_age.tolist()), strict=True))
-        return IndexColumns(found.keys, firsts[:, 0], rows)
+        lasts = rows[order[np.array(cuts[1:], np.intp)[by_age] - 1]]
+        self.versions.update(zip(found.keys, lasts[:, 1].tolist(), strict=True))
+        self._offsets.update(zip(found.keys, map(groups.__getitem__, by_age.tolist()), strict=True))
+        return IndexColumns(found.keys, lasts[:, 0], rows)
+
+    def add_new(self, events: Iterable[Event], first: int, reached: Mapping[bytes, int]) -> None:
+        """Add events that all have the next version. Their offsets count from ``first``."""
+        offsets = self._offsets
+        for key, _, place in events:
+            offsets[key].append(first + place)
+        self.versions.update(reached)
 
     def add_all(self, events: Iterable[Event]) -> list[Event]:
         """Add events, and return those that are no duplicates; see :meth:`add`."""
@@ -61,18 +71,18 @@ class EventTable:
         key, version, offset = event
         if not key or version < 1:
             return False
-        known = self._offsets.get(key)
-        if known is None:
-            if version != 1 and not self._log_start:
-                raise self._gap(event, 1)
-            self._bases[key], self._offsets[key] = version, array("Q", (offset,))
-            return True
-        due = self._bases[key] + len(known)
-        if version > due:
+        due = self.versions.get(key, 0) + 1
+        if version < due:
+            return False
+        if version > due and not self.may_begin_anywhere(key):
             raise self._gap(event, due)
-        if version == due:
-            known.append(offset)
-        return version == due
+        self.versions[key] = version
+        self._offsets[key].append(offset)
+        return True
+
+    def _base(self, key: bytes) -> int:
+        """Return the version of the first event of a key in the log."""
+        return self.versions.get(key, 0) - len(self._offsets.get(key, ())) + 1
 
     def _gap(self, event: Event, due: int) -> StoreError:
         text = f"the aggregate at offset {event[2]} jumps to version {event[1]}, {due} was due"
@@ -94,7 +104,7 @@ class EventTable:
         if known is None:
             return 0
         count = len(known) if end is None or known[-1] < end else bisect_left(known, end)
-        return self._bases[key] + count - 1 if count else 0
+        return self._base(key) + count - 1 if count else 0
 
     def offsets(self, key: bytes, first_version: int, end: int) -> list[int]:
         """Return the log offsets of a key's events, starting at version ``first_version``.
@@ -104,12 +114,12 @@ class EventTable:
         known = self._offsets.get(key)
         if known is None:
             return []
-        first = min(max(first_version - self._bases[key], 0), len(known))
+        first = min(max(first_version - self._base(key), 0), len(known))
         return known[first : bisect_left(known, end)].tolist()
 
     def offset_of(self, key: bytes, version: int) -> int | None:
         """Return the log offset of an event, or ``None`` if the log does not have it."""
-        known, at = self._offsets.get(key, ()), version - self._bases.get(key, 0)
+        known, at = self._offsets.get(key, ()), version - self._base(key)
         return known[at] if 0 <= at < len(known) else None
 
     def end_of(self, key: bytes) -> int:

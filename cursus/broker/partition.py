@@ -134,7 +134,7 @@ class Partition:
         error is raised, no records were added. For the check of events and ``fetched``, see
         ``PartitionAggregates.check_batch``.
         """
-        events = self._checked_events(records, fetched)
+        events = None if self.aggregates is None else self._checked_events(records, fetched)
         producers = {record.producer_id for record in records}
         for name in producers:
             if name.startswith(control_marker.PRODUCERS):

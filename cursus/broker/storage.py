@@ -46,7 +46,7 @@ from cursus.storage.journal_log import Journal
 from cursus.storage.journal_store import JournalStore
 from cursus.storage.manifest_store import ManifestStore
 from cursus.storage.open_logs import OpenLogs
-from cursus.storage.owner import ProcessDoor, is_inherited, require_owner
+from cursus.storage.owner import ProcessDoor, is_inherited, is_on_loop, require_owner
 from cursus.storage.partition_files import take_lock
 from cursus.storage.partition_log import Surroundings
 from cursus.storage.retention import RetentionResult
@@ -107,11 +107,9 @@ class Storage:
 
     def _in_turn(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Call ``work`` on the event loop, or for one thread at a time while no loop runs."""
-        if self._turns.is_mine():
+        if is_on_loop(self._loop, self._door):
             return work(*arguments)
         self._require_owner()
-        if asyncio._get_running_loop() is self._loop:
-            return work(*arguments)
         return self._turns.write(work, *arguments)
 
     # -- opening ---------------------------------------------------------------------------
@@ -221,20 +219,22 @@ class Storage:
         read the log on the event loop. A server passes ``fetched`` to get ``NotReadyError``
         instead, and then the result of its ``prepare()``.
         """
-        return self._in_turn(self._publish, topic, partition, records, idempotent, fetched)
+        if is_on_loop(self._loop, self._door):
+            return self._publish(self._partition(topic, partition), records, idempotent, fetched)
+        return self._in_turn(
+            lambda: self._publish(self._partition(topic, partition), records, idempotent, fetched)
+        )
 
     def _publish(
         self,
-        topic: str,
-        partition: int,
+        found: Partition,
         records: Sequence[Record] | PublishedBatch,
-        idempotent: bool,
-        fetched: Fetched | None,
+        idempotent: bool = False,
+        fetched: Fetched | None = None,
     ) -> Accepted:
-        if topic == layout.INTERNAL_TOPIC:
-            text = f"{topic} cannot be written to"
+        if found.key[0] == layout.INTERNAL_TOPIC:
+            text = f"{layout.INTERNAL_TOPIC} cannot be written to"
             raise StoreError("internal_topic_write_forbidden", text)
-        found = self._partition(topic, partition)
         if isinstance(records, PublishedBatch):
             return found.accept_frames(records, idempotent=idempotent, fetched=fetched)
         return found.accept(records, idempotent=idempotent, fetched=fetched)
@@ -246,12 +246,15 @@ class Storage:
         errors as :meth:`publish`, and ``append_queue_full`` if too many records are not on disk
         yet.
         """
-        log, limit = self._partition(topic, partition).log, self.settings.log
+        return self._in_turn(lambda: self._enqueue(self._partition(topic, partition), records))
+
+    def _enqueue(self, found: Partition, records: Sequence[Record]) -> range:
+        log, limit = found.log, self.settings.log
         waiting = log.next - log.hwm
         if waiting and waiting + len(records) > limit.channel_buffer_size:
             text = f"{waiting} records wait for the disk; the limit is {limit.channel_buffer_size}"
-            raise WriteRefusedError("append_queue_full", text, path=topic)
-        return self.publish(topic, partition, records).offsets
+            raise WriteRefusedError("append_queue_full", text, path=found.key[0])
+        return self._publish(found, records).offsets
 
     def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> Accepted:
         """Commit the next offsets to read. Readers see the new offsets when they are durable."""

@@ -221,6 +221,7 @@ class Journal:
         waiting, end = self._coming.get(state.id, (None, 0))
         replaces = frame is None and waiting is not None and waiting.state == "open"
         if not replaces or not self._queue.replace(end, (state, frame)):
+            self._queue.refuse_if_unavailable()
             end = self._queue.add((state, frame))
         self._coming[state.id] = (state, end)
         return end

@@ -32,7 +32,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from cursus.storage.door import Done, Door, Job, settle
 from cursus.storage.errors import OpenFailedError, WriteRefusedError
-from cursus.storage.owner import require_owner
+from cursus.storage.owner import is_on_loop, require_owner
 
 Item = TypeVar("Item")
 #: Called with ``None`` when the data is on disk, or with the error.
@@ -149,15 +149,18 @@ class LogQueue(Generic[Item]):
 
     def refuse_if_unavailable(self) -> None:
         """Raise an error if the log accepts no more writes, or none of this caller."""
-        require_owner(self._loop, self._door)
+        if not is_on_loop(self._loop, self._door):
+            require_owner(self._loop, self._door)
         if self.failure is not None or self.closed or self._cutting:
             raise self._unavailable(self.failure, True)
         if self.stalled is not None:
             raise _again(self.stalled)
 
     def add(self, item: Item, count: int = 1) -> int:
-        """Collect an item, advance the end by ``count``, and return the new end."""
-        self.refuse_if_unavailable()
+        """Collect an item, advance the end by ``count``, and return the new end.
+
+        Call :meth:`refuse_if_unavailable` first, in the same callback.
+        """
         write = self._gathering
         if write is None:
             write = self._begin_write()
@@ -191,7 +194,8 @@ class LogQueue(Generic[Item]):
 
         Callbacks run in ascending order of ``end``, and never before this method returns.
         """
-        require_owner(self._loop, self._door)
+        if not is_on_loop(self._loop, self._door):
+            require_owner(self._loop, self._door)
         if end <= self.durable and self.confirmed:
             self._loop.call_soon(told, None)
             return

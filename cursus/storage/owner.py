@@ -13,6 +13,7 @@ import asyncio
 import os
 from asyncio import _get_running_loop
 from collections.abc import Callable
+from threading import get_ident
 from typing import Any
 
 from cursus.storage.errors import StoreError
@@ -47,18 +48,27 @@ def is_inherited(door: object) -> bool:
     return type(door) is ProcessDoor and door.forks != _forks
 
 
+def is_on_loop(loop: Any, door: object) -> bool:
+    """Does the calling thread run ``loop``, or have its turn, in the process of ``door``?"""
+    if type(door) is ProcessDoor and door.forks != _forks:
+        return False
+    # Up to Python 3.11, asking for the running loop is a system call. Only uvloop needs that.
+    if getattr(loop, "_thread_id", None) == get_ident():
+        return True
+    turns = getattr(loop, "turns", None)
+    return bool(turns.is_mine()) if turns is not None else _get_running_loop() is loop
+
+
 def require_owner(loop: asyncio.AbstractEventLoop, door: object) -> None:
     """Raise ``storage_not_owned`` unless the caller may use the engine on ``loop`` now.
 
     While no loop runs, a call can prepare work that ``loop`` does when it runs again.
     """
-    if type(door) is ProcessDoor and door.forks != _forks:
-        raise forked_error()
-    running = _get_running_loop()
-    if running is loop or (running is None and not loop.is_running()):
+    if is_on_loop(loop, door):
         return
-    turns = getattr(loop, "turns", None)
-    if turns is None or not turns.is_mine():
+    if is_inherited(door):
+        raise forked_error()
+    if _get_running_loop() is not None or loop.is_running():
         raise StoreError(
             "storage_not_owned",
             "the engine belongs to another event loop; pass the call to that loop with "

@@ -60,29 +60,27 @@ class Turns:
         #: Has the calling thread the turn?
         self.is_mine: Callable[[], bool] = self._lock._is_owned  # type: ignore[attr-defined]
 
-    def write(self, work: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
+    def write(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Wait for the turn, and call ``work``. Raises ``storage_not_owned``."""
         lock = self._lock
         if self._gate.locked() or not lock.acquire(False):
             self._wait()
         try:
             if self.forked and not self._claimed:
-                return self._in_file_lock(
-                    partial(self._claim, partial(work, *arguments, **options))
-                )
-            return work(*arguments, **options)
+                return self._in_file_lock(partial(self._claim, partial(work, *arguments)))
+            return work(*arguments)
         finally:
             lock.release()
 
-    def look(self, work: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
+    def look(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Call ``work``, which writes nothing, between the calls of other threads."""
         lock = self._lock
         if self._gate.locked() or not lock.acquire(False):
             self._wait()
         try:
             if self.forked and self._is_left_behind():
-                return self.write(work, *arguments, **options)
-            return work(*arguments, **options)
+                return self.write(work, *arguments)
+            return work(*arguments)
         finally:
             lock.release()
 
@@ -198,7 +196,9 @@ def writing(method: F) -> F:
 
     @wraps(method)
     def in_turn(self: Any, /, *arguments: Any, **options: Any) -> Any:
-        return self._turns.write(method, self, *arguments, **options)
+        return self._turns.write(
+            partial(method, **options) if options else method, self, *arguments
+        )
 
     return cast(F, in_turn)
 
@@ -208,7 +208,7 @@ def looking(method: F) -> F:
 
     @wraps(method)
     def in_turn(self: Any, /, *arguments: Any, **options: Any) -> Any:
-        return self._turns.look(method, self, *arguments, **options)
+        return self._turns.look(partial(method, **options) if options else method, self, *arguments)
 
     return cast(F, in_turn)
 

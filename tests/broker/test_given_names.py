@@ -64,7 +64,7 @@ def test_a_member_means_its_value_unless_only_its_old_name_exists(tmp_path, capl
         assert list(storage.transactions) == [name]
         *records, marker = storage.partition(Name.TOPIC, 0).records()
         assert [record.payload for record in records] == [b"plain", b"staged"]
-        assert marker.producer_id == (b"txn-marker:Name.ID" if old else b"txn-marker:worker")
+        assert marker.producer_id == b"txn-marker:%s:commit" % (b"Name.ID" if old else b"worker")
         storage.truncate_topic(Name.TOPIC, storage.topics[topic].revision)
         assert storage.delete_topic(Name.TOPIC)
     assert [path.name for path in tmp_path.iterdir() if path.is_dir()] == ["__consumer_offsets"]

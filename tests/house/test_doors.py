@@ -65,6 +65,7 @@ READING_MODULES = {"mmap", "glob", "tarfile", "zipfile"}
 READING_METHODS = {"read_text", "read_bytes", "iterdir", "glob", "rglob", "walk", "readlink"}
 #: Of ``os``: what only handles names and process facts.
 HARMLESS = {"path", "fsencode", "fsdecode", "sep", "PathLike", "getpid", "environ", "cpu_count"}
+HARMLESS |= {"fspath", "register_at_fork"}
 HARMLESS_PATH = {"join", "dirname", "basename", "abspath", "normpath", "split", "sep", "realpath"}
 MODULES = {"shutil", "tempfile", "pathlib", "mmap", "fcntl", "glob", "subprocess", "ctypes"}
 #: Modules of which only these members may be used.

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from cursus import layout
+from cursus.broker.active_logs import read_active_logs
 from cursus.broker.aggregates import Fetched
 from cursus.broker.coordinator import Coordinator
 from cursus.broker.groups import Groups
@@ -35,6 +36,7 @@ from cursus.broker.visibility import visible_after
 from cursus.findings import Step
 from cursus.formats.record import Record
 from cursus.replay.changes.storage_state import StorageState
+from cursus.replay.lifetime import ActiveLog
 from cursus.replay.plan import Plan
 from cursus.storage.callers_loop import CallersLoop
 from cursus.storage.compaction import CompactionResult
@@ -88,6 +90,8 @@ class Storage:
         self._opener = Opener(machine.files, log_dir)
         self._journal: Journal | None = None
         self._topics: Topics | None = None
+        #: The active segments at startup, until the maintenance takes them.
+        self.active_logs: dict[Key, ActiveLog] = {}
         self.open_logs = OpenLogs(loop, settings.open_logs)
         self.space = FreeSpaceGuard(
             machine.files,
@@ -163,6 +167,7 @@ class Storage:
         files = self._cuts.files
         self._refuse_if_held(plan)
         self._opener.carry_out(plan.openings)
+        self.active_logs = read_active_logs(self.machine, self.log_dir, self.settings.log, state)
         manifest = ManifestStore(
             files,
             self.log_dir,

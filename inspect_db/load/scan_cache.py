@@ -126,8 +126,9 @@ def _to_array(wanted: type, value: object) -> object:
         return value
     kind = get_args(get_args(wanted)[1])[0]
     if isinstance(value, msgspec.msgpack.Ext):
-        numbers = np.frombuffer(value.data, f"i{value.code}", offset=8).astype(np.int64)
-        numbers[:1] = np.frombuffer(value.data, np.int64, 1)
+        data = bytes(value.data)
+        numbers = np.frombuffer(data, f"i{value.code}", offset=8).astype(np.int64)
+        numbers[:1] = np.frombuffer(data, np.int64, 1)
         return np.cumsum(numbers, out=numbers).astype(kind, copy=False)
     if not isinstance(value, bytes):
         raise TypeError("an array is not bytes")

@@ -131,11 +131,14 @@ class Losses:
         own[loss] = own.get(loss, 0) + records
         if len(own) > _MOST_OWN:
             self._fold(own)
+        self._plan_warning()
+        return loss
+
+    def _plan_warning(self) -> None:
         if self._warning is None:
             loop = asyncio.get_running_loop()
             due = max(loop.time() + _FIRST_WARNING_SECONDS, self._next_warning)
             self._warning = loop.call_at(due, self._warn)
-        return loss
 
     def _fold(self, own: Own) -> None:
         """Sum up the losses that other callers have reported."""
@@ -168,6 +171,9 @@ class Losses:
         losses = list(self._unreported)
         news = [loss for loss in losses if loss.records > loss.warned]
         if not news:
+            return
+        if self._flushes:  # it will raise them, unless it is given up
+            self._plan_warning()
             return
         self._next_warning = asyncio.get_running_loop().time() + _BETWEEN_WARNINGS
         records = sum(loss.records - loss.warned for loss in news)

@@ -227,68 +227,52 @@ class Producer:
             batch = self._newest(topic, key, partition)
         else:
             batch = self._keyless.get(topic)
-        if batch is None or batch.left < size or self._line.bytes:
-            batch = self._at_once(topic, key or b"", partition, size)
-            if batch is None:
-                task = _putter(asyncio.current_task())
-                return await self._queue(
-                    entry_for(topic, value, key, partition, extras, PLACE, task)
-                )
-        # This is quicker than asking for the task and its loop.
-        if not (
-            (batch.coroutine.cr_running and batch.thread._is_owned()) or self._note_task(batch)
+        if (
+            batch is not None
+            and (left := batch.left - size) >= 0
+            and not self._line.bytes
+            and batch.coroutine.cr_running  # quicker than asking for the task and its loop
+            and batch.thread._is_owned()
         ):
-            return await Producer.put(
-                self, topic, value, key=key, partition=partition, extras=extras
-            )
-        batch.left -= size
+            batch.left = left
+        elif (batch := self._at_once(batch, topic, key or b"", partition, size)) is None:
+            return await self._queue(entry_for(topic, value, key, partition, extras, PLACE, None))
         values = batch.values
         values.append(value)
         if key or extras is not None:
             batch.add_rare(key or b"", extras)
         return Delivery(batch, len(values))
 
-    def _at_once(self, topic: str, key: bytes, partition: int | None, size: int) -> Batch | None:
-        """Return a batch for a record that needs no line, which keeps :meth:`send` fast."""
-        self._owner.enter()
-        line, count = self._line, self._counts.get(topic)
-        if line.bytes or line.closed or self._room <= 0 or self._since_turn >= _TURN:
-            return None
-        if not count or (partition or 0) >= count or size > LARGEST or len(key) > MAX_TEXT:
-            return None
-        if partition is None and key:
-            partition = index(self._partitioner(key, count))
-        return self._grant(topic, partition, size)
-
-    def _note_task(self, batch: Batch) -> bool:
-        """Note which task adds the next records to a batch, or refuse one of another loop.
-
-        Returns False if the producer has moved to this loop, and has left the batch behind.
-        """
-        loop = batch.lane.loop
-        task = asyncio.current_task(loop)
-        if task is None or not batch.thread._is_owned():
+    def _at_once(
+        self, batch: Batch | None, topic: str, key: bytes, partition: int | None, size: int
+    ) -> Batch | None:
+        """Reserve a place for a record that needs no line, which keeps :meth:`send` fast."""
+        task = None if batch is None else asyncio.current_task(batch.lane.loop)
+        if batch is None or task is None or not (batch.open and batch.thread._is_owned()):
             self._owner.enter()
-            if not batch.open:
-                return False
-            # An eager task begins while the one that creates it is still running.
-            if loop.get_task_factory() is None:
-                batch.thread = pin_thread()
-        coroutine = task and task.get_coro()
-        if type(coroutine) is CoroutineType and coroutine.cr_code is not _PUT:
-            batch.coroutine = coroutine
-        else:
-            batch.coroutine, task = NOBODY, _putter(task)
-        if task is not batch.caller:
-            batch.caller = task
-            batch.callers.append((len(batch.values), task))
-        return True
+            task = asyncio.current_task(self._owner.loop)
+        line = self._line
+        if line.bytes:
+            return None
+        if batch is None or batch.left < size:
+            count = self._counts.get(topic)
+            if line.closed or self._room <= 0 or self._since_turn >= _TURN:
+                return None
+            if not count or (partition or 0) >= count or size > LARGEST or len(key) > MAX_TEXT:
+                return None
+            if partition is None and key:
+                partition = index(self._partitioner(key, count))
+            batch = self._grant(topic, partition, size)
+        batch.left -= size
+        _note_task(batch, task)
+        return batch
 
     async def _queue(self, entry: Entry) -> Delivery:
         """Take a record through the line."""
         line = self._line
         if line.closed:
             raise closed()
+        entry.caller = _putter(asyncio.current_task())
         line.enter(entry)
         try:
             line.admit()
@@ -546,6 +530,21 @@ def _putter(task: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
     if task is not None and getattr(task.get_coro(), "cr_code", None) is _PUT:
         return waiting.awaiting_task(task) or task
     return task
+
+
+def _note_task(batch: Batch, task: asyncio.Task[Any] | None) -> None:
+    """Note which task adds the next records to a batch."""
+    # An eager task begins while the one that creates it is still running.
+    if not batch.thread._is_owned() and batch.lane.loop.get_task_factory() is None:
+        batch.thread = pin_thread()
+    coroutine = None if task is None else task.get_coro()
+    if type(coroutine) is CoroutineType and coroutine.cr_code is not _PUT:
+        batch.coroutine = coroutine
+    else:
+        batch.coroutine, task = NOBODY, _putter(task)
+    if task is not batch.caller:
+        batch.caller = task
+        batch.callers.append((len(batch.values), task))
 
 
 def _flushers() -> list[object]:

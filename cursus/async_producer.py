@@ -36,7 +36,8 @@ class AsyncProducer:
 
     async def start(self) -> None:
         """Connect to a broker. Raises an error if the connection fails or the topic is missing."""
-        if self._is_open():
+        if self._producer is not None and not self._closed:
+            require_owner(self._producer)
             return
         config = self._config
         seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
@@ -58,21 +59,15 @@ class AsyncProducer:
         self._producer = client.Producer(opened, **self._options)
         self._producer.on_answer = self._answered
 
-    def _is_open(self) -> bool:
-        """Is the producer started and not closed? Raises if it belongs to another event loop."""
-        if self._producer is None or self._closed:
-            return False
-        require_owner(self._producer)
-        return True
-
     async def send(self, payload: str, *, key: Key | None = "") -> int:
         """Add a record to the queue. Waits while its partition has ``buffer_size`` records.
 
         Returns its sequence number in the partition, starting at 1.
         """
         producer, books = self._producer, self._books
-        if producer is None or not self._is_open():
+        if producer is None or self._closed:
             raise ProducerClosedError("the producer is not started, or it is closed")
+        require_owner(producer)
         if type(key) is not str:
             key = text_of(key)
         partition = books.choose(key)

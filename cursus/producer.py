@@ -64,7 +64,9 @@ class Bookkeeping:
         if self._waiting[partition] >= self._most:
             self._turn -= not key
             raise BufferError(f"partition {partition} has {self._most} records in its queue")
-        return partition, self.enter(partition)
+        sequence = self.enter(partition)
+        self.metrics.increment("cursus.producer.messages.sent")
+        return partition, sequence
 
     def choose(self, key: str) -> int:
         """Return the partition for the next record."""
@@ -74,14 +76,13 @@ class Bookkeeping:
 
     def has_room(self, partition: int) -> bool:
         """Can one more record wait for this partition? An empty queue always takes one."""
-        return self._waiting[partition] < max(self._most, 1)
+        waiting = self._waiting[partition]
+        return waiting < self._most or not waiting
 
     def enter(self, partition: int) -> int:
         """Count a record that joins the queue of a partition, and return its sequence number."""
         self._waiting[partition] += 1
-        sequence = next(self._sequences[partition])
-        self.metrics.increment("cursus.producer.messages.sent")
-        return sequence
+        return next(self._sequences[partition])
 
     def withdraw(self, partition: int) -> None:
         """Free the place of a record that will get no answer, because its call has failed."""

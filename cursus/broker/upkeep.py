@@ -22,13 +22,10 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Final, Literal, Self
 
 from cursus import layout
-from cursus.broker.machine import Machine
 from cursus.broker.partition import Key
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
@@ -36,9 +33,6 @@ from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
 from cursus.replay.lifetime import ActiveLog, describe_overdue, has_to_close, roll_check_ms
 from cursus.storage.errors import StoreError
-from cursus.storage.log_settings import LogSettings
-from cursus.storage.retention import read_segment
-from cursus.storage.segment_files import PartitionPaths
 
 Work = Literal["checkpoint", "roll", "producers", "retention", "compaction", "transactions"]
 #: The kind of work, the topic and the partition.
@@ -111,11 +105,12 @@ class Upkeep:
     def start(self) -> None:
         """Start the timers. Each kind of work runs for the first time after its interval."""
         settings, roll_ms = self._settings, roll_check_ms(self._storage.settings.log)
+        logs, self._storage.active_logs = self._storage.active_logs, {}
         self._storage.topics.on_moved = self._checkpoint_soon
         if self._storage.topics.moved:
             self._checkpoint_soon()
         if roll_ms > 0:
-            self._tasks.append(self._loop.create_task(self._roll_at_start()))
+            self._check_ages_at_start(logs)
             self._every(roll_ms / 1000, self.roll)
         self._every(SWEEP_SECONDS, self.forget_producers)
         self._every(settings.log_retention_check_interval_ms / 1000, self.retain)
@@ -189,39 +184,29 @@ class Upkeep:
         """Close active segments that are old enough."""
         await self._each("roll", lambda closed, size: size > 0, self._roll)
 
-    async def _roll_at_start(self) -> None:
+    def _check_ages_at_start(self, logs: Mapping[Key, ActiveLog]) -> None:
         """Warn of long overdue segments, and close the old ones, in case the broker stops soon.
 
         Only a birth time counts here. So a broker that runs on a restored copy for a moment leaves
         its segments as they are.
         """
-        logs, now_ns = await self._read_active_logs(), self._storage.machine.now_ns()
+        now_ns = self._storage.machine.now_ns()
         self._warn_of_overdue([text for _, text in describe_overdue(logs.values(), now_ns)])
-        if any(log.segment.size and log.segment.born_ns is None for log in logs.values()):
+        if any(log.segment.born_ns is None for log in logs.values()):
             _logger.info(
                 "this file system has no birth times, so after each start the age of an active "
                 "segment counts from its last write; frequent restarts can delay retention"
             )
-        for key, (_, settings, (size, _, born_ns)) in logs.items():
-            if born_ns is not None and has_to_close(settings, size, now_ns - born_ns):
-                await self._run(("roll", *key), self._roll)
+        due = [
+            key
+            for key, (_, settings, (size, _, born_ns)) in logs.items()
+            if born_ns is not None and has_to_close(settings, size, now_ns - born_ns)
+        ]
+        self._tasks.append(self._loop.create_task(self._roll_all(due)))
 
-    async def _read_active_logs(self) -> dict[Key, ActiveLog]:
-        storage, topics = self._storage, self._storage.topics
-        wanted = {}
-        for topic, definition in topics.definitions.items():
-            settings = topics.settings_of(definition)
-            for partition in range(definition.partitions):
-                bases, size, _ = topics.segments((topic, partition))
-                if size:
-                    path = PartitionPaths(storage.log_dir, topic, partition).log(bases[-1])
-                    wanted[topic, partition] = settings, path
-        if not wanted:
-            return {}
-        found: dict[Key, ActiveLog] = await storage.beside(
-            partial(_read_segments, storage.machine, wanted)
-        )
-        return found
+    async def _roll_all(self, keys: Sequence[Key]) -> None:
+        for key in keys:
+            await self._run(("roll", *key), self._roll)
 
     def _warn_of_overdue(self, texts: Sequence[str]) -> None:
         if not texts:
@@ -327,14 +312,3 @@ class Upkeep:
         if result.skipped_reason not in {"active_readers", "policy_disabled"}:
             await self._storage.topics.partition(*key).log.remove_remains()
         return result.skipped_reason or "rewritten"
-
-
-def _read_segments(
-    machine: Machine, wanted: Mapping[Key, tuple[LogSettings, str]]
-) -> dict[Key, ActiveLog]:
-    found = {}
-    for key, (settings, path) in wanted.items():
-        with suppress(OSError):  # the regular check reports it
-            segment = read_segment(machine.files, path, machine.now_ns())
-            found[key] = ActiveLog(key[0], settings, segment)
-    return found

@@ -5,8 +5,8 @@ durable state. If the checkpoint were ahead of the log, a retry could be dropped
 lost record. A retry of a record that is not on disk yet waits for the original write.
 
 Startup cannot tell a forgotten producer from one that began just before a crash, because the
-checkpoint lacks both. So it knows both again, but they stay *unlisted*: the checkpoint omits them
-while the log can speak for them.
+checkpoint lacks both. So it knows both again. Those that were probably forgotten stay *unlisted*:
+the checkpoint omits them while the log still has their last record.
 
 The cost of a batch does not depend on the number of producers, because a batch is checked with a
 small table of changes on top of the complete table.
@@ -58,7 +58,7 @@ class Producers(Idempotence):
     """The producers of one partition of ``topic``.
 
     ``known`` is the state from the log and the checkpoint at startup. ``durable`` is the current
-    state on disk. ``unlisted`` names those in ``known`` that the checkpoint lacks.
+    state on disk. ``unlisted`` names those in ``known`` that were probably forgotten.
     """
 
     def __init__(

@@ -61,6 +61,8 @@ def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy,
         send(runtime.storage, "late")
         crash(runtime)
     assert producers_of(tmp_path, "prices") == {"early": 4}
+    # The crash came between the two checkpoints, so "late" looks like a forgotten producer.
+    (tmp_path / "prices" / layout.hwm(0)).write_text("5\n")
     with BlockingRuntime.start(str(tmp_path), None, world.machine) as runtime:
         storage, log = runtime.storage, runtime.storage.partition("prices", 0)
         log.roll()

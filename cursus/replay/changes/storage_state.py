@@ -41,7 +41,8 @@ class LogState:
     ``bases`` contains the base offsets of the segments, in ascending order. ``gaps`` contains the
     base offsets of compacted segments. ``size`` is the size of the active segment in bytes. ``hwm``
     is the value in the high-watermark checkpoint, or ``None``. ``unlisted`` names the ``producers``
-    that only the log has: the broker had forgotten them, or a crash came before their checkpoint.
+    below that value which the producer checkpoint lacks. The broker had forgotten them, unless a
+    crash came between the two checkpoints.
     """
 
     topic: str
@@ -68,6 +69,7 @@ class LogState:
         listed = (
             checkpoint.producers if checkpoint and checkpoint.form != "version_4" else producers
         )
+        absent = producers.keys() - listed.keys()
         return cls(
             log.topic,
             log.partition,
@@ -77,7 +79,7 @@ class LogState:
             active.segment.size if log.cut is None else log.cut[1],
             hwm,
             producers,
-            frozenset(producers.keys() - listed.keys()),
+            frozenset(name for name in absent if (producers[name].offset or 0) < (hwm or 0)),
         )
 
     @property

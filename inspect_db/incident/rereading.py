@@ -63,7 +63,7 @@ def _in_salvage(
     log = salvage.log(key)
     records = stretches.with_data(log.good)
     markers = blocks.marker_offsets(log, records)
-    if loss is None and records["special"].any():
+    if loss is None and (records["special"] | records["transactional"]).any():
         loss = loss_of(salvage, key, {}, stale=False)
     unsent = np.unique(np.array([*loss.undecided, *loss.held_back] if loss else [], np.uint64))
     # If an offset has two records, the one that is left out is the second.

@@ -181,8 +181,12 @@ class Segment:
         ours = columns.topic.equals(self._topic) & (columns.partition == self.ref.partition)
         rows["doubtful"] = ~ours
         present = (columns.text(name).present for name in _OF_TRANSACTIONS)
-        rows["transactional"] = transactional = reduce(np.logical_or, present)
-        rows["special"] = transactional | (columns.aggregate_version != 0)
+        rows["transactional"] = reduce(np.logical_or, present)
+        rows["special"] = (
+            (columns.aggregate_version != 0)
+            | columns.transaction_state.equals(b"aborted")
+            | (columns.control_type.present & ~columns.transaction_marker.present)
+        )
         if batch.reachable:
             # The examination of a hole needs the record before it.
             rows = np.concatenate([stretches.joined(rows[:-1], older=self._older), rows[-1:]])

@@ -143,9 +143,10 @@ class PartitionSalvage:
         # Such records are needed only for :meth:`_producers_ahead`, which a loss makes pointless.
         lossy = any(gap.is_loss for gap in self._log.gaps)
         for rows, row in blocks.parts(self._log.good):
-            if row and not row.special and lossy and self._trusted:
-                self._from_deleted += row.size * self._is_deleted(row)
-                counts[_GOOD] += row.size
+            if row and lossy and self._is_ordinary(row):
+                self._markers += row.markers
+                self._from_deleted += (row.size - row.markers) * self._is_deleted(row)
+                counts[_GOOD] += row.size - row.markers
             elif row and (block := self._block(row)):
                 events = block.good.rows(block.good.aggregate_version != 0)
                 counts[_GOOD] += len(block.good) - len(events)
@@ -154,6 +155,11 @@ class PartitionSalvage:
                 yield from block.others
             else:
                 yield from self._log_lines(rows)
+
+    def _is_ordinary(self, row: Stretch) -> bool:
+        """Has a stretch only markers, and records without a version for the main file?"""
+        settled = self._decisions.is_settled(row.offset, row.offset + row.size)
+        return self._trusted and settled and not row.special
 
     def _block(self, row: Stretch) -> _Block | None:
         """Read, note and sort the records of a long stretch, if columns can do this."""

@@ -18,8 +18,9 @@ class Stretch(NamedTuple):
 
     ``segment`` is the number of the file. ``estimated`` offsets give only the order of the records.
     ``markers`` counts the transaction markers among the records. A ``repaired`` record has a wrong
-    length field. ``transactional`` means that a record of the stretch may have transaction fields,
-    and ``special`` that one may have these or an aggregate version.
+    length field. ``transactional`` means that a record of the stretch may have transaction fields.
+    ``special`` means that one may have an aggregate version, the state ``aborted``, or a control
+    type without being a marker.
     """
 
     offset: int

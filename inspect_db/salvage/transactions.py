@@ -8,7 +8,7 @@ Source: docs/spec/journal.md, sections 3.1, 4 and 5.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Final, Literal
@@ -112,27 +112,38 @@ class Decisions:
         for key, records in journal.staged.get(partition, {}).items():
             for record in records:
                 self._absent.setdefault(key, {}).setdefault(record.sequence, record)
-        #: The keys of ``_absent`` that have a marker.
+        #: The unsettled keys that have a marker.
         self._marked: set[_Key] = set()
         #: The start and stop of the offsets whose next marker is no commit, with that marker.
         self._uncommitted: dict[_Key, list[tuple[int, int, bytes | None]]] = {}
+        #: The offsets of the entries whose records need :meth:`outcome`.
+        self._asked: list[int] = []
+        self.unsettled = {*self._states, *self._absent, *self._events, *self._sequences}
         self._follow_markers(entries)
-        self.unsettled = {*self._uncommitted, *self._states, *self._absent}
-        self.unsettled.update(self._events, self._sequences)
+        self.unsettled.update(self._uncommitted)
 
     def _follow_markers(self, entries: Iterable[Entry]) -> None:
-        waiting: dict[_Key, int] = {}
+        waiting: dict[_Key, list[int]] = {}
         for key, offset, marker in entries:
             if not marker:
-                waiting.setdefault(key, offset)
-                continue
-            if key in self._absent:
+                waiting.setdefault(key, []).append(offset)
+            elif marker == b"commit" and key not in self.unsettled:
+                waiting.pop(key, None)
+            else:
                 self._marked.add(key)
-            start = waiting.pop(key, None)
-            if start is not None and marker != b"commit":
-                self._uncommitted.setdefault(key, []).append((start, offset, marker))
-        for key, start in waiting.items():
-            self._uncommitted.setdefault(key, []).append((start, layout.MAX_OFFSET + 1, None))
+                self._keep_records(key, waiting.pop(key, []), offset, marker)
+        for key, offsets in waiting.items():
+            self._keep_records(key, offsets, layout.MAX_OFFSET + 1, None)
+        self._asked.sort()
+
+    def _keep_records(self, key: _Key, offsets: list[int], stop: int, marker: bytes | None) -> None:
+        self._asked += offsets
+        if offsets and marker != b"commit":
+            self._uncommitted.setdefault(key, []).append((offsets[0], stop, marker))
+
+    def is_settled(self, start: int, stop: int) -> bool:
+        """Is :meth:`outcome` unnecessary for the entries from ``start`` up to ``stop``?"""
+        return bisect_left(self._asked, start) == bisect_left(self._asked, stop)
 
     def _next_marker(self, key: _Key, offset: int) -> bytes | None:
         spans = self._uncommitted.get(key, [])

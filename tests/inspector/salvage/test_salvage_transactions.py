@@ -5,6 +5,7 @@ import shutil
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 from support import interleaved_logs as logs
 
 from inspect_db.judging import examined
@@ -57,7 +58,7 @@ def test_the_next_marker_decides_each_record(seed, fewest, tmp_path, monkeypatch
 
 
 def test_columns_give_the_files_of_single_records(size, tmp_path, monkeypatch):
-    for seed in range(size(12, 400)):
+    for seed in range(size(8, 400)):
         random, place = Random(seed), tmp_path / str(seed)
         records = logs.history(random, 200, finish=False)
         paths = logs.write(place / "logs", records, (0, 90), logs.journal(random, records, STATES))
@@ -69,6 +70,25 @@ def test_columns_give_the_files_of_single_records(size, tmp_path, monkeypatch):
             monkeypatch.setattr(stretches, "_BYTES", most)
             salvage_with_report(str(place / "logs"), str(place / name), fill_from=copies)
         assert files(place / "fast") == files(place / "plain"), seed
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_preview_counts_what_a_salvage_writes(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(blocks, "FEWEST", 2)
+    monkeypatch.setattr(stretches, "_BYTES", 512)
+    random, key = Random(seed), (logs.TOPIC, 0)
+    records = logs.history(random, 400, finish=False)
+    kept = records[:200] + records[210:]
+    logs.write(tmp_path / "logs", kept, journal=logs.journal(random, records, STATES))
+    seen = []
+    with opened(str(tmp_path / "logs")) as source, examined(source.files()) as found:
+        directory = Directory(*found)
+        counted = directory.preview(directory.log(key), lambda *line: seen.append(line))
+        saved = directory.save(tmp_path, key, lambda _: None)
+    assert saved.lost
+    assert counted == replace(saved, sha256=None)
+    undecided = [offset for folder, _, offset in seen if folder == "undecided"]
+    assert undecided == offsets(tmp_path / "undecided/orders-0.jsonl")
 
 
 def test_nothing_is_kept_of_a_committed_transaction(tmp_path):

@@ -64,6 +64,8 @@ def answered(folder: str, sql: str) -> Iterator[Answer]:
                     ).create_view(table)
                 notes = [*_lost_files(connection, folder, named), *_notes(connection, named)]
                 relation = _relation(connection, sql)
+                used = words | {column.lower() for column in relation.columns}
+                notes += _lacking_columns(connection, folder, named, used)
                 yield Answer(relation.columns, _rows(relation), notes)
         except UnicodeEncodeError:
             raise Failure("DuckDB needs the query and the path of TMPDIR in UTF-8") from None
@@ -149,6 +151,33 @@ def _lost_files(
             yield (
                 f"the table exports does not list {counted(len(rows), 'file')} of the table "
                 f"{table} ({_some(sorted(rows))}), so missing data can go unnoticed"
+            )
+
+
+def _lacking_columns(
+    connection: duckdb.DuckDBPyConnection, folder: str, tables: list[str], used: set[str]
+) -> Iterator[str]:
+    """A view gives null for a column that a file lacks, although null has a meaning of its own."""
+    brokers = dict(
+        connection.execute(
+            "select distinct parse_filename(filename), broker from read_parquet("
+            "?, filename = true, union_by_name = true, hive_partitioning = false)",
+            [_files(folder, "exports")],
+        ).fetchall()
+    )
+    for table in tables:
+        present = connection.execute(
+            "select parse_filename(file_name), list(name) from parquet_schema(?) group by 1",
+            [_files(folder, table)],
+        ).fetchall()
+        wanted = used.intersection(connection.view(table).columns)
+        lacking = {brokers.get(file, file): wanted - {*names} for file, names in present}
+        if earlier := sorted(broker for broker, columns in lacking.items() if columns):
+            columns = sorted(set().union(*lacking.values()))
+            yield (
+                f"the table {table} has null in {', '.join(columns)} for "
+                f"{counted(len(earlier), 'broker')} that an earlier release exported "
+                f"({_some(earlier)}); repeat the export"
             )
 
 

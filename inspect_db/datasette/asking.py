@@ -21,9 +21,10 @@ from inspect_db.datasette.addresses import QUERY
 from inspect_db.datasette.csv_files import Send
 from inspect_db.schema import Rows
 from inspect_db.schema.coverage import coverage_of, statement_refusal
-from inspect_db.sql import checks, functions, notes, searching
+from inspect_db.sql import checks, cuts, functions, notes, searching
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
 from inspect_db.sql.parameters import Adapted, prepared
+from inspect_db.values import SqlValue
 
 _CUT: Final = "only the first {:,} rows are included. `inspect-db query` prints all rows."
 #: A search uses this share of the time limit. It needs the rest to end its last step, and to sort.
@@ -36,7 +37,7 @@ class Remarks:
 
     ``named`` is true for a named query, and ``lack`` is why the database cannot answer it.
     ``cut`` is the number of rows in a download that lacks the remaining rows. ``asked`` is the
-    named query that has run, with its parameters.
+    named query that has run, with its parameters as typed, and ``values`` has their stored forms.
     """
 
     notes: list[str] = field(default_factory=list)
@@ -44,6 +45,7 @@ class Remarks:
     lack: str | None = None
     cut: int | None = None
     asked: tuple[NamedQuery, dict[str, str]] | None = None
+    values: Mapping[str, SqlValue] = field(default_factory=dict)
 
 
 def named(
@@ -93,6 +95,7 @@ def named(
         return found
     query, values, said = checks.checked(rows, query, given, escaped=True)
     remarks.notes += [*said, *notes.on_query(rows, query, values)]
+    remarks.values = values
     return Adapted(query.sql, {}), values
 
 
@@ -111,7 +114,17 @@ def further_notes(
             partial(searching.on_logs, note=note, query=query, given=given, escaped=True)
             for note in searching.ON_LOGS
         ),
+        *(partial(_on_cuts, check, query, remarks) for check in cuts.CHECKS),
     ]
+
+
+def _on_cuts(check: cuts.Check, query: NamedQuery, remarks: Remarks, rows: Rows) -> tuple[str, ...]:
+    try:
+        return check(rows, query, remarks.values)
+    except sqlite3.OperationalError as error:
+        if error.args != ("interrupted",):
+            raise
+        return (notes.Cut("there was no time to check whether the answer is complete."),)
 
 
 def _on_journal(
@@ -193,9 +206,9 @@ def remarking(send: Send, remarks: Remarks, *, in_body: bool, csv: bool) -> Send
             texts = [safe_text(text, 1000) for text in remarks.notes[:8]]
             if remarks.cut is not None:
                 texts.append(_CUT.format(remarks.cut))
-            if remarks.cut is not None and csv:
+            if csv and (file := _incomplete_file(remarks)):
                 # People see no headers, and another line would break the programs that read CSV.
-                name = b'attachment; filename="incomplete-first-%d-rows.csv"' % remarks.cut
+                name = f'attachment; filename="{file}"'.encode()
                 kept = [it for it in kept if it[0].lower() != b"content-disposition"]
                 kept.append((b"content-disposition", name))
             added = [(b"cursus-note", it.encode("ascii", "backslashreplace")) for it in texts]
@@ -205,6 +218,15 @@ def remarking(send: Send, remarks: Remarks, *, in_body: bool, csv: bool) -> Send
         await send(message)
 
     return sent
+
+
+def _incomplete_file(remarks: Remarks) -> str | None:
+    """The name of a CSV file that lacks rows."""
+    if remarks.cut is not None:
+        return f"incomplete-first-{remarks.cut}-rows.csv"
+    if remarks.asked and any(isinstance(note, notes.Cut) for note in remarks.notes):
+        return f"incomplete-{remarks.asked[0].name}.csv"
+    return None
 
 
 def _with_remarks(body: bytes, remarks: Remarks) -> bytes:

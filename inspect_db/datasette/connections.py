@@ -502,7 +502,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             results = await self.execute_fn(ask, milliseconds / 1000, ours=ours)
             if shown and cost is not None:
                 # Notes come from tables, so a reader gets them only with permission.
-                cost.remarks.lack = remarks.lack
+                cost.remarks.lack, cost.remarks.asked = remarks.lack, remarks.asked
                 cost.remarks.cut = len(results.rows) if download and results.truncated else None
                 for more in asking.further_notes(sql, remarks, milliseconds / 1000, evidence):
                     with suppress(Forbidden):

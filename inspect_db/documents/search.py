@@ -25,7 +25,7 @@ from inspect_db.documents import (
 )
 from inspect_db.reading import EvidenceReader, Rows
 from inspect_db.schema.coverage import journal_lack
-from inspect_db.sql import searching
+from inspect_db.sql import cuts, searching
 from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.sql.notes import on_losses
 from inspect_db.values import name, number
@@ -43,6 +43,7 @@ _QUESTIONS: Final = (
     ("payload_search", "text", 1.0),
 )
 _PLACES: Final = ("logs", "orphans", "journal", "internal")
+_NOT_SEARCHED: Final = ("aggregate_snapshots", "metadata", "event_type")
 _RECORD: Final = """
 select file_id, length, key, payload, payload_bytes, transactional_id, transaction_marker
 from records where file_id = (select file_id from files where path = ?) and position = ?
@@ -59,7 +60,7 @@ def search(
 ) -> Object:
     """The first hits in each kind of place. The queries end after about ``seconds`` in all.
 
-    ``complete`` is false if some records were not searched, and ``notes`` then says which.
+    ``complete`` is false if some keys or payloads were not searched, and ``notes`` says which.
     With ``lost``, a note also counts the lost offsets, which needs the table ``damage``.
     """
     end = time.monotonic() + seconds
@@ -95,7 +96,10 @@ def search(
             place = "journal" if query == _JOURNAL else _place(hit, orphans)
             address = (hit.get("path"), hit["position"], hit.get("item"))
             hits[place].setdefault(address, hit | {"matches": []})["matches"].append(parameter)
-    notes += on_losses(rows) if text and lost else ()
+    if text and lost:
+        notes += on_losses(rows)
+        for query in ("payload_search", _JOURNAL):
+            notes += cuts.on_gaps(rows, named_queries()[query], {})
     groups = cache(partial(_groups, rows))
     document: Object = {"search": text, "complete": complete, "notes": list(dict.fromkeys(notes))}
     for place, known in hits.items():
@@ -106,7 +110,7 @@ def search(
             if place == "journal"
             else _of_logs(rows, reader, shown, groups)
         )
-    return document | {"has_evidence": reader is not None}
+    return document | {"has_evidence": reader is not None, "not_searched": _NOT_SEARCHED}
 
 
 def _objects(found: searching.Found) -> Iterator[Object]:

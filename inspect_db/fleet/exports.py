@@ -29,10 +29,10 @@ from cursus.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.database import reading
 from inspect_db.failure import Failure
-from inspect_db.fleet.gaps import gaps_of, summary
 from inspect_db.judging import Judgement, judge
 from inspect_db.load import BuildOptions, build
 from inspect_db.sources.unpacking import private_folder
+from inspect_db.sql.gaps import gaps_of, summary
 
 #: This folder marks a folder of exports.
 _MARK: Final = "exports"
@@ -93,7 +93,7 @@ def export(
         os.mkdir(aside)
         stack.callback(shutil.rmtree, aside, ignore_errors=True)
         with reading(database) as connection:
-            gaps = gaps_of(connection, judged.findings)
+            gaps = gaps_of(connection)
             listed = tables.write(connection, name, gaps, lambda table: os.path.join(aside, table))
         unread = summary([gap for gap in gaps if gap.unread])
         empty = "the source is empty (no manifest and no topics)" if judged.holds_nothing else ""

@@ -20,10 +20,10 @@ import pyarrow.parquet as pq
 
 from cursus.evidence.progress import tick
 from cursus.formats.terminal import counted
-from inspect_db.fleet.gaps import Gap, summary
 from inspect_db.schema import SchemaObject, empty_database, schema_objects
 from inspect_db.schema.columns import TEXTS, kind
 from inspect_db.schema.coverage import coverage_of, lacking
+from inspect_db.sql.gaps import Gap, summary
 
 #: The table that lists the exported tables of each broker, and what they lack.
 EXPORTS: Final = "exports"

@@ -3,7 +3,7 @@
 -- occasion: space
 -- answer: length
 -- how to read: `length` is the size of the whole record, including its length prefix. No record can
---   be larger than 64 MiB.
+--   be larger than 64 MiB. The database lists only the 100 largest records.
 -- parameter limit: Maximum number of rows. (default 20) [integer]
 select
     l.rank,

@@ -8,6 +8,7 @@
 --   `disputed_offsets` query shows these groups. If the `cause` is `moved_back` or `unexplained`, no
 --   deletion of the group explains the loss. With any other cause, somebody deleted the group on
 --   purpose, or truncated or deleted its topic.
+-- if commits are missing: A loss among these commits is not shown
 -- parameter group: Name of the group; all groups if omitted.
 select
     group_name,

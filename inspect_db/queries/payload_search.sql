@@ -5,7 +5,8 @@
 --   that JSON has escaped. Consumers receive only records whose `state` is `live`. A record is
 --   `unreachable` if it follows an error in its file. A record is `deleted` if the broker will
 --   remove its segment at startup. With `--evidence`, the search reads the files. A note counts the
---   records that only the transaction journal has.
+--   records that only the transaction journal has. The search does not read the snapshots of
+--   aggregates, or the `metadata` and `event_type` of records.
 -- needs: payloads
 -- parameter text: Text to search for in the payload. (required)
 select

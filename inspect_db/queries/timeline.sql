@@ -6,11 +6,14 @@
 --   groups, and changes to transactions. Ordinary records are not included, because they have no
 --   timestamp. If `initialisation` is 1, a producer was initialised, which the journal stores as an
 --   abort. A transaction ended only where `outcome` has a value.
+-- if commits are missing: The timeline can lack these events
 -- parameter limit: Maximum number of rows. (default 20) [integer]
 -- parameter since: Time of the earliest event; no limit if omitted. [time]
 -- parameter until: Time of the latest event; no limit if omitted. [time]
 -- parameter who: Name of a group, or a transactional id; all if omitted.
 -- parameter topic: Name of the topic; all topics if omitted.
+-- parameter kind: One of commit, registration, deletion, transaction and abort; all if omitted.
+-- parameter order: Which event is first: newest or oldest. (default newest)
 select
     at,
     event,
@@ -32,5 +35,12 @@ where at is not null
     from journal_frames
     where instr(',' || topics || ',', ',' || :topic || ',')
   ))
-order by at desc
+  and (:kind is null or case :kind
+    when 'commit' then event = 'offset_snapshot'
+    when 'registration' then event = 'group_registration'
+    when 'deletion' then event = 'group_tombstone'
+    when 'transaction' then event glob 'transaction_*'
+    when 'abort' then outcome = 'aborted' or initialisation is null
+  end)
+order by iif(:order = 'oldest', at, null), at desc
 limit :limit

@@ -40,6 +40,11 @@ _NAMED["who"] = (
     "group or transactional id",
     f"{_NAMED['group'][1]} union {_NAMED['transaction'][1]}",
 )
+#: Parameters that take one of a few words. Any other word would silently select nothing.
+CHOICES: Final = {
+    ("timeline", "kind"): ("commit", "registration", "deletion", "transaction", "abort"),
+    ("timeline", "order"): ("newest", "oldest"),
+}
 
 
 def checked(
@@ -58,7 +63,10 @@ def checked(
     values = query.bind(given)
     notes = []
     for item in query.parameters:
-        if item.kind == "name" and isinstance(text := given.get(item.name), str):
+        if choices := CHOICES.get((query.name, item.name)):
+            if values[item.name] not in {None, *choices}:
+                raise QueryError(f"parameter {item.name} needs one of these: {', '.join(choices)}")
+        elif item.kind == "name" and isinstance(text := given.get(item.name), str):
             lookups = _lookups(rows, query, item.name)
             values[item.name], said = readings.meant(
                 rows, lookups, f"parameter {item.name}", text, escaped=escaped

@@ -21,8 +21,8 @@ from inspect_db.values import SqlValue, from_name
 
 #: The groups that lack commits. The revisions of a group, topic and epoch are consecutive, and so
 #: are the epochs of a group. So a gap shows that commits are gone, and the records around the gap
-#: show when they were made. Without a moment, every gap counts. An unknown time never rules out
-#: a gap.
+#: show when they were made. Without a span of time, every gap counts. An unknown time never rules
+#: out a gap.
 _GROUPS: Final = """
 with runs as (
     select *, max(last_revision) over (
@@ -40,8 +40,8 @@ where first_revision - 1 > coalesce(previous, 0)
     join initial_offsets as i using (file_id, position)
     where (l.group_name, i.topic, l.epoch) = (r.group_name, r.topic, r.epoch)
   )
-  and coalesce(:moment < first_committed_at, true)
-  and coalesce(:moment >= coalesce(
+  and coalesce(:since < first_committed_at, true)
+  and coalesce(:until >= coalesce(
     (select min(committed_at) from snapshots
      where (group_name, topic, epoch, revision) = (r.group_name, r.topic, r.epoch, r.previous)),
     (select min(written_at) from lifecycle_records
@@ -51,7 +51,7 @@ union
 select group_name from lifecycle_records
 where :group is null or group_name = :group
 group by group_name
-having min(epoch) > 1 and coalesce(:moment < min(written_at), true)
+having min(epoch) > 1 and coalesce(:since < min(written_at), true)
 order by group_name
 """
 #: The largest value of ``--payload-bytes``.
@@ -89,12 +89,17 @@ _OLDER_FRAMES: Final = (
 )
 
 
+class Cut(str):
+    """A note which says that a limit or a known loss has cut the answer."""
+
+    __slots__ = ()
+
+
 def on_query(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> tuple[str, ...]:
     """The notes on the answer of a named query. Its other databases must be attached."""
-    commits = missing_commits(rows, query, values)
     others = [item.name for item in query.databases]
     older = _OLDER_FRAMES if query.name in _OF_FRAMES and _has_older_frames(rows) else None
-    return (*filter(None, [commits, older]), *_on_evidence(rows, others))
+    return (*filter(None, [older]), *_on_evidence(rows, others))
 
 
 def _has_older_frames(rows: Rows) -> bool:
@@ -116,9 +121,9 @@ def on_losses(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
         lost[f"{from_name(name)}/{int(partition)}"] += int(count)
     if not lost:
         return ()
+    offsets = counted(lost.total(), "missing or damaged offset")
     return (
-        f"the search cannot cover {counted(lost.total(), 'missing or damaged offset')} in "
-        f"{listed(list(lost))}. See the table damage.",
+        Cut(f"the search cannot cover {offsets} in {listed(list(lost))}. See the table damage."),
     )
 
 
@@ -183,7 +188,9 @@ def missing_commits(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue
     """The note on commits that the answer lacks, or ``None`` if the database shows no gap."""
     if query.if_commits_are_missing is None:
         return None
-    found = rows.execute(_GROUPS, {key: values.get(key) for key in ("group", "topic", "moment")})
+    asked = {key: values.get(key, values.get("moment")) for key in ("since", "until")}
+    asked |= {"group": values.get("group", values.get("who")), "topic": values.get("topic")}
+    found = rows.execute(_GROUPS, asked)
     if not (groups := [from_name(name) for (name,) in found]):
         return None
     return (

@@ -26,7 +26,7 @@ from inspect_db.database import (
 from inspect_db.reading import EvidenceReader, open_directory
 from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import lacking, statement_refusal
-from inspect_db.sql import checks, functions, notes, parameters, searching
+from inspect_db.sql import checks, cuts, functions, notes, parameters, searching
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
 from inspect_db.sql.words import statements, tables_of, words_of
 from inspect_db.values import SqlName, SqlValue, from_name
@@ -152,6 +152,7 @@ def ask_each(
 
 def _named(connection: apsw.Connection, query: NamedQuery, given: Mapping[str, Any]) -> Reply:
     reader = functions.reader_of(connection)
+    values: dict[str, SqlValue] = {}
     if searching.is_search(query, given):
         found = searching.answer(connection, reader, query, given)
         reply = Reply(found.columns, _rows(found.rows), found.notes, query.answer)
@@ -162,6 +163,8 @@ def _named(connection: apsw.Connection, query: NamedQuery, given: Mapping[str, A
     besides = searching.on_journal(connection, reader, query, given)
     for note in searching.ON_LOGS:
         besides += searching.on_logs(connection, note, query, given)
+    for check in cuts.CHECKS:
+        besides += check(connection, query, values)
     return replace(reply, notes=(*reply.notes, *besides))
 
 

@@ -142,7 +142,7 @@ def test_each_front_end_warns_and_refuses(front_end):
     assert ["no longer on disk" in note for note in said.notes] == [True]
     said = front_end("compacted", "unread", {"group": "mailr"})
     assert said.error == "the database has no group 'mailr'; did you mean 'mailer'?"
-    for question in ("largest_records", "select count(*) from segments"):
+    for question in ("segment_seams", "select count(*) from segments"):
         (note,) = front_end("partial", question, {}).notes
         assert "the folder of one topic" in note
     (note,) = front_end("compacted", "select payload from committed_records limit 1", {}).notes

@@ -1,11 +1,14 @@
 """Find out which tables lack data because the source is unreadable, damaged or incomplete.
 
+Exports list these gaps, and the answers of named queries get a note about them.
+
 In doubt, a table counts as incomplete. So the lists name the exceptions, and a new table or a new
 cause of a refusal is reported until somebody has checked it.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -16,7 +19,7 @@ from cursus.evidence.checksums import changed_backup
 from cursus.findings import Finding
 from cursus.formats.display import safe_text
 from cursus.formats.terminal import counted
-from cursus.replay.losses import signs_of_loss
+from cursus.replay.losses import SIGN_CODES, signs_of_loss
 from inspect_db.reading import Rows
 from inspect_db.schema import schema_objects
 from inspect_db.values import from_name
@@ -45,6 +48,15 @@ _GROUPS: Final = _set(
 _LOGS: Final = _ALL - _JOURNAL - _GROUPS - {"files", "damage"} | {"events"}
 #: These tables also need the files of a topic, if only to list them or to compute a lag.
 _ABOUT_LOGS: Final = _set("files damage committed_offsets group_partitions consumer_lag")
+#: These tables describe the files of a topic as they are, or list what the files have lost.
+_AS_FOUND: Final = _set(
+    "files damage topics partitions segments checkpoints inventory orphan_directories "
+    "aggregate_gaps producer_gaps"
+)
+#: These tables keep their rows if a log loses records, but their columns count or find them.
+_COUNTING_RECORDS: Final = _set(
+    "group_partitions historical_partitions transaction_partitions staged_records"
+)
 
 #: The tables of losses that the effect and the path of a finding do not show.
 _LOSSES: Final = {
@@ -61,16 +73,63 @@ _LOSSES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """``unread`` is set if the data may well exist, but could not be read."""
+    """``unread`` is set if the data may well exist, but could not be read.
+
+    ``topic`` is set if the gap is in the folder of one topic.
+    """
 
     tables: Tables
     reason: str
     unread: bool = False
+    topic: str | None = None
+
+    @property
+    def contents(self) -> str:
+        """What is lost, in words."""
+        if self.topic is None:
+            return "transactions" if self.tables == _JOURNAL else "data"
+        return "commits and epochs of groups" if _groups_of(self.topic) else "records"
+
+    def cuts(self, tables: Tables, topic: str | None) -> bool:
+        """Does one of these tables lack data about this topic, or about any?"""
+        lacking = tables & self.tables
+        if self.topic is None:
+            return bool(lacking)
+        if not self.unread:
+            lacking -= _AS_FOUND
+        if self.topic != layout.INTERNAL_TOPIC:
+            lacking = (lacking - {"events"}) | (tables & _COUNTING_RECORDS)
+        return bool(lacking if topic in {None, self.topic} else lacking & _groups_of(self.topic))
 
 
-def gaps_of(rows: Rows, findings: Sequence[Finding]) -> list[Gap]:
-    """The gaps of a database that has these findings. The unread ones come first."""
-    return [*_unread(rows, findings), *_losses(findings), *_damage(rows)]
+def gaps_of(rows: Rows, schema: str = "main") -> list[Gap]:
+    """The gaps of a database. The unread ones come first."""
+    findings = _findings(rows, schema)
+    return [*_unread(rows, schema, findings), *_losses(findings), *_damage(rows, schema)]
+
+
+def _findings(rows: Rows, schema: str) -> list[Finding]:
+    """The findings that can show a gap. An old store can have many thousands of others."""
+    codes = sorted({*SIGN_CODES, *_LOSSES, "file_unreadable", "reported_problem"})
+    found = rows.execute(
+        f'select code, path, severity, effect, step, message, detail from "{schema}".findings '
+        "where effect in ('refuses', 'data_missing') or severity = 'error' "
+        f"or code in ({', '.join('?' * len(codes))}) order by finding_id",
+        codes,
+    )
+    return [
+        Finding(
+            code=code,
+            path=from_name(path),
+            severity=severity,
+            effect=effect,
+            step=step,
+            message=from_name(message),
+            action="",
+            detail=json.loads(detail),
+        )
+        for code, path, severity, effect, step, message, detail in found
+    ]
 
 
 def summary(gaps: Sequence[Gap]) -> str:
@@ -80,14 +139,15 @@ def summary(gaps: Sequence[Gap]) -> str:
     return "".join(reasons[:1]) + more
 
 
-def _unread(rows: Rows, findings: Sequence[Finding]) -> Iterator[Gap]:
+def _unread(rows: Rows, schema: str, findings: Sequence[Finding]) -> Iterator[Gap]:
     reasons = {
         item.path: item.message
         for item in findings
         if item.code == "file_unreadable" and item.effect != "ignores"  # such as lost+found
     }
     refused = {item.path for item in findings if item.effect == "refuses"}
-    for stored, class_ in rows.execute("select path, class from files where type = 'symlink'"):
+    links = rows.execute(f"select path, class from \"{schema}\".files where type = 'symlink'")
+    for stored, class_ in links:
         path = from_name(stored)
         if class_ in {"authoritative", "derived"} or path in refused | {layout.INTERNAL_TOPIC}:
             reasons[path] = "is a symbolic link, which is not followed"
@@ -97,7 +157,7 @@ def _unread(rows: Rows, findings: Sequence[Finding]) -> Iterator[Gap]:
             tables = _ALL  # the manifest says what else must exist
         elif tables != _JOURNAL:
             tables |= _ABOUT_LOGS
-        yield Gap(tables, f"{_place(path)} {safe_text(reason)}", unread=True)
+        yield Gap(tables, f"{_place(path)} {safe_text(reason)}", unread=True, topic=_topic_of(path))
 
 
 def _losses(findings: Sequence[Finding]) -> Iterator[Gap]:
@@ -118,19 +178,26 @@ def _losses(findings: Sequence[Finding]) -> Iterator[Gap]:
             tables = _filled_from(item.path)
         else:
             continue
-        yield Gap(tables, f"{item.code} in {_place(item.path)}")
+        yield Gap(tables, f"{item.code} in {_place(item.path)}", topic=_topic_of(item.path))
 
 
-def _damage(rows: Rows) -> Iterator[Gap]:
+def _damage(rows: Rows, schema: str) -> Iterator[Gap]:
     """Reports have no table ``damage``, but a view that fails."""
     if rows.execute(
-        "select 1 from sqlite_schema where name = 'damage' and type = 'table'"
+        f"select 1 from \"{schema}\".sqlite_schema where name = 'damage' and type = 'table'"
     ).fetchone():
         for (stored,) in rows.execute(
-            "select distinct topic from damage where kind != 'unreachable'"
+            f"select distinct topic from \"{schema}\".damage where kind != 'unreachable'"
         ):
             topic = from_name(stored)
-            yield Gap(_LOGS | _groups_of(topic), f"missing or damaged records in {_place(topic)}")
+            reason = f"missing or damaged records in {_place(topic)}"
+            yield Gap(_LOGS | _groups_of(topic), reason, topic=topic)
+
+
+def _topic_of(path: str) -> str | None:
+    if not path or path == layout.MANIFEST or path.startswith(layout.JOURNAL):
+        return None
+    return path.partition("/")[0]
 
 
 def _filled_from(path: str) -> Tables:

@@ -26,6 +26,7 @@ from inspect_db.serving import instance
 ROOT: Final = Path(__file__).resolve().parent.parent
 FIXTURE: Final = "shop-killed"
 GOAL_MS: Final = 300.0
+ALL_EVENTS_GOAL_MS: Final = 1000.0
 RECORDS: Final = 10_000_000
 QUICK_RECORDS: Final = 200_000
 SEGMENT_RECORDS: Final = 10_000
@@ -63,6 +64,17 @@ select 2000000 + n, printf('small-%04d/partition_%d_segment_%020d.log', n / 8, n
        'segment_log', 'authoritative', 'file', printf('small-%04d', n / 8), n % 8, 0, 200 + n,
        0, 0, 420, 1, 2000000 + n, 0
 from n;
+
+insert into files (file_id, path, kind, class, type, topic, size, mtime_ns, ctime_ns, mode, device,
+                   inode, changed)
+with sizes (file_id, size) as (
+    values (999997, 100 * (1000 + :long)), (999998, 100 * :groups), (999999, 8000000 + :groups)
+)
+select file_id, 'commits-' || file_id, 'segment_log', 'authoritative', 'file',
+       '__consumer_offsets', size, 0, 0, 420, 1, file_id, 0
+from sizes;
+
+update files set size = 1000000 + 300 * :frames where path = '__transaction_state.journal';
 
 insert into segments (file_id, topic, partition, base_offset, state, active, compacted, size,
                       first_offset, last_offset, records, record_bytes, reachable_records,
@@ -121,23 +133,27 @@ select 999997, n * 100, history_id, n,
        iif(n % 1000, n / 1000 * 100000, null), iif(n % 1000, null, n + 999)
 from _histories cross join n where group_name = 'group-000000';
 
+insert into group_lives (group_name, epoch, state, commits)
+values ('group-000000', 1, 'current', :long + :revisions);
+
 insert into snapshot_offsets (file_id, position, partition, committed_offset)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < 4)
 select file_id, position, n, 100
 from _consumer_records cross join n where file_id in (999997, 999998) and base is null;
 
 insert into journal_frames (file_id, position, length, version, kind, transactional_id,
-                            producer_epoch, revision, state, updated_at, after_damage)
+                            producer_epoch, revision, state, updated_at, after_damage,
+                            initialisation)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :frames)
-select 999996, 1000000 + n * 300, 300, 1, 'snapshot', printf('txn-%05d', n / 10), 0, n % 10,
-       'committed', '2026-01-01T00:00:00.000000000Z', 0
-from n;
+select file_id, 1000000 + n * 300, 300, 1, 'snapshot', printf('txn-%05d', n / 10), 0, n % 10,
+       'committed', '2026-01-01T00:00:00.000000000Z', 0, 0
+from files cross join n where path = '__transaction_state.journal';
 
 insert into transactions (transactional_id, producer, producer_epoch, revision, state, ready,
                           expired, changed_at, after_damage, staged_records, staged_offsets,
                           position)
 select transactional_id, 'p', 0, 9, state, 0, 0, updated_at, 0, 1, 0, position
-from journal_frames where file_id = 999996 and revision = 9;
+from journal_frames where position >= 1000000 and revision = 9;
 
 insert into aggregates (topic, partition, key, version)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :frames)
@@ -218,6 +234,11 @@ PAGES: Final = {
     "aggregate": "topic/big/3/aggregate/key-0000007",
     "timeline": "timeline",
     "timeline_of_group": "timeline?who=group-000040&files=on",
+    "timeline_unfolded": "timeline?fold=off",
+    "timeline_oldest": "timeline?order=oldest",
+    "timeline_of_day": "timeline?since=2026-01-03&until=2026-01-03",
+    "timeline_of_long_life": "timeline?who=group-000000&fold=off",
+    "timeline_of_deletions": "timeline?kind=deletion",
     "search": "search?q=key-0000007",
     "queries": "queries",
     "place": "at/nowhere",
@@ -225,8 +246,13 @@ PAGES: Final = {
     "datasette_segment": "/index/records?file_id={middle}",
     "datasette_files": "/index/files",
 }
-#: These pages read all records or all events, because keys, payloads and times have no index.
-SCANS: Final = {"search", "timeline"}
+#: This page reads all records, because keys and payloads have no index.
+SCANS: Final = {"search"}
+#: These pages read the times of all events, which have no index either.
+ALL_EVENTS: Final = {
+    "timeline",
+    *(f"timeline_{it}" for it in ("unfolded", "oldest", "of_day", "of_long_life")),
+}
 #: These pages return the HTTP status 404.
 ABSENT: Final = {"group_of_nobody", "place"}
 
@@ -276,5 +302,8 @@ async def _measure(index: Path, log_dir: Path, runs: int) -> Figures:
 def benchmarks() -> list[Benchmark]:
     """The benchmark of this module. It has no goals for Datasette's pages, nor for full scans."""
     own = (name for name in PAGES if not name.startswith("datasette") and name not in SCANS)
-    goals = [Goal(f"{name}_ms", at_most=GOAL_MS) for name in own]
+    goals = [
+        Goal(f"{name}_ms", at_most=ALL_EVENTS_GOAL_MS if name in ALL_EVENTS else GOAL_MS)
+        for name in own
+    ]
     return [Benchmark("pages", measure, goals)]

@@ -221,6 +221,12 @@ class Addresses:
             return None
         return f"{base}?{urlencode(typed)}" if typed else base
 
+    def csv(self, query: str, **given: SqlName | int | None) -> str | None:
+        """The URL of the answer of a named query as CSV, or ``None`` if it would be too long."""
+        url = self.query(query, **{key: it for key, it in given.items() if it is not None})
+        path, _, parameters = (url or "").partition("?")
+        return url and f"{path}.csv?{parameters}&_size=max&_dl=1"
+
 
 def addresses_in(datasette: Any, database: Any) -> Addresses:
     """The URLs of the pages of one database."""

@@ -103,11 +103,19 @@ def _timeline(page: Page) -> Any:
     if lack := checks.lack(page.rows, named_queries()["timeline"]):
         raise Absent(lack)
     given = {field: page.query[field] for field in events.FIELDS if field in page.query}
-    files, skip = "files" in page.query, min(page.asked_number("skip") or 0, SIGNED_MAX // 2)
+    # Programs read every event, and so does a reader who has asked for one kind.
+    fold = page.query.get("fold", "off" if page.json or "kind" in given else "on")
+    shown = events.Shown(
+        files="files" in page.query,
+        fold=bool(one_of("fold", fold, {"on": "on", "off": ""})),
+        start=page.query.get("start"),
+        skip=min(page.asked_number("skip") or 0, SIGNED_MAX // 2),
+        lost=page.shows_optional,
+    )
     try:
-        found = events.timeline(page.rows, given, files=files, skip=skip)
+        found = events.timeline(page.rows, given, shown)
     except QueryError as error:  # the form stays, so that the reader can correct it
-        mistake = {"ok": False, "error": str(error), "files": files}
+        mistake = {"ok": False, "error": str(error), "files": shown.files}
         return page.answer("timeline.html", mistake, status=400)
     return page.answer("timeline.html", found)
 
@@ -413,7 +421,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (rf"{_BASE}/at/(?P<path>[^/.]+)$", on_database(_place)),
     (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", on_database(_place)),
     _page("search", _search, evidence=True, optional=["damage"]),
-    _page("timeline", _timeline),
+    _page("timeline", _timeline, optional=["damage"]),
     _page("queries", _queries),
     (rf"{_BASE}/(?P<rest>.+)$", on_database(_misspelt)),
     (r"^/-/cursus/", _unknown),

@@ -91,6 +91,12 @@ def when(value: Any, *, seconds: bool = False) -> Any:
     )
 
 
+def duration(seconds: int) -> str:
+    """A number of seconds in the largest unit that divides it, as in 5 minutes."""
+    units = {"day": 86_400, "hour": 3600, "minute": 60, "second": 1}
+    return next(counted(seconds // it, unit) for unit, it in units.items() if seconds % it == 0)
+
+
 def count(value: Any, noun: str, plural: str = "") -> Any:
     """A number with its noun, as in 1 record."""
     return counted(value, noun, plural) if isinstance(value, int) else f"? {plural or noun + 's'}"
@@ -172,15 +178,15 @@ def asked(text: str) -> Markup:
     return escape("".join(it if it.isprintable() else as_typed(it) for it in text))
 
 
-def folded(events: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Join adjacent frames of an open transaction into the oldest. The events are newest first."""
+def folded(events: list[dict[str, Any]], order: str) -> Iterator[dict[str, Any]]:
+    """Join adjacent frames of an open transaction into the oldest."""
 
     def run(event: dict[str, Any]) -> object:
         is_open = event["event"] == "transaction_open"
         return (event["who"], event["epoch"]) if is_open else id(event)
 
     for _, group in groupby(events, run):
-        same = list(group)
+        same = list(group)[:: 1 if order == "newest" else -1]
         yield same[-1] | {"topics": same[0]["topics"], "last_revision": same[0]["revision"]}
 
 
@@ -249,6 +255,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "size": size,
     "amount": amount,
     "when": when,
+    "duration": duration,
     "count": count,
     "sentence": sentence,
     "prose": prose,

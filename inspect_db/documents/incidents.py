@@ -6,7 +6,8 @@ from typing import Final
 
 import msgspec
 
-from inspect_db.documents import Object, first
+from cursus.catalogue import INCIDENTS, Trait, codes_with
+from inspect_db.documents import LINES, Object, first, objects
 from inspect_db.incident import text
 from inspect_db.incident.result import Assessment, Impact
 from inspect_db.reading import Rows
@@ -23,6 +24,41 @@ _GROUPS: Final = " union all ".join(
     f"select group_name from {table}"
     for table in ("consumer_groups", "group_lives", "_histories", "historical_offsets")
 )
+_OF_DAMAGE: Final = ", ".join(
+    f"'{code}'" for code, kind in INCIDENTS.items() if kind in {"damaged_bytes", "missing"}
+)
+_TORN: Final = ", ".join(f"'{code}'" for code in sorted(codes_with(Trait.TORN_WRITE)))
+#: Orphans come last, because a left-over copy must not hide the damage of a live log.
+_DAMAGED_LOGS: Final = f"""
+select topic, partition, min(finding_id) as finding_id, count(*) over () as logs,
+    coalesce(min(torn), 0) as torn,
+    exists (select 1 from topics as t where t.topic = signs.topic and declared = 0) as undeclared
+from (
+    select topic, partition, null as finding_id, iif(kind = 'damaged', null, 0) as torn from damage
+    union all
+    select p.topic, p.partition, f.finding_id, f.code in ({_TORN})
+    from findings as f join files as p using (file_id)
+    where p.kind = 'segment_log' and f.code in ({_OF_DAMAGE}, {_TORN})
+) as signs
+group by topic, partition
+order by undeclared, topic, partition
+limit {LINES}
+"""
+
+
+def damaged_logs(rows: Rows) -> Object:
+    """Each log with damaged bytes or lost offsets, and the number of these offsets by kind."""
+    logs = objects(rows, _DAMAGED_LOGS)
+    count = logs[0]["logs"] if logs else 0
+    for log in logs:
+        del log["logs"]
+        log["offsets"] = {}
+        sql = "select kind, records from damage where (topic, partition) = (?, ?) order by kind"
+        for kind, records in rows.execute(sql, (name(log["topic"]), number(log["partition"]))):
+            log["offsets"][kind] = log["offsets"].get(kind, 0) + int(records)
+        sql = "select file_id, position from findings where finding_id = ?"
+        log["place"] = first(rows, sql, (log["finding_id"],))
+    return {"damaged_logs": logs, "damaged_logs_total": count}
 
 
 def assessment(rows: Rows, found: Assessment | None) -> Object:

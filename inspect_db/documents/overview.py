@@ -59,6 +59,10 @@ def overview(rows: Rows) -> Object:
         "sentence": sentence,
         "release": stored_release(rows).notice or None,
         **incidents.assessment(rows, assessed),
+        **(
+            if_known(lambda: incidents.damaged_logs(rows))
+            or dict.fromkeys(("damaged_logs", "damaged_logs_total"))
+        ),
         "way_out_is_outdated": assessed is not None and has_old_way_out(rows),
         "steps": findings.steps(rows),
         "first_cause": _first_cause(rows),

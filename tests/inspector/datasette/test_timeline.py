@@ -1,0 +1,144 @@
+"""The timeline shows the events of the view `events`, however they are filtered and folded."""
+
+import csv
+import html
+import re
+from urllib.parse import urlencode
+
+import pytest
+from support import database_help as help_
+from support.browse_help import Site, site
+from support.released_databases import OLDER, SCHEMAS, stored
+
+import inspect_db
+from inspect_db.documents import event_scan
+
+SHOP = "shop-killed"
+HOME = f"/-/cursus/{SHOP}/timeline"
+
+
+@pytest.fixture(autouse=True)
+def _small_parts(monkeypatch):
+    monkeypatch.setattr(event_scan, "_PART_BYTES", 20_000)
+    monkeypatch.setattr(event_scan, "_FEW_COMMITS", 15)
+
+
+def pages(**query):
+    found = [site(SHOP).json(f"{HOME}.json?{urlencode(query)}")]
+    while following := found[-1]["next"]:
+        following = {key: following[key] for key in ("start", "skip")}
+        found.append(site(SHOP).json(f"{HOME}.json?{urlencode(query | following)}"))
+    return found
+
+
+def places(items):
+    return [(it["at"], it["file_id"], it["position"]) for it in items]
+
+
+def stored_events(where="true"):
+    sql = f"select at, file_id, position from events where {where} order by 1, 2, 3"
+    return [tuple(row) for row in help_.rows(help_.built(SHOP), sql)]
+
+
+@pytest.mark.parametrize(
+    ("query", "where"),
+    [
+        ({"kind": "commit", "who": "billing"}, "who = 'billing' and event = 'offset_snapshot'"),
+        ({"who": "archiver"}, "who = 'archiver'"),
+        ({"kind": "registration"}, "event = 'group_registration'"),
+        ({"kind": "deletion"}, "event = 'group_tombstone'"),
+        ({"kind": "transaction"}, "part like '%journal'"),
+        ({"kind": "abort"}, "outcome = 'aborted'"),
+        ({"topic": "payments", "since": "2026-09-15"}, None),
+    ],
+)
+def test_the_page_the_query_and_the_csv_file_have_the_same_events(query, where):
+    with inspect_db.open(help_.built(SHOP)) as opened:
+        expected = sorted(places(opened.query("timeline", limit=999, **query).dicts()))
+    assert expected
+    assert where is None or expected == stored_events(where)
+    for order, step in (("oldest", 1), ("newest", -1)):
+        found = pages(order=order, **query)
+        assert [it for page in found for it in places(page["items"])] == expected[::step]
+        assert {page["items_total"] for page in found} == {len(expected)}
+    page = site(SHOP).page(f"{HOME}?{urlencode(query)}&order=oldest")
+    link = html.unescape(re.search(r'href="([^"]+)">CSV', page)[1])
+    rows = csv.DictReader(site(SHOP).page(link).splitlines())
+    assert [row["at"] for row in rows] == [at for at, _, _ in expected]
+
+
+@pytest.mark.parametrize("order", ["newest", "oldest"])
+def test_folding_loses_no_event_and_hides_no_deletion(order, monkeypatch):
+    monkeypatch.setattr("inspect_db.documents.events.PAGE", 7)
+    waiting = stored_events()[:: 1 if order == "oldest" else -1]
+    special = set(stored_events("event like 'group%' or outcome = 'aborted'"))
+    items = [it for page in pages(fold="on", order=order) for it in page["items"]]
+    assert len(items) < len(waiting) / 5
+    for item in items:
+        count = item["run"]["events"] if item["run"] else 1
+        own, waiting = waiting[:count], waiting[count:]
+        if item["run"]:
+            assert special.isdisjoint(own)
+            assert (item["run"]["since"], item["run"]["until"]) == (min(own)[0], max(own)[0])
+        else:
+            assert places([item]) == own
+    assert waiting == []
+
+
+def test_a_bar_narrows_the_span_to_its_events():
+    query = {}
+    for _ in range(3):
+        found = site(SHOP).json(f"{HOME}.json?fold=on&{urlencode(query)}")
+        bars = found["histogram"]["bars"]
+        assert sum(it["events"] for it in bars) == found["items_total"] == query.get("n", 738)
+        bar = max(bars, key=lambda it: it["events"])
+        page = html.unescape(site(SHOP).page(f"{HOME}?{urlencode(query)}"))
+        query = {"since": bar["since"], "until": bar["until"]}
+        assert urlencode(query) in page
+        assert not re.search(r"<script|\\x20", page)
+        query["n"] = bar["events"]
+
+
+@pytest.mark.parametrize(("length", "zone"), [(10, ""), (16, ""), (19, ""), (16, "Z"), (30, "")])
+def test_until_includes_all_of_what_was_typed(length, zone):
+    times = [at for at, _, _ in stored_events()]
+    typed = times[400][:length]
+    found = site(SHOP).json(f"{HOME}.json?{urlencode({'until': typed.replace('T', ' ') + zone})}")
+    assert found["items_total"] == sum(at[:length] <= typed for at in times) > 400
+
+
+@pytest.mark.parametrize("query", ["kind=comit", "order=up", "fold=1", "start=soon", "until=0"])
+def test_a_wrong_choice_is_refused(query):
+    assert site(SHOP).get(f"{HOME}?{query}").status_code == 400
+
+
+def test_a_rejected_commit_is_never_folded():
+    case = "offset-goes-backwards"
+    assert "Commit rejected" in site(case).page(f"/-/cursus/{case}/timeline")
+
+
+@pytest.mark.parametrize("schema", SCHEMAS)
+def test_a_database_of_any_release_has_the_timeline_and_its_damaged_logs(schema):
+    path = stored(schema, OLDER)
+    with inspect_db.open(path) as opened:
+        ((count,),) = opened.sql("select count(at) from events").rows
+    old = Site({"a": path, "b": stored(schema, "damaged-zero-sector")})
+    assert f"<strong>{count} event" in old.page("/-/cursus/a/timeline")
+    assert ", partition " in old.page("/-/cursus/b")
+
+
+def test_the_overview_has_a_line_for_each_damaged_log(tmp_path):
+    log_dir = inspect_db.fixtures.materialise(help_.FIXTURES["small-healthy"], tmp_path)
+    harmed = [("__consumer_offsets", 1), ("orders", 0), ("orders", 1)]
+    for topic, partition in harmed:
+        path = min(log_dir.glob(f"{topic}/partition_{partition}_*.log"))
+        data = path.read_bytes()
+        path.write_bytes(bytes(40) + data[40:])
+    inspect_db.build(log_dir, tmp_path / "a.db")
+    page = Site({"a": tmp_path / "a.db"}).page("/-/cursus/a")
+    lines = re.findall(
+        r"<li>.+?<strong>(\w+), partition (\d+)</strong>.+?Show the bytes", page, re.S
+    )
+    assert [(topic, int(number)) for topic, number in lines] == harmed
+    assert not re.search(r"<strong>[^<]*\.log", page)
+    assert "Damaged log" not in site(SHOP).page(f"/-/cursus/{SHOP}")

@@ -65,7 +65,10 @@ def checked(
     for item in query.parameters:
         if choices := CHOICES.get((query.name, item.name)):
             if values[item.name] not in {None, *choices}:
-                raise QueryError(f"parameter {item.name} needs one of these: {', '.join(choices)}")
+                wrong = str(values[item.name])[:40]
+                raise QueryError(
+                    f"parameter {item.name} needs one of {', '.join(choices)}, not {wrong!r}"
+                )
         elif item.kind == "name" and isinstance(text := given.get(item.name), str):
             lookups = _lookups(rows, query, item.name)
             values[item.name], said = readings.meant(

@@ -84,12 +84,12 @@ def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
             if gap.unread or not counted_apart
         ]
         if cutting:
-            contents = " or ".join(dict.fromkeys(gap.contents for gap in cutting))
+            contents, *others = {gap.contents for gap in cutting}
             said.append(
                 f"{schema}: "
                 * (schema != "main")
-                + f"the answer can lack {contents} that could not be read from the log directory: "
-                f"{gaps.summary(cutting)}. See the query findings_by_code."
+                + f"the answer can lack {'data' if others else contents}, because of a problem in "
+                f"the log directory: {gaps.summary(cutting)}. See the query findings_by_code."
             )
     return tuple(map(Cut, said))
 

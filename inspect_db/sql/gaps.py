@@ -86,9 +86,9 @@ class Gap:
     @property
     def contents(self) -> str:
         """What is lost, in words."""
-        if self.topic is None:
-            return "transactions" if self.tables == _JOURNAL else "data"
-        return "commits and epochs of groups" if _groups_of(self.topic) else "records"
+        if self.topic == layout.INTERNAL_TOPIC or self.tables == _GROUPS:
+            return "commits and epochs of groups"
+        return "records" if self.topic else "transactions" if self.tables == _JOURNAL else "data"
 
     def cuts(self, tables: Tables, topic: str | None) -> bool:
         """Does one of these tables lack data about this topic, or about any?"""
@@ -98,7 +98,7 @@ class Gap:
         if not self.unread:
             lacking -= _AS_FOUND
         if self.topic != layout.INTERNAL_TOPIC:
-            lacking = (lacking - {"events"}) | (tables & _COUNTING_RECORDS)
+            lacking = (lacking - _GROUPS) | (tables & _COUNTING_RECORDS)
         return bool(lacking if topic in {None, self.topic} else lacking & _groups_of(self.topic))
 
 
@@ -178,7 +178,10 @@ def _losses(findings: Sequence[Finding]) -> Iterator[Gap]:
             tables = _filled_from(item.path)
         else:
             continue
-        yield Gap(tables, f"{item.code} in {_place(item.path)}", topic=_topic_of(item.path))
+        topic = _topic_of(item.path)
+        if item.code == "committed_offset_out_of_range":  # the commit shows what a log has lost
+            topic = str(item.detail.get("topic", topic))
+        yield Gap(tables, f"{item.code} in {_place(item.path)}", topic=topic)
 
 
 def _damage(rows: Rows, schema: str) -> Iterator[Gap]:

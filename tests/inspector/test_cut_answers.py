@@ -63,7 +63,7 @@ def test_every_answer_that_a_loss_changes_has_a_new_note(harmed):
             new = " ".join(set(cut.notes) - set(whole.notes))
             in_rows = any(row.get("doubt") for row in cut.dicts())
             silent += [name] * (
-                not (in_rows or "could not be read" in new or "cannot cover" in new)
+                not (in_rows or "because of a problem" in new or "cannot cover" in new)
             )
     assert len(changed) > 3
     assert silent == []
@@ -123,7 +123,7 @@ def test_a_user_who_may_not_view_the_losses_still_gets_the_answer():
     closed = Site({"a": database("__consumer_offsets/*.log")}, metadata=rules)
     found = closed.json("/a/query-group_lives.json")
     assert found["rows"]
-    assert "could not be read" not in str(found.get("notes"))
+    assert "because of a problem" not in str(found.get("notes"))
 
 
 def test_a_search_says_what_it_does_not_read():

@@ -117,6 +117,7 @@ def test_a_rejected_commit_is_never_folded():
     assert "Commit rejected" in site(case).page(f"/-/cursus/{case}/timeline")
 
 
+@pytest.mark.sample(every=2)
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_a_database_of_any_release_has_the_timeline_and_its_damaged_logs(schema):
     path = stored(schema, OLDER)

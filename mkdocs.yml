@@ -56,6 +56,7 @@ nav:
       - docs/later-releases.md
   - Program:
       - docs/client.md
+      - docs/events.md
       - docs/shell.md
       - docs/coming-from-cursus-client.md
       - docs/embedding.md

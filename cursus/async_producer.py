@@ -22,6 +22,7 @@ class AsyncProducer:
     def __init__(self, config: ProducerConfig) -> None:
         self._config = config
         self._books = Bookkeeping(config, None)
+        self._books.most = max(config.buffer_size, 1)  # or a call would wait for ever
         self._options = producer_options(config)
         self._client: client.Client | None = None
         self._producer: client.Producer | None = None
@@ -67,13 +68,13 @@ class AsyncProducer:
         producer, books = self._producer, self._books
         if producer is None or self._closed:
             raise ProducerClosedError("the producer is not started, or it is closed")
-        require_owner(producer)
         if type(key) is not str:
             key = text_of(key)
         partition = books.choose(key)
         waiters = self._waiters[partition]
         try:
-            if waiters or not books.has_room(partition):
+            if waiters or books.waiting[partition] >= books.most:
+                producer._owner.enter()  # otherwise put() refuses another event loop
                 await self._wait_for_room(partition)
             sequence = books.enter(partition)
             try:
@@ -102,11 +103,13 @@ class AsyncProducer:
     def _wake(self, partition: int) -> None:
         """Let the oldest waiting call go on, or send the batch that it waits for."""
         waiters, loop = self._waiters[partition], asyncio.get_running_loop()
+        if self._producer is None or self._producer._owner.loop is not loop:
+            return
         while waiters and waiters[0].get_loop() is not loop:  # the producer has left that loop
             waiters.popleft()
-        if not waiters or waiters[0].done() or self._producer is None:
+        if not waiters or waiters[0].done():
             return
-        if self._books.has_room(partition):
+        if self._books.waiting[partition] < self._books.most:
             waiters[0].set_result(None)
         elif (lane := self._producer._lanes.get((self._config.topic, partition))) is not None:
             lane.complete()

@@ -45,11 +45,12 @@ class Bookkeeping:
         self.metrics = metrics or ClientMetrics()
         self.acknowledged = 0
         self._partitions = config.partitions
-        self._most = config.buffer_size
+        self.most = config.buffer_size
         self._counts_acks = str(plain_text(config.acks)) != "0"
         self._turn = 0
         self._sequences: dict[int, Iterator[int]] = defaultdict(partial(itertools.count, 1))
-        self._waiting: dict[int, int] = defaultdict(int)
+        #: The number of unanswered records of each partition, which ``most`` limits.
+        self.waiting: dict[int, int] = defaultdict(int)
 
     def limit(self, partitions: int) -> None:
         """Use only partitions that the topic has."""
@@ -60,13 +61,14 @@ class Bookkeeping:
 
         Raises ``BufferError`` if the queue of the partition is full.
         """
-        partition = self.choose(key)
-        if self._waiting[partition] >= self._most:
-            self._turn -= not key
-            raise BufferError(f"partition {partition} has {self._most} records in its queue")
-        sequence = self.enter(partition)
+        # This runs for every record, so it saves the calls of choose() and enter().
+        partition = (fnv1a32(key) if key else self._turn) % self._partitions
+        if self.waiting[partition] >= self.most:
+            raise BufferError(f"partition {partition} has {self.most} records in its queue")
+        self._turn += not key
+        self.waiting[partition] += 1
         self.metrics.increment("cursus.producer.messages.sent")
-        return partition, sequence
+        return partition, next(self._sequences[partition])
 
     def choose(self, key: str) -> int:
         """Return the partition for the next record."""
@@ -74,23 +76,18 @@ class Bookkeeping:
         self._turn += not key
         return partition
 
-    def has_room(self, partition: int) -> bool:
-        """Can one more record wait for this partition? An empty queue always takes one."""
-        waiting = self._waiting[partition]
-        return waiting < self._most or not waiting
-
     def enter(self, partition: int) -> int:
         """Count a record that joins the queue of a partition, and return its sequence number."""
-        self._waiting[partition] += 1
+        self.waiting[partition] += 1
         return next(self._sequences[partition])
 
     def withdraw(self, partition: int) -> None:
         """Free the place of a record that will get no answer, because its call has failed."""
-        self._waiting[partition] -= 1
+        self.waiting[partition] -= 1
 
     def answered(self, _topic: str, partition: int, count: int, error: CursusError | None) -> None:
         """Count records that were acknowledged or have failed."""
-        self._waiting[partition] -= count
+        self.waiting[partition] -= count
         if error is None and self._counts_acks:
             self.acknowledged += count
         outcome = "acked" if error is None else "failed"

@@ -72,14 +72,14 @@ def _found(broken: str, owner: Any, name: str, replacement: Any, seed: int, law:
 
 
 PLANTED: Final = (
-    _found("stages before the disk", transactions, "_durably", _at_once, 4, "there"),
+    _found("stages before the disk", transactions, "_durably", _at_once, 4, "once"),
     _found("lets a fenced producer commit", Coordinator, "owned", _any_epoch, 1, "fenced"),
-    _found("lets a former member commit", Membership, "require_owner", _anybody, 7, "once"),
-    _found("commits without the offsets", engine, "staged_offsets", _no_offsets, 4, "offsets"),
+    _found("lets a former member commit", Membership, "require_owner", _anybody, 2, "once"),
+    _found("commits without the offsets", engine, "staged_offsets", _no_offsets, 1, "offsets"),
     _found("skips a partition", engine, "_added", _without_the_first_partition, 0, "there"),
     _found("never times out", Coordinator, "abort_overdue", _nothing, 9, "time-out"),
     _found("accepts two writers", PartitionAggregates, "check", _durable_version, 0, "there"),
     _found("appends before the disk", events, "AfterDisk", _event_at_once, 0, "answer"),
-    _found("client skips aborted records", Consumer, "rewind", _nothing, 1, "offsets"),
-    _found("client trusts lost steps", Transaction, "_start_over", _go_on, 10, "whole"),
+    _found("client skips aborted records", Consumer, "rewind", _nothing, 2, "offsets"),
+    _found("client trusts lost steps", Transaction, "_start_over", _go_on, 20, "whole"),
 )

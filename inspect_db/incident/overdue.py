@@ -20,9 +20,10 @@ from inspect_db.incident.result import Offer
 
 KIND: Final = "overdue_segment"
 ADVICE: Final = (
-    "A broker closes these segments, and first checks after five minutes by default. To keep "
-    "their records, start it with `--segment-roll-time-ms 0`, and change the topics with "
-    "`cursus topic alter`. If the broker has other settings, name its file with --config."
+    "A broker closes these segments, and by default first checks after five minutes. To keep their "
+    "records, start it with `log_segment_roll_ms: 0` in its configuration file, and change the "
+    "topics with `cursus topic alter`. The times above assume the defaults, unless --config names "
+    "that file."
 )
 _KEYS: Final = ("log_segment_roll_ms", "log_retention_hours", "log_retention_bytes")
 

@@ -135,7 +135,7 @@ class Partition:
         ``PartitionAggregates.check_batch``.
         """
         events = None if self.aggregates is None else self._checked_events(records, fetched)
-        producers = {record.producer_id for record in records}
+        producers = {record.producer_id for record in records if record.producer_id}
         for name in producers:
             if name.startswith(control_marker.PRODUCERS):
                 raise WriteRefusedError("invalid_producer_id", path=self.key[0])
@@ -146,7 +146,7 @@ class Partition:
                 events = self._checked_events(due, fetched)
         # Even an empty request waits for the earlier records. Duplicates are handled below.
         end = self.log.add(due) if due or not records else 0
-        if any(producers):
+        if producers:
             self.producers.added(due, first, active=self.idempotent or idempotent)
         if len(due) == len(records):
             return self._added(due, events, first, end)
@@ -204,7 +204,7 @@ class Partition:
         offsets = range(first, first + len(records))
         if self.aggregates is not None:
             self.aggregates.added(events or EventBatch(records), offsets)
-        return Accepted(self.log, offsets, end, last=first + len(records) - 1)
+        return Accepted(self.log, offsets, end, None, offsets.stop - 1)
 
     @property
     def events(self) -> PartitionAggregates:

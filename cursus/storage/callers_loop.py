@@ -11,6 +11,7 @@ Simulations supply a clock that jumps to the next timer (``tests/simulation``).
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
 from asyncio import events
 from collections.abc import Callable, Coroutine, Sequence
@@ -103,7 +104,7 @@ class CallersLoop(asyncio.BaseEventLoop):
         if events._get_running_loop() is not None:
             raise StoreError(
                 "storage_not_owned",
-                "a blocking call cannot be made while an event loop runs in this thread; "
+                "a blocking call cannot be made while another loop is running in this thread; "
                 "use asyncio.to_thread(), or Runtime instead of BlockingRuntime",
             )
 
@@ -111,6 +112,9 @@ class CallersLoop(asyncio.BaseEventLoop):
         """Forget all callbacks and timers, because they belong to another process."""
         for task in asyncio.all_tasks(self):
             task._log_destroy_pending = False  # type: ignore[attr-defined]
+            work = task.get_coro()
+            if inspect.iscoroutine(work) and inspect.getcoroutinestate(work) == "CORO_CREATED":
+                work.close()  # or Python warns that it was never awaited
         self._ready.clear()  # type: ignore[attr-defined]
         self._scheduled.clear()  # type: ignore[attr-defined]
         self._thread_id: int | None = None

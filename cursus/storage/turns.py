@@ -49,6 +49,8 @@ class Turns:
         self.has_written = True
         self._record: TurnRecord | None = None
         self._seen = self._depth = 0
+        #: True from the moment the old state is dropped until the new one is complete.
+        self._reopening = False
         self._new_locks()
         _OPEN[id(self)] = self
 
@@ -78,7 +80,7 @@ class Turns:
         if self._gate.locked() or not lock.acquire(False):
             self._wait()
         try:
-            if self.forked and self._is_left_behind():
+            if self.forked and not self._claimed and (self._reopening or self._is_left_behind()):
                 return self.write(work, *arguments)
             return work(*arguments)
         finally:
@@ -138,7 +140,7 @@ class Turns:
 
     def _is_left_behind(self) -> bool:
         """Has a process that took over from this one finished, so that its writes should show?"""
-        if self._record is None or self._claimed or not (self.has_written and self.reopen):
+        if self._record is None or not (self.has_written and self.reopen):
             return False
         last = self._record.read()
         return last.calls != self._seen and not self._record.is_other_alive(last)
@@ -163,7 +165,9 @@ class Turns:
                 raise _outdated(last)
         calls = self._count(record, last)
         if reopen is not None:
+            self._reopening = True
             reopen()
+            self._reopening = False
         self._seen, self.has_written = calls, True
         return work()
 

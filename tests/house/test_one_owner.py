@@ -18,6 +18,7 @@ EXEMPT = {
     "cursus/evidence/progress.py": "only asks whether it runs in the main thread",
     "cursus/evidence/hashing.py": "hashes the files of a backup, which a broker never does",
     "cursus/storage/turns.py": "threads take turns on the blocking engine",
+    "cursus/storage/owner.py": "only asks which thread is calling",
     "cursus/storage/callers_loop.py": "notes which thread runs it, as every event loop does",
     "cursus/storage/door.py": "the pool of threads in which file jobs run",
     "cursus/storage/compaction_child.py": "ends the child process with its parent",

@@ -38,3 +38,9 @@ def keep_freed_memory(*, total: int, largest: int) -> None:
         allocator = ctypes.CDLL(None)
         allocator.mallopt(_M_TRIM_THRESHOLD, total)
         allocator.mallopt(_M_MMAP_THRESHOLD, largest)
+
+
+def return_freed_memory() -> None:
+    """Let the C library return all freed memory to the system."""
+    with suppress(AttributeError, OSError):  # only glibc has ``malloc_trim``
+        ctypes.CDLL(None).malloc_trim(0)

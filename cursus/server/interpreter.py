@@ -8,11 +8,11 @@ import gc
 import resource
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from cursus.evidence.collector import collect_rarely, keep_freed_memory
+from cursus.evidence.collector import collect_rarely, keep_freed_memory, return_freed_memory
 
 #: Seconds after which a waiting thread demands the interpreter lock. This wait starts again after
 #: each system call of the event loop. It must therefore be shorter than one request, or a busy loop
@@ -36,9 +36,7 @@ def run(main: Coroutine[Any, Any, None], *, in_bulk: bool = False) -> None:
         sys.setswitchinterval(_SWITCH_SECONDS)
     _prepare()
     with asyncio.Runner() as runner:
-        with suppress(AttributeError, OSError):  # only glibc has ``malloc_trim``
-            trim = ctypes.CDLL(None).malloc_trim
-            runner.get_loop().call_later(_TRIM_SECONDS, _return_freed_memory, trim)
+        runner.get_loop().call_later(_TRIM_SECONDS, _trim_heap)
         runner.run(main)
 
 
@@ -53,10 +51,10 @@ def _collect() -> None:
     asyncio.get_running_loop().call_later(pause, _collect)
 
 
-def _return_freed_memory(trim: Callable[[int], object]) -> None:
+def _trim_heap() -> None:
     """Large buffers move through the heap, so without this, ever more free pages stay resident."""
-    trim(0)
-    asyncio.get_running_loop().call_later(_TRIM_SECONDS, _return_freed_memory, trim)
+    return_freed_memory()
+    asyncio.get_running_loop().call_later(_TRIM_SECONDS, _trim_heap)
 
 
 def _prepare() -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from cursus.evidence.collector import return_freed_memory
 from cursus.evidence.forked_scan import end_child, usable_processes
 from cursus.evidence.progress import stage, tick
 from cursus.formats.salvage_report import Salvaged
@@ -54,6 +55,7 @@ def save_all(save: Save, sizes: Mapping[PartitionKey, int], progress: Progress) 
 def _start(save: Save, processes: int, stack: ExitStack) -> list[Connection]:
     """Start as many of the workers as the system allows. None outlives ``stack``."""
     workers: list[Connection] = []
+    return_freed_memory()  # the parent now only waits, and would keep the buffers of its check
     with suppress(OSError, ImportError):
         from multiprocessing.connection import Pipe
 

@@ -35,6 +35,8 @@ class Reference:
 
     def __init__(self, log, journal):
         self.log, self.journal = log, journal
+        # Retention explains missing records, and the finding about a gap names them itself.
+        self.is_whole = [it.offset for it in log] == list(range(len(log)))
         self.markers = {key_of(it): it for it in log if it.transaction_marker}
         self.open = [
             it
@@ -108,8 +110,8 @@ def check_commits(plan, references, journal):
             missing, unmarked = reference.unwritten(state, number)
             if state.state == "committing" and (missing or unmarked):
                 due.add((state.id, number, *missing))
-            elif state.state == "committed" and (missing or unmarked):
-                missed |= {state.id} if plan.partitions[TOPIC, number].log.is_whole else set()
+            elif state.state == "committed" and (missing or unmarked) and reference.is_whole:
+                missed.add(state.id)
     appends = (it.records for commit in plan.commits for it in commit.appends)
     assert due == {
         (last.transactional_id.decode(), last.partition, *(it.sequence for it in records))

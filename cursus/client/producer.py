@@ -247,8 +247,10 @@ class Producer:
         self, batch: Batch | None, topic: str, key: bytes, partition: int | None, size: int
     ) -> Batch | None:
         """Reserve a place for a record that needs no line, which keeps :meth:`send` fast."""
-        task = None if batch is None else asyncio.current_task(batch.lane.loop)
-        if batch is None or task is None or not (batch.open and batch.thread._is_owned()):
+        task = None
+        if batch is not None and batch.open and batch.thread._is_owned():
+            task = asyncio.current_task(batch.lane.loop)
+        if task is None:
             self._owner.enter()
             task = asyncio.current_task(self._owner.loop)
         line = self._line

@@ -225,6 +225,16 @@ def file_class(kind: FileKind) -> FileClass:
     return _CLASS.get(kind, FileClass.FOREIGN)
 
 
+def may_skip_holes(path: str) -> bool:
+    """May a copy, a comparison or a checksum of this file leave its holes unread?
+
+    Some file systems have reported data as a hole, although reading returns it. So this is true
+    only for an offset index, which is mostly a hole, and which a broker can rebuild.
+    """
+    name = classify(("topic", path.rpartition("/")[2]), directory=False)
+    return name.kind in {FileKind.SEGMENT_INDEX, FileKind.DELETED_INDEX}
+
+
 _TOPIC_NAME: Final = re.compile("[A-Za-z0-9._=-]{1,249}")
 
 

@@ -186,7 +186,8 @@ class Copier:
             self._done[number] += len(data)
 
         with open(self._place(taken.path), "xb", opener=_private) as copy:
-            for start, end in _data_ranges(taken.file.descriptor, size):
+            sparse = layout.may_skip_holes(taken.path)
+            for start, end in _data_ranges(taken.file.descriptor, size) if sparse else [(0, size)]:
                 for piece in zeros(start - position):
                     count(piece)
                 for at, data in pieces(taken.file, start, end, taken.log_bytes):

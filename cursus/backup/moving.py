@@ -142,7 +142,7 @@ def same_bytes(path: str, listed: os.stat_result, other: str) -> bool:
         return False
     with _naming(path), _reading(path, listed) as one, _reading(other, status) as two:
         at = 0
-        while (at := min(one.data_from(at), two.data_from(at))) < one.size:
+        while (at := min(one.copied_from(at), two.copied_from(at))) < one.size:
             data = one.pread(_PIECE, at)
             if not data or data != two.pread(_PIECE, at):
                 return False
@@ -161,7 +161,7 @@ def copy_file(
     """Copy a file with its holes and its time, sync the copy, and compare it with the original."""
     with _reading(path, listed) as original, _naming(target), disk.create(target) as copy:
         at = 0
-        while (at := original.data_from(at)) < original.size:
+        while (at := original.copied_from(at)) < original.size:
             with _naming(path):
                 data = original.pread(_PIECE, at)
             if not data:

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from cursus import layout
 from cursus.evidence import progress
 
 if TYPE_CHECKING:
@@ -28,6 +29,9 @@ FILE_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC |
 _NOATIME: Final = getattr(os, "O_NOATIME", 0)
 #: A file system that answers every call with EINTR must not cause a hang.
 _REPETITIONS: Final = 100
+#: A longer hole would delay a search by seconds, and one of a terabyte by many minutes.
+_LONGEST_READ_HOLE: Final = 1 << 30
+_ZEROS: Final = bytes(1 << 16)
 _T = TypeVar("_T")
 
 
@@ -66,12 +70,16 @@ def entries_at(directory: int | str) -> dict[str, bool]:
 
 
 class EvidenceFile:
-    """An open regular file for positioned reads. ``size`` is the number of bytes to read."""
+    """An open regular file for positioned reads. ``size`` is the number of bytes to read.
 
-    __slots__ = ("_fd", "size")
+    The name in ``path`` decides whether the holes of the file are trusted.
+    """
 
-    def __init__(self, fd: int, size: int) -> None:
+    __slots__ = ("_fd", "_path", "size")
+
+    def __init__(self, fd: int, size: int, path: str = "") -> None:
         self._fd = fd
+        self._path = path
         self.size = size
 
     def pread(self, length: int, position: int) -> bytes:
@@ -95,7 +103,24 @@ class EvidenceFile:
 
         A hole is a part of a file that reads as zeros and uses no disk space. It can be
         terabytes long. Returns ``size`` if no data follows, and ``position`` if this is unknown.
+
+        Outside an offset index, a hole counts only if it is too long to read, and if reading finds
+        zeros at both of its ends. So use this to search, and :meth:`copied_from` to copy.
         """
+        end = self._seek_data(position)
+        if end <= position or layout.may_skip_holes(self._path):
+            return end
+        with suppress(OSError):
+            ends = (os.pread(self._fd, len(_ZEROS), at) for at in (position, end - len(_ZEROS)))
+            if end - position > _LONGEST_READ_HOLE and all(data == _ZEROS for data in ends):
+                return end
+        return position
+
+    def copied_from(self, position: int) -> int:
+        """Like :meth:`data_from`, but it skips only what ``layout.may_skip_holes`` permits."""
+        return self._seek_data(position) if layout.may_skip_holes(self._path) else position
+
+    def _seek_data(self, position: int) -> int:
         try:
             return min(os.lseek(self._fd, position, os.SEEK_DATA), self.size)
         except OSError as error:
@@ -153,7 +178,7 @@ def open_file(path: str) -> EvidenceFile:
     if not stat.S_ISREG(after.st_mode):
         os.close(fd)
         raise OSError(errno.ESTALE, "was replaced while it was opened")
-    return EvidenceFile(fd, after.st_size)
+    return EvidenceFile(fd, after.st_size, path)
 
 
 def entry_type(mode: int) -> EntryType:

@@ -1,4 +1,4 @@
-"""The SHA-256 of the files of a log directory, on several cores and without reading holes."""
+"""The SHA-256 of the files of a log directory, on several cores."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from functools import lru_cache, partial
 from threading import Event, Lock
 from typing import Final
 
+from cursus import layout
 from cursus.evidence import progress
 from cursus.replay.interfaces import ByteSource, Evidence, OpenSource
 
@@ -69,7 +70,7 @@ def _begin(pool: ThreadPoolExecutor, evidence: Evidence, path: str, stop: Event)
     def work() -> None:
         # A pool that cannot start a thread raises an error, but may still run the job.
         if unclaimed.acquire(blocking=False):
-            found.set_result(_digest(source, stop))
+            found.set_result(_digest(source, stop, sparse=layout.may_skip_holes(path)))
 
     try:
         if source.size >= _WORTH_A_THREAD:
@@ -92,14 +93,14 @@ def _result(path: str, found: Future[Digest]) -> tuple[str, Digest]:
     return path, found.result()
 
 
-def _digest(source: OpenSource, stop: Event) -> Digest:
+def _digest(source: OpenSource, stop: Event, *, sparse: bool) -> Digest:
     digest = hashlib.sha256()
     try:
         with source:
-            if source.data_from(0) >= source.size > 0:
+            if sparse and source.data_from(0) >= source.size > 0:
                 progress.count(source.size)
                 return digest_of_hole(source.size)
-            for piece in _content(source):
+            for piece in _content(source, sparse=sparse):
                 if stop.is_set():
                     break
                 digest.update(piece)
@@ -108,10 +109,10 @@ def _digest(source: OpenSource, stop: Event) -> Digest:
     return digest.digest()
 
 
-def _content(source: ByteSource) -> Iterator[bytes | memoryview]:
+def _content(source: ByteSource, *, sparse: bool) -> Iterator[bytes | memoryview]:
     position = 0
     while True:
-        hole = max(source.data_from(position) - position, 0)
+        hole = max(source.data_from(position) - position, 0) if sparse else 0
         progress.count(hole)
         yield from zeros(hole)
         if not (piece := source.pread(_PIECE, position + hole)):

@@ -279,7 +279,7 @@ class LogDirectory:
         entry = self._listing.entries.get(path)
         held = self._listing.held.get(path)
         if entry is not None and held is not None:
-            return EvidenceFile(os.dup(held), entry.size)
+            return EvidenceFile(os.dup(held), entry.size, path)
         kind = entry.kind if entry else None
         above, _, name = path.rpartition("/")
         try:
@@ -308,7 +308,7 @@ class LogDirectory:
         if not same or not stat.S_ISREG(after.st_mode):
             os.close(fd)
             raise _changed(path, "replaced by another file")
-        return EvidenceFile(fd, after.st_size)
+        return EvidenceFile(fd, after.st_size, path)
 
     def _replaced_at_work(self, kind: FileKind | None) -> bool:
         return self.in_use is not False and kind in _REPLACED_AT_WORK

@@ -64,6 +64,11 @@ class BlockDigester:
         self._digests: list[bytes] = [] if whole else list(known)
         self.position = BLOCK_BYTES * len(self._digests)
 
+    @property
+    def is_checksum(self) -> bool:
+        """Is the SHA-256 of the whole file computed? Then reading a hole costs little more."""
+        return self._whole is not None
+
     def update(self, data: bytes | memoryview) -> None:
         """Add the next bytes."""
         view = memoryview(data)
@@ -144,7 +149,7 @@ class DigestingDirectory(LogDirectory):
             if on_hole is not None:
                 on_hole(position, length)
 
-        skips = skip if on_bytes is None or on_hole is not None else None
+        skips = skip if (on_bytes is None or on_hole is not None) and not self.hashes else None
         scan = super().scan(
             segment, visit, index, on_bytes=take, on_hole=skips, resume_from=resume_from
         )
@@ -169,8 +174,9 @@ def digest_up_to(source: EvidenceFile, end: int, digester: BlockDigester) -> boo
 
     Raises ``OSError``.
     """
+    data_from = source.copied_from if digester.is_checksum else source.data_from
     while digester.position < end:
-        hole = min(source.data_from(digester.position), end) - digester.position
+        hole = min(data_from(digester.position), end) - digester.position
         if hole:
             digester.zeros(hole)
             continue

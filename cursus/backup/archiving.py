@@ -16,6 +16,7 @@ from cursus import layout
 from cursus.backup import moving
 from cursus.backup.guarding import Guard
 from cursus.backup.moving import Advance, Listing, ReplaceError
+from cursus.evidence.identity import is_inside
 from cursus.formats.replace_record import ReplaceRecord, Role
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes
@@ -200,6 +201,8 @@ def move_by_copy(
     Returns warnings. Raises :class:`ReplaceError` and ``OSError``.
     """
     disk = disk or Durable()
+    if is_inside(target, log_dir := os.path.dirname(origin)):
+        raise ReplaceError(f"{target} is inside {log_dir}, under a second name")
     unit, top = moving.listing(origin), os.lstat(origin)
     for name, status in unit.items():
         if not (moving.is_folder(status) or stat.S_ISREG(status.st_mode)):

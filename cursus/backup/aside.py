@@ -20,7 +20,6 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 from cursus import layout
@@ -29,6 +28,7 @@ from cursus.backup.moving import Listing, space_for_copies
 from cursus.backup.reserve import Reserve
 from cursus.backup.sources import is_unused_backup, source_of
 from cursus.evidence.folder import recognise
+from cursus.evidence.identity import is_inside
 from cursus.formats import checksum_list
 from cursus.host.access import Account, advice_for
 from cursus.host.attributes import Attributes, Direct
@@ -102,24 +102,11 @@ def _checked(log_dir: str, target: str) -> tuple[str, str]:
         raise _exists(target)
     parent, name = os.path.split(target.rstrip("/"))
     parent = os.path.realpath(parent)
-    if _is_in(parent, log_dir):
+    if is_inside(parent, log_dir):
         raise BackupError(f"{target} is inside the log directory; choose a place outside it")
     if not os.path.isdir(parent):
         raise BackupError(f"{parent} is not a directory; create it first")
     return log_dir, os.path.join(parent, name)
-
-
-def _is_in(path: str, folder: str) -> bool:
-    """Compare identities, because a mount can give a second name to any folder below ``folder``."""
-    above = set()
-    for step in (Path(path), *Path(path).parents):
-        with suppress(OSError):
-            above.add(_identity(os.stat(step)))
-    return any(_identity(it) in above for it in (os.stat(folder), *_entries(folder).values()))
-
-
-def _identity(status: os.stat_result) -> tuple[int, int]:
-    return status.st_dev, status.st_ino
 
 
 def _entries(log_dir: str) -> Listing:
@@ -169,7 +156,7 @@ def _remove_abandoned(parent: str, log_dir: str, uid: int) -> None:
     with suppress(OSError):
         for name in os.listdir(parent):
             hidden = os.path.join(parent, name)
-            if not name.startswith(_PREFIX) or os.path.islink(hidden) or _is_in(log_dir, hidden):
+            if not name.startswith(_PREFIX) or os.path.islink(hidden) or is_inside(log_dir, hidden):
                 continue
             with suppress(OSError, StorageLockedError):
                 # A command creates the copy only after it has taken its lock.

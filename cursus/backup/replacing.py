@@ -34,6 +34,7 @@ from cursus.backup.moving import Listing, ReplaceError
 from cursus.evidence import forked_scan, ownership, progress, recovered
 from cursus.evidence.checksums import changed_backup, first_mismatch
 from cursus.evidence.folder import recognise
+from cursus.evidence.identity import is_inside
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.replace_record import ReplaceRecord
 from cursus.formats.shell import quote
@@ -448,18 +449,8 @@ def _resolved(log_dir: str, source: str | None, archive: str) -> ReplaceRecord:
         raise ReplaceError(f"{log_dir} is not a directory. Create it for the broker's account")
     for outer, path in real.items():
         for inner, other in real.items():
-            if inner != outer and _contains(path, other):
+            if inner != outer and is_inside(other, path):
                 raise ReplaceError(f"{outer} {path} and {inner} {other} overlap")
     if not os.path.isdir(above := os.path.dirname(real["--archive"])):
         raise ReplaceError(f"{above} is not a directory. Create it first")
     return ReplaceRecord("log_dir", real["--log-dir"], real["--archive"], real.get("--with"))
-
-
-def _contains(folder: str, path: str) -> bool:
-    """Compare identities too, because a second mount gives a folder a second name."""
-    while True:
-        with suppress(OSError):
-            if path == folder or os.path.samefile(path, folder):
-                return True
-        if path == (path := os.path.dirname(path)):
-            return False

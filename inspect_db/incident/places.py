@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from cursus.evidence.identity import is_inside
 from cursus.host import access, mounts
 from cursus.host.room import Room, mib
 from cursus.layout import FileKind
@@ -90,9 +91,9 @@ def choose(
 
 def unfit(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str | None:
     """Why no file may be put in ``folder``, whatever its size. The words follow its name."""
-    if Path(folder).is_relative_to(os.path.realpath(log_dir)):
+    if is_inside(folder, log_dir):
         return "is in the log directory"
-    if any(Path(folder).is_relative_to(os.path.realpath(path)) for path in copies):
+    if any(is_inside(folder, path) for path in copies):
         return "is in a copy"
     if not access.can_write_in(folder):
         return "is not writable"

@@ -18,6 +18,7 @@ from typing import Final, NoReturn
 
 import apsw
 
+from cursus.evidence.identity import is_inside
 from cursus.evidence.looking import Looks, until_certain
 from cursus.evidence.walk import LogDirectoryError
 from cursus.user_files import sync_folder
@@ -114,10 +115,9 @@ def _failed(target: str, error: apsw.Error) -> NoReturn:
 def _check_outside(source: sources.Source, target: str) -> None:
     if source.kind == "reports":
         return
-    folder, name = os.path.split(target)
-    inside = os.path.realpath(source.within or source.name)
-    for place in (os.path.join(os.path.realpath(folder), name), target):
-        if os.path.commonpath([inside, os.path.realpath(place)]) == inside:
+    # The target can be a link in the log directory, or a link into it.
+    for place in (os.path.dirname(target), target):
+        if is_inside(place, source.within or source.name):
             raise BuildError(
                 f"{target} is inside the log directory; nothing is ever written there: "
                 "choose another place"

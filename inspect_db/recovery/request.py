@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from cursus import layout
+from cursus.evidence.identity import is_inside
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.expectations import Expectations
 from cursus.host.room import Room, mib
@@ -49,7 +50,7 @@ class Request:
             evidence = Path(sources.archive_on(named) or named).resolve()
             for path in (*self.beside.made, self.beside.unfinished):
                 require_outside(path, str(evidence))
-                if evidence.is_relative_to(Path(path).resolve()):
+                if is_inside(evidence, path):
                     raise Failure(f"{named} is inside {path}; choose another name with -o")
 
     def digest(self) -> str:
@@ -76,7 +77,7 @@ class Request:
 
 def require_outside(path: str, evidence: str) -> None:
     """Raise :class:`Failure` if ``path`` is in the directory ``evidence``."""
-    if Path(path).resolve().is_relative_to(Path(evidence).resolve()):
+    if is_inside(path, evidence):
         raise Failure(f"nothing may be written in {evidence}; name a place outside it with -o")
 
 

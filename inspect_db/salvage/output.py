@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from cursus import layout
+from cursus.evidence.identity import is_inside
 from cursus.formats import salvage_report
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
@@ -28,8 +29,8 @@ _MARK: Final = f"salvage{_UNFINISHED}"
 
 def new_directory(output: str, log_dir: str) -> Path:
     """Create the output directory. It must be empty and outside the log directory."""
-    target, evidence = Path(output).resolve(), Path(log_dir).resolve()
-    if target == evidence or evidence in target.parents:
+    target = Path(output).resolve()
+    if is_inside(target, log_dir):
         raise Failure(f"{output} is inside the log directory, and nothing may be written there")
     try:
         made = [path for path in (target, *target.parents) if not path.exists()]

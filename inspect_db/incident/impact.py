@@ -14,6 +14,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.readable import in_oldest_segments
 from inspect_db.incident.losses import UNKNOWN, Count, Loss
 from inspect_db.incident.result import Impact, Measure
+from inspect_db.salvage.orphans import Orphan
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,15 @@ def of_partition(loss: Loss, *, restored: bool) -> Iterator[Impact]:
     if restored:
         yield from row("left_out", loss.left_out(), **subject)
     yield from row("recoverable", Count(loss.recovered, loss.recovered), **subject)
+
+
+def of_copied_folder(folder: Orphan) -> Iterator[Impact]:
+    """The records that stay only in the folder. The broker may have removed them on purpose."""
+    for partition, count in folder.unshared.items():
+        subject = {"topic": folder.folder, "partition": partition}
+        yield from row("possibly_missing", Count(0, count), **subject)
+    if folder.unread_bytes:
+        yield from row("possibly_missing", UNKNOWN, topic=folder.folder)
 
 
 def of_lost_manifest(

@@ -23,6 +23,7 @@ from inspect_db.incident.result import Step
 from inspect_db.recovery import route
 from inspect_db.recovery.route import START, START_APPLICATIONS, STOP
 from inspect_db.renames import UNPACK, Rename
+from inspect_db.salvage.orphans import Orphan
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,22 +128,45 @@ def undo(at: CommandContext, renames: Sequence[Rename]) -> Step:
 
 def archive(at: CommandContext, topic: str, records: int, size: int) -> Iterator[Step]:
     """Move an orphan of ``size`` bytes out of the log directory, and save its records first."""
-    here, real = quote(at.log_dir), os.path.realpath(at.log_dir)
-    need = Need(route.saved_size(size) if records else 0, size)
-    folder = at.place(need, above_first=places.can_rename(real, os.path.dirname(real)))
-    copied = not places.can_rename(at.log_dir, folder)
-    saved, target = map(quote, new_paths(real, folder, (f"{topic[:100]}-saved", "orphans")))
+    saved, _, move = _archiving(at, topic, records, size)
     if records:
         yield Step(
             f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
             "topic, run `cursus restore` on the saved folder after the start to bring it back.",
-            f"inspect-db salvage {here} --topic {quote(topic)} -o {saved} || [ $? -eq 3 ]",
+            f"inspect-db salvage {quote(at.log_dir)} --topic {quote(topic)} -o {saved} "
+            "|| [ $? -eq 3 ]",
         )
-    yield Step(
-        f'Move "{topic}" out of the log directory.',
-        f"cursus-storage orphan archive --log-dir {here} --archive-dir {target} "
-        f"--topic={quote(topic)}{' --copy' * copied}",
+    yield Step(f'Move "{topic}" out of the log directory.', move)
+
+
+def archive_copy(at: CommandContext, folder: Orphan, size: int) -> Iterator[Step]:
+    """Like :func:`archive`. A salvage trusts the name in the records only outside the directory."""
+    saved, moved, move = _archiving(at, folder.folder, folder.only_here, size)
+    then = "It is only a copy, so you may then delete it."
+    if folder.answer != "only a copy":
+        then = "Do not delete it."
+    yield Step(f'Move "{folder.folder}" out of the log directory. {then}', move)
+    if folder.only_here:
+        yield Step(
+            f'Save its records, of which "{folder.topic}" lacks {folder.only_here:,}. They may '
+            "have been removed on purpose, so send only those that you need, with "
+            "`cursus produce --jsonl -f FILE` after the start.",
+            f"inspect-db salvage {moved} -o {saved} || [ $? -eq 3 ]",
+        )
+
+
+def _archiving(at: CommandContext, topic: str, records: int, size: int) -> tuple[str, str, str]:
+    """The quoted paths of the salvage and of the moved folder, and the command that moves it."""
+    real = os.path.realpath(at.log_dir)
+    need = Need(route.saved_size(size) if records else 0, size)
+    folder = at.place(need, above_first=places.can_rename(real, os.path.dirname(real)))
+    copied = not places.can_rename(at.log_dir, folder)
+    saved, target = new_paths(real, folder, (f"{topic[:100]}-saved", "orphans"))
+    move = (
+        f"cursus-storage orphan archive --log-dir {quote(at.log_dir)} "
+        f"--archive-dir {quote(target)} --topic={quote(topic)}{' --copy' * copied}"
     )
+    return quote(saved), quote(os.path.join(target, topic)), move
 
 
 def about_groups_ahead(groups: Sequence[str]) -> Step:

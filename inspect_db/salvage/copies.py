@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Final
 
 from cursus import layout
 from cursus.formats import timestamps
+from cursus.replay import startup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
@@ -16,21 +20,33 @@ from cursus.replay.survey import guard
 from inspect_db import sources
 from inspect_db.failure import Failure
 from inspect_db.judging import examined
-from inspect_db.renames import rotated
+from inspect_db.renames import Rename, alone, rotated
+from inspect_db.salvage.definitions import declared_topics
 from inspect_db.salvage.log import Log
+
+_FOREIGN: Final = "record_identity_mismatch"
 
 
 @dataclass(frozen=True)
 class Copy:
     """A backup of the log directory, or of one of its topics. ``name`` is its absolute path.
 
-    Without a ``source``, it is the directory itself, with rotated files in the place of their logs.
+    Without a ``source``, it is inside the directory. It is then the left-over ``folder`` under the
+    name ``topic`` that its records have, or else the directory itself with rotated files in the
+    place of their logs.
     """
 
     name: str
     evidence: Evidence
     plan: Plan
     source: sources.Source | None = None
+    folder: str | None = None
+    topic: str | None = None
+
+    @property
+    def is_rotated(self) -> bool:
+        """Did the broker itself write these files? Then they cannot have another history."""
+        return self.source is None and self.folder is None
 
     def log(self, key: PartitionKey) -> Log:
         """The first pass over one of its partitions."""
@@ -59,14 +75,40 @@ class Copy:
 def opened_copies(
     paths: Sequence[str], evidence: Evidence, plan: Plan
 ) -> Iterator[tuple[Copy, ...]]:
-    """Open the rotated files of a directory, and then the named copies. Raises :class:`Failure`."""
+    """Open the rotated files, the named copies and the copied folders. Raises :class:`Failure`."""
     with ExitStack() as stack:
         found = [Copy(*item) for item in stack.enter_context(rotated(evidence, plan))]
         for path in dict.fromkeys(paths):
             source = stack.enter_context(sources.opened(path))
             found.append(Copy(source.name, *stack.enter_context(examined(source.files())), source))
             require_whole(source.name, found[-1].plan)
-        yield tuple(found)
+        yield (*found, *copied_folders(evidence, plan))
+
+
+def copied_folders(evidence: Evidence, plan: Plan) -> Iterator[Copy]:
+    """The undeclared folders whose records name another topic, as after ``cp -a a a.bak``.
+
+    Each is read without the directory's manifest, which would pass for a proof about the copy.
+    """
+    named: dict[str, Counter[str]] = {}
+    for item in plan.findings:
+        if item.code == _FOREIGN and "found_topic" in item.detail:
+            folder = item.path.partition("/")[0]
+            named.setdefault(folder, Counter())[str(item.detail["found_topic"])] += 1
+    declared = declared_topics(evidence, plan) if named else None
+    for folder, counts in sorted(named.items()):
+        topic = counts.most_common(1)[0][0]
+        if folder in {topic, layout.INTERNAL_TOPIC, *(declared or ())}:
+            continue
+        # Without a manifest, only the original beside it shows that a folder is a spare one.
+        has_original = topic in plan.topics.topics and topic not in named
+        if not layout.is_topic_name(topic) or (declared is None and not has_original):
+            continue
+        view = alone(evidence, Rename(folder, topic))
+        theirs = startup.plan(view, None, plan.as_of)
+        # A damaged name in a few records does not make a copy.
+        if all(it.detail.get("found_topic") != folder for it in theirs.findings):
+            yield Copy(os.path.join(evidence.log_dir, folder), view, theirs, None, folder, topic)
 
 
 def require_whole(name: str, plan: Plan) -> None:

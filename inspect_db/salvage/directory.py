@@ -21,6 +21,7 @@ from cursus.formats.salvage_report import (
     SavedGroup,
     SavedTopic,
 )
+from cursus.formats.shell import quote
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import group_reads
 from cursus.layout import FileKind
@@ -42,6 +43,7 @@ from inspect_db.salvage.filling import fill, has_lost_head, may_add
 from inspect_db.salvage.from_copies import dated_positions, newer_definitions, unknown_groups
 from inspect_db.salvage.leftovers import Leftover
 from inspect_db.salvage.log import Log
+from inspect_db.salvage.orphans import Orphan, compare_orphan
 from inspect_db.salvage.output import abandon, finish, new_directory
 from inspect_db.salvage.partition import PartitionSalvage, See
 from inspect_db.salvage.positions import Positions, positions_of
@@ -164,9 +166,15 @@ class Directory:
         if self._unknown:
             counts = _implied_counts(keys, plan)
         keys.update(list(_absent(counts, keys)))
-        self.wanted = sorted(
-            key for key in keys if key[0] != layout.INTERNAL_TOPIC and only in {None, key[0]}
-        )
+        #: The copied folders, each compared with what the salvage saves of its topic.
+        self.folders = [
+            compare_orphan(evidence, plan, copy.folder, copy, self.log)
+            for copy in copies
+            if copy.folder and only is None
+        ]
+        self._spare = [item for item in self.folders if self._is_spare(item)]
+        unwanted = {layout.INTERNAL_TOPIC, *(item.folder for item in self._spare)}
+        self.wanted = sorted(k for k in keys if k[0] not in unwanted and only in {None, k[0]})
         self._problems = Problems(evidence, plan, {key[0] for key in keys}, everything=not only)
         for text in self._unknown:
             self._problems.add(text)
@@ -174,6 +182,12 @@ class Directory:
             self._problems.add(
                 _NO_MANIFEST + ", and their settings are not saved" * bool(self.undefined)
             )
+
+    def _is_spare(self, orphan: Orphan) -> bool:
+        """Is a copied folder proven to be the same log as its topic? Then it is no topic itself."""
+        each = next(item for item in self._comparisons if item.copy.folder == orphan.folder)
+        same = each.shares_records(orphan.topic) and each.relation(orphan.topic) == "same"
+        return same or not orphan.has_more
 
     @property
     def undefined(self) -> list[str]:
@@ -417,6 +431,10 @@ class Directory:
             for name in topics
             if (storage := plan.topics.topics.get(name)) and storage.state in _NOT_SERVED
         ]
+        for orphan in self._spare:
+            note = f"{orphan.folder} is a copy of {orphan.topic}, so it is not saved as a topic"
+            more = f". {orphan.reason} To save it, use `--topic {quote(orphan.folder)}`"
+            notes.append(note + more * orphan.has_more)
         expired = {
             item.topic for item in partitions for gap in item.gaps if gap.reason == "expired"
         }

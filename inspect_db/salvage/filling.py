@@ -192,7 +192,7 @@ class _Filling:
         if offsets and (other := first_difference(log, self._theirs, offsets)) is not None:
             return f"it has another record at offset {other}"
         # Only a later record that both have shows that a range is from before they parted.
-        if self._copy.source is None or (offsets and offsets[-1] >= stop):
+        if self._copy.is_rotated or (offsets and offsets[-1] >= stop):
             return None
         if self._comparison.has_diverged:
             return "its history has continued differently"

@@ -1,0 +1,201 @@
+"""What an orphan has that no live log has.
+
+Only equal contents prove a copy: a name, a size and an offset do not. So a record is shared if the
+live log of the topic that it names has the same bytes at the same place, or, since compaction moves
+records, an equal record at the same offset.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, Literal
+
+import numpy as np
+
+from cursus import layout
+from cursus.formats.terminal import counted
+from cursus.layout import FileClass, FileKind
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import Entry, Evidence
+from cursus.replay.losses import select_faults
+from cursus.replay.plan import Plan
+from cursus.replay.suspects import in_doubt, names
+from inspect_db.salvage import stretches
+from inspect_db.salvage.copies import Copy
+from inspect_db.salvage.log import Log
+from inspect_db.salvage.stretches import Stretches
+
+Answer = Literal["only a copy", "empty", "keep", "unknown"]
+_CHUNK: Final = 1 << 20
+#: No broker can rebuild these files from a log.
+_PRECIOUS: Final = frozenset({FileClass.CLIENT_DATA, FileClass.FOREIGN})
+_LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
+
+
+@dataclass(frozen=True, slots=True)
+class Orphan:
+    """A folder beside the live log of ``topic``, which its records name. Markers count as records.
+
+    ``unshared`` has, for each partition, the records that the live log lacks. ``unread_bytes``
+    belong to no sound record, and ``other_files`` are no logs; both count only what the live folder
+    lacks. ``caveat`` says why the live log is no safe place for the records, if it is not.
+    """
+
+    folder: str
+    topic: str
+    records: int
+    unshared: Mapping[int, int]
+    unread_bytes: int
+    other_files: int
+    caveat: str | None
+
+    @property
+    def only_here(self) -> int:
+        """The number of records that the live log lacks."""
+        return sum(self.unshared.values())
+
+    @property
+    def has_more(self) -> bool:
+        """Has the folder anything that the live folder lacks?"""
+        return bool(self.only_here or self.unread_bytes or self.other_files)
+
+    @property
+    def answer(self) -> Answer:
+        """May it be deleted? Only ``only a copy`` and ``empty`` mean yes."""
+        if self.only_here or self.other_files or (self.records and self.caveat):
+            return "keep"
+        if self.unread_bytes:
+            return "unknown"
+        return "only a copy" if self.records else "empty"
+
+    @property
+    def reason(self) -> str:
+        """The grounds for the answer, as sentences."""
+        records = counted(self.records, "record")
+        if self.only_here:
+            verb = "exists" if self.only_here == 1 else "exist"
+            part = f"{self.only_here:,} of its" if self.only_here < self.records else "Its"
+            said = [f"{part} {records} {verb} only here."]
+        elif self.records:
+            said = [f'The live log of "{self.topic}" has its {records} too.']
+        else:
+            said = [f"It has no{' readable' * bool(self.unread_bytes)} records."]
+        if self.records and self.caveat:
+            said.append(self.caveat)
+        if self.unread_bytes:
+            unread = counted(self.unread_bytes, "byte")
+            said.append(f"Its logs have {unread} that cannot be read or compared.")
+        if self.other_files:
+            files = counted(self.other_files, "other file")
+            said.append(f"It has {files}, such as snapshots, with contents that exist only here.")
+        return " ".join(said)
+
+
+def compare_orphan(
+    evidence: Evidence,
+    plan: Plan,
+    folder: str,
+    copy: Copy | None,
+    live_log: Callable[[PartitionKey], Log] | None = None,
+) -> Orphan:
+    """Read a folder and the live log. Raises ``Failure`` or ``OSError`` if a file changes.
+
+    ``copy`` is the folder under the name in its records, or ``None`` if that is its own name.
+    ``live_log`` can add the records that a salvage takes from copies.
+    """
+    theirs = copy or Copy(folder, evidence, plan)
+    topic = theirs.topic or folder
+    storage = plan.topics.topics.get(topic)
+    is_served = copy is not None and storage is not None and storage.state == "live"
+    definition = storage.definition if storage else None
+
+    def is_there(path: str, start: int, length: int) -> bool:
+        return is_served and _has_same_bytes(evidence, theirs.evidence, path, start, length)
+
+    records, unread, unshared, scanned = 0, 0, {}, set()
+    for key in (key for key in theirs.plan.partitions if key[0] == topic):
+        log = theirs.log(key)
+        paths = [segment.ref.path for segment in log.own]
+        scanned.update(paths)
+        places = log.good[["segment", "position", "length"]].tolist()
+        rest = log.good[np.array([not is_there(paths[n], *span) for n, *span in places], np.bool_)]
+        records += int(log.good["size"].sum())
+        unshared[key[1]] = int(rest["size"].sum())
+        if len(rest) and is_served:
+            live = live_log(key) if live_log else Log(evidence, plan, key, definition)
+            unshared[key[1]] -= _count_equal(log, rest, live)
+        holes = ((it.ref.path, hole) for it in log.own for hole in it.holes())
+        unread += sum(it.length for path, it in holes if not is_there(path, it.position, it.length))
+    other = sum(
+        not is_there(it.path, 0, it.size)
+        for it in _precious_files(theirs.evidence, topic)
+        if it.path not in scanned
+    )
+    # A folder that cannot be listed may have anything.
+    hidden = (it.path for it in evidence.walk_findings if it.code == "file_unreadable")
+    other += sum(path.partition("/")[0] == folder for path in hidden)
+    return Orphan(folder, topic, records, unshared, unread, other, _caveat(plan, folder, topic))
+
+
+def _caveat(plan: Plan, folder: str, topic: str) -> str | None:
+    storage = plan.topics.topics.get(topic)
+    if topic == folder:
+        return "Somebody has deleted the topic, or the manifest is older than the topic."
+    if storage is None or storage.state == "undeclared":
+        return f'They belong to "{topic}", which the manifest does not declare.'
+    if not storage.directory:
+        return f'The topic "{topic}" has no folder, so this one was probably renamed.'
+    if storage.state != "live":
+        return f'A truncation of "{topic}" is unfinished.'
+    if topic in names(in_doubt(select_faults(plan.findings), plan)):
+        return f'The live log of "{topic}" is damaged or incomplete.'
+    return None
+
+
+def _precious_files(evidence: Evidence, folder: str) -> Iterator[Entry]:
+    for entry in evidence.children(folder):
+        is_precious = entry.kind in _LOGS or layout.file_class(entry.kind) in _PRECIOUS
+        is_litter = layout.is_litter(os.path.basename(entry.path), directory=False)
+        if entry.type == "directory":
+            yield from _precious_files(evidence, entry.path)
+        elif entry.size and is_precious and not is_litter:
+            yield entry
+
+
+def _has_same_bytes(ours: Evidence, theirs: Evidence, path: str, start: int, length: int) -> bool:
+    """A broker removes a segment that is marked as deleted, so it keeps nothing."""
+    entry = ours.get(path)
+    if entry is None or entry.type != "file" or entry.kind is FileKind.DELETED_LOG:
+        return False
+    with suppress(OSError), ours.open(path) as one, theirs.open(path) as other:
+        for at in range(start, start + length, _CHUNK):
+            size = min(_CHUNK, start + length - at)
+            if len(data := one.pread(size, at)) < size or data != other.pread(size, at):
+                return False
+        return True
+    return False
+
+
+def _count_equal(log: Log, rows: Stretches, live: Log) -> int:
+    """The number of records in ``rows`` that ``live`` has at the same offset."""
+    kept = np.array([not segment.ref.deleted for segment in live.segments], np.bool_)
+    ours = _meeting(live.good[kept[live.good["segment"]]], rows)
+    candidates = (record for _, record in live.records(ours))
+    count, candidate = 0, next(candidates, None)
+    for _, record in log.records(_meeting(rows, ours)):
+        while candidate is not None and candidate.offset < record.offset:
+            candidate = next(candidates, None)
+        count += candidate == record
+    return count
+
+
+def _meeting(rows: Stretches, others: Stretches) -> Stretches:
+    """The stretches that share an offset with one of ``others``. Both are ordered by offset."""
+    if not len(others):
+        return rows[:0]
+    after = np.searchsorted(others["offset"], stretches.last_offsets(rows), "right")
+    reach = np.maximum.accumulate(stretches.last_offsets(others))
+    return rows[(after > 0) & (reach[after - 1] >= rows["offset"])]

@@ -1,0 +1,152 @@
+"""A topic folder that somebody has copied inside the log directory."""
+
+import json
+import shutil
+
+import pytest
+from support.rides import ACTIVE, FIRST, SECOND, assessed, copy, figures, files, follow, kinds, zero
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.record import Record
+from inspect_db.salvage import salvage_with_report
+
+RIDES = [f"ride-{number}" for number in range(30)]
+
+
+def follow_without_broker(document):
+    follow({"way_out": [step for step in document["way_out"] if not step["owner"]]})
+
+
+def topics(logs):
+    return {it["name"] for it in json.loads((logs / layout.MANIFEST).read_text())["topics"]}
+
+
+def saved(folder):
+    lines = [line for it in folder.rglob("*.jsonl") for line in it.read_text().splitlines()]
+    return [json.loads(line)["value"] for line in lines]
+
+
+def texts(document):
+    return " ".join(item["text"] for item in (*document["incidents"], *document["way_out"]))
+
+
+@pytest.mark.parametrize("topic", ["rides", "payments", "carts", layout.INTERNAL_TOPIC])
+@pytest.mark.parametrize("age", ["old", "new"])
+def test_a_copy_is_one_left_over_folder(logs, history, topic, age):
+    copy(history / age / topic, logs / "spare.bak")
+    document = assessed(logs)
+    assert (kinds(document), document["impact"]) == (["orphan"], [])
+    assert f'spare.bak is only a copy of "{topic}"' in texts(document)
+    assert (document["verdict"], document["data_may_be_missing"]) == ("refuses", False)
+    assert "record_identity_mismatch" in {item["code"] for item in document["findings"]}
+    if (topic, age) == ("rides", "old"):
+        follow_without_broker(document)
+        assert files(logs) == files(history / "new")
+
+
+def test_a_copy_hides_no_damage_of_another_topic(logs):
+    copy(logs / "carts", logs / "carts.bak")
+    zero(logs / FIRST, 2, 3)
+    document = assessed(logs)
+    assert kinds(document) == ["damaged_bytes", "orphan"]
+    assert FIRST in document["incidents"][0]["text"]
+    assert "more finding" not in texts(document)
+    assert figures(document)["rides", "destroyed"] == ("exact", 2)
+    assert "unknown" not in texts(document)
+
+
+def test_the_way_out_takes_lost_records_from_the_copy_and_opens_no_topic(logs, history):
+    copy(history / "old" / "rides", logs / "rides.bak")
+    zero(logs / FIRST, 2, 3)
+    (logs / SECOND).unlink()
+    document = assessed(logs)
+    assert figures(document) == {("rides", "recoverable"): ("exact", 12)}
+    assert "12 of its 20 records exist only here" in texts(document)
+    follow_without_broker(document)
+    assert assessed(logs)["verdict"] == "starts_clean"
+    assert topics(logs) == topics(history / "new")
+    salvage_with_report(str(logs), "served", "rides")
+    assert saved(logs.parent / "served") == RIDES
+
+
+def test_a_copy_of_the_consumer_metadata_restores_lost_offsets(logs):
+    copy(logs / layout.INTERNAL_TOPIC, logs / "offsets.bak")
+    for log in (logs / layout.INTERNAL_TOPIC).glob("*.log"):
+        if b"notify" in log.read_bytes():
+            zero(log, 1, 1)
+    document = assessed(logs)
+    assert document["impact"] == []
+    assert "Build a new directory" in texts(document)
+    assert "settings of" not in texts(document)
+    groups = salvage_with_report(str(logs), "saved").groups
+    assert {it.group: it.offsets for it in groups if it.offsets} == {
+        "billing": {"rides": {0: 15}},
+        "notify": {"rides": {0: 13}},
+    }
+
+
+def test_a_diverged_copy_fills_nothing_after_the_parting(logs, tmp_path):
+    other = copy(logs / "rides", logs / "rides.bak") / ACTIVE.partition("/")[2]
+    other.write_bytes(other.read_bytes().replace(b"ride-2", b"RIDE-2"))
+    zero(logs / ACTIVE, 4, 5)
+    document = assessed(logs)
+    assert figures(document)["rides", "destroyed"] == ("exact", 2)
+    assert figures(document)["rides.bak", "possibly_missing"] == ("at_most", 10)
+    assert "only a copy" not in texts(document)
+    report = salvage_with_report(str(logs), "saved")
+    assert not report.complete
+    assert not any(item.filled for item in report.partitions)
+
+
+@pytest.mark.parametrize("change", ["truncated", "deleted", "created again"])
+def test_records_that_were_removed_on_purpose_are_saved_and_stay_out(logs, tmp_path, change):
+    aside = copy(logs / "rides", tmp_path / "aside")
+    with BlockingRuntime.start(str(logs)) as runtime:
+        storage = runtime.storage
+        if change == "truncated":
+            storage.truncate_topic("rides", 1)
+        else:
+            storage.delete_topic("rides")
+        if change == "created again":
+            storage.create_topic("rides", {"partitions": 1})
+        if change != "deleted":
+            storage.publish("rides", 0, [Record(payload=b"new")])
+    before = files(logs)
+    aside.rename(logs / "rides.bak")
+    document = assessed(logs)
+    assert kinds(document) == ["orphan"]
+    assert figures(document) == {("rides.bak", "possibly_missing"): ("at_most", 30)}
+    assert "Do not delete it" in texts(document)
+    follow_without_broker(document)
+    assert files(logs) == before
+    assert saved(next(tmp_path.glob("*-saved"))) == RIDES
+
+
+def test_damage_in_the_copy_is_no_damage_of_the_broker_and_no_proof(logs):
+    copy(logs / "rides", logs / "rides.bak")
+    zero(logs / FIRST.replace("rides", "rides.bak"), 2, 3)
+    document = assessed(logs)
+    assert kinds(document) == ["orphan"]
+    assert figures(document) == {("rides.bak", "possibly_missing"): ("unknown", None)}
+    assert "cannot be read" in texts(document)
+    assert "only a copy" not in texts(document)
+
+
+def test_an_orphan_with_one_damaged_name_is_no_copy(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("ridez", {"partitions": 1})
+        runtime.storage.publish("ridez", 0, [Record(payload=b"1"), Record(payload=b"2")])
+        aside = copy(logs / "ridez", logs.parent / "aside")
+        runtime.storage.delete_topic("ridez")
+    log = aside.rename(logs / "ridez") / layout.segment_log(0, 0)
+    log.write_bytes(log.read_bytes().replace(b"ridez", b"rides", 1))
+    assert 'of "rides"' not in texts(assessed(logs))
+
+
+def test_without_a_manifest_a_copy_does_not_become_a_topic(logs):
+    shutil.copytree(logs / "payments", logs / "payments.bak")
+    (logs / layout.MANIFEST).unlink()
+    assert kinds(assessed(logs)) == ["missing", "orphan"]
+    report = salvage_with_report(str(logs), "saved")
+    assert [item.topic for item in report.topics] == ["carts", "payments", "rides"]

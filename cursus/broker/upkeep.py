@@ -214,9 +214,9 @@ class Upkeep:
         for text in texts[:_NAMED_TOPICS]:
             _logger.warning("%s", safe_text(text, 1000))
         _logger.warning(
-            "the broker now closes the overdue segments of %s. Retention first checks in %g "
-            "seconds, and compaction in %g. To keep the records, stop the broker, or change the "
-            "topics with `cursus topic alter`",
+            "the broker closes the overdue segments of %s within a minute. Retention checks every "
+            "%g seconds, and compaction every %g. To keep the records, stop the broker, or change "
+            "the topics with `cursus topic alter`",
             counted(len(texts), "topic"),
             self._settings.log_retention_check_interval_ms / 1000,
             self._settings.log_compaction_check_interval_ms / 1000,

@@ -12,6 +12,7 @@ Source: docs/spec/segments.md, sections 7 and 12; docs/spec/README.md, decision 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 from cursus import layout
@@ -83,19 +84,24 @@ class ActiveLog(NamedTuple):
 
 
 def describe_overdue(logs: Iterable[ActiveLog], now_ns: int) -> Iterator[tuple[str, str]]:
-    """Yield each topic that will lose records when a long overdue segment is closed.
+    """Return each topic that will lose records when a long overdue segment is closed.
 
-    The text says what a broker that starts at ``now_ns`` does, and when. It is not escaped.
+    The text says what a broker that starts at ``now_ns`` does, and when. It is not escaped. The
+    most urgent topics come first, because a reader may see only a few.
     """
     topics: dict[str, list[ActiveLog]] = {}
     for log in logs:
         if _is_long_overdue(log, now_ns):
             topics.setdefault(log.topic, []).append(log)
-    for topic, found in sorted(topics.items()):
+    notes = []
+    for topic, found in topics.items():
         segments = [log.segment for log in found]
-        if fate := " ".join(_describe_removal(found[0].settings, segments, now_ns)):
+        if removals := list(_predict_removals(found[0].settings, segments, now_ns)):
             age = _describe_age(now_ns - min(item.began_ns for item in segments))
-            yield topic, f'Topic "{topic}" has a segment that began {age} ago. {fate}'
+            fate = " ".join(text for _, text in removals)
+            text = f'Topic "{topic}" has a segment that began {age} ago. {fate}'
+            notes.append((min(due_ns for due_ns, _ in removals), topic, text))
+    return ((topic, text) for _, topic, text in sorted(notes))
 
 
 def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
@@ -108,23 +114,25 @@ def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
     return has_to_close(log.settings, log.segment.size, now_ns - log.segment.began_ns - slack)
 
 
-def _describe_removal(
+def _predict_removals(
     settings: LogSettings, segments: Sequence[Segment], now_ns: int
-) -> Iterator[str]:
+) -> Iterator[tuple[float, str]]:
+    """Yield when and how records go. Those within their limit of age were not kept by mistake."""
     hours, limit = settings.log_retention_hours, settings.log_retention_bytes
     if DELETE in settings.policies:
         # Older segments go first, so the limit of size removes this one only if it is too large.
         too_large = 0 < limit < max(item.size for item in segments)
         due_ns = min(item.written_ns for item in segments) + int(hours * _HOUR_NS)
+        outlived = 0 < hours * _HOUR_NS < now_ns - min(item.began_ns for item in segments)
         if too_large or (hours > 0 and due_ns <= now_ns):
-            yield "Retention deletes its records at the first check after the start."
-        elif hours > 0 and timestamps.is_writable(due := timestamps.from_unix_ns(due_ns)):
+            yield now_ns, "Retention deletes its records at the first check after the start."
+        elif outlived and timestamps.is_writable(due := timestamps.from_unix_ns(due_ns)):
             minute = timestamps.canonical(due)[:16].replace("T", " ")
-            yield f"Retention deletes its records from {minute} UTC."
+            yield due_ns, f"Retention deletes its records from {minute} UTC."
         elif limit > 0:
-            yield f"Retention deletes its records when the partition exceeds {limit:,} bytes."
+            yield inf, f"Retention deletes its records when the partition exceeds {limit:,} bytes."
     if COMPACT in settings.policies:
-        yield "From its first check, compaction may remove the older values of its keys."
+        yield now_ns, "From its first check, compaction may remove the older values of its keys."
 
 
 def _describe_age(age_ns: int) -> str:

@@ -23,7 +23,7 @@ ADVICE: Final = (
     "A broker closes these segments, and by default first checks after five minutes. To keep their "
     "records, start it with `log_segment_roll_ms: 0` in its configuration file, and change the "
     "topics with `cursus topic alter`. The times above assume the defaults, unless --config names "
-    "that file."
+    "that file. Segments younger than twice the roll time (14 days) are not listed, but expire too."
 )
 _KEYS: Final = ("log_segment_roll_ms", "log_retention_hours", "log_retention_bytes")
 

@@ -104,7 +104,7 @@ def test_an_old_segment_keeps_its_young_records(tmp_path, births, caplog):
     topic, advice = caplog.messages
     assert topic.startswith('Topic "orders" has a segment that began 30 days ago.')
     assert topic.endswith(f"Retention deletes its records from {due} UTC.")
-    assert "Retention first checks in 60 seconds" in advice
+    assert "Retention checks every 60 seconds" in advice
 
 
 def test_a_copy_is_as_old_as_its_last_write(tmp_path, births, caplog):

@@ -60,17 +60,14 @@ def test_the_verdict_names_the_topics_that_will_lose_records(shop, capsys):
     make_older(13, shop)
     assert notes(capsys, shop) == {}
     make_older(17, shop)
-    written = next(shop.glob("yearly/partition_0*.log")).stat().st_mtime
-    due = time.strftime("%Y-%m-%d %H:%M", time.gmtime(written + 365 * DAY))
     assert notes(capsys, shop) == {
         "orders": "Retention deletes its records at the first check after the start.",
         "prices": "From its first check, compaction may remove the older values of its keys.",
         "small": "Retention deletes its records at the first check after the start.",
-        "yearly": f"Retention deletes its records from {due} UTC.",
     }
     assert run(["verdict", "--strict", str(shop)]) == 0
     assert 'Topic "orders" has a segment that began 30 days ago' in capsys.readouterr().out
-    for line, left in [("log_retention_hours: -1", 3), ("log_segment_roll_ms: 0", 0)]:
+    for line, left in [("log_retention_hours: -1", 2), ("log_segment_roll_ms: 0", 0)]:
         (config := shop.parent / "broker.yaml").write_text(line)
         found = notes(capsys, shop, "--config", config)
         assert (len(found), "orders" in found) == (left, False)
@@ -81,9 +78,11 @@ def test_a_segment_that_was_written_today_can_be_overdue(shop, capsys):
         pytest.skip("this file system has no birth times")
     make_older(-30, shop)
     then = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 30 * DAY + 60))
-    assert notes(capsys, shop, "--as-of", then)["orders"].startswith(
-        "Retention deletes its records from"
-    )
+    written = next(shop.glob("orders/partition_0*.log")).stat().st_mtime
+    due = time.strftime("%Y-%m-%d %H:%M", time.gmtime(written + 7 * DAY))
+    found = notes(capsys, shop, "--as-of", then)
+    assert list(found) == ["prices", "small", "orders"]  # the most urgent first
+    assert found["orders"] == f"Retention deletes its records from {due} UTC."
 
 
 def test_the_advice_keeps_the_records(shop, capsys):
@@ -92,10 +91,16 @@ def test_the_advice_keeps_the_records(shop, capsys):
     with RunningBroker(shop, log_segment_roll_ms=0, log_retention_check_interval_ms=1) as broker:
         address = f"--broker=127.0.0.1:{broker.port}"
         main(["topic", "alter", "orders", "--retention-hours=8760", address], standalone_mode=False)
+        both = ["--retention-hours=3650d", "--cleanup-policy=delete"]
+        main(["topic", "alter", "prices", *both, address], standalone_mode=False)
+    capsys.readouterr()
+    assert list(notes(capsys, shop)) == ["small"]
     for place, left in [(shop, 3), (unkept, 0)]:
         with store(place, World(), Settings()) as later:
             later.after(6 * MINUTE)
             assert len(list(later.storage.partition("orders", 0).records())) == left
+            if left:
+                assert len(list(later.storage.partition("prices", 0).records())) == left
 
 
 @pytest.mark.parametrize("shares_a_partition", [False, True])

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus import layout
+from cursus.evidence.identity import is_inside
 from cursus.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.database import reading
@@ -105,8 +106,7 @@ def export(
 
 def require_outside(folder: str, log_dir: str) -> None:
     """Raise :class:`Failure` if ``folder`` is ``log_dir`` or inside it."""
-    inside = os.path.realpath(log_dir)
-    if os.path.commonpath([inside, os.path.realpath(folder)]) == inside:
+    if is_inside(folder, log_dir):
         raise Failure(
             f"{folder} is inside {log_dir}; nothing is ever written there: choose another place"
         )

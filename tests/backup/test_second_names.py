@@ -19,6 +19,7 @@ COMMANDS = [
     "inspect-db fixture new log one --into {}/cases",
     "inspect-db recover log -o {}/new",
     "inspect-db recover backup --fill-from log -o {}/new",
+    "inspect-db export log -o {}/rows",
     "cursus backup --log-dir log -o {}/copy",
     "cursus replace --log-dir log --with backup --archive {}/old --execute",
 ]

@@ -282,7 +282,8 @@ def compact_copies(
     ``ReadError`` if a closed segment is damaged, ``OSError`` if a file cannot be read or written,
     and :class:`CompactionStoppedError`. After an error, no copy remains.
     """
-    closed = extent.bases[:-1]
+    missing = {base for base in extent.bases[:-1] if fs.status(paths.log(base)) is None}
+    closed = [base for base in extent.bases[:-1] if base not in missing]
 
     def read(base: int) -> Iterable[Frame]:
         for frame in segment_frames(fs, paths, extent, base, base):
@@ -291,6 +292,9 @@ def compact_copies(
             yield frame
 
     found = survey(closed, read, known)
+    for before, base in pairwise(extent.bases):
+        if base in missing:  # a marker before a deleted segment would make its loss look intended
+            found.removable.pop(before, None)
     same = CompactionResult(
         segments_scanned=len(closed),
         records_scanned=found.records,

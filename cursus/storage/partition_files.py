@@ -31,7 +31,7 @@ from cursus.storage.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.log_reading import Extent, end_before
 from cursus.storage.log_settings import LogSettings
 from cursus.storage.open_logs import OpenLogs
-from cursus.storage.retention import RetentionResult, read_segment, retain
+from cursus.storage.retention import RetentionResult, read_segment, read_segments, retain
 from cursus.storage.segment_files import (
     ActiveSegment,
     Frames,
@@ -132,7 +132,7 @@ class PartitionFiles:
     def first_kept(self) -> int:
         """Return the log start that retention would leave now. This can run beside a job."""
         bases = self._bases
-        segments = [self._segment(base) for base in bases]
+        segments = read_segments(self.fs, self.paths, bases, self._clock())
         return bases[count_expired(self.settings, self.paths.topic, segments, self._clock())]
 
     def _segment(self, base: int) -> Segment:
@@ -303,6 +303,10 @@ class PartitionFiles:
         old.close()
 
     # -- maintenance -----------------------------------------------------------------------
+
+    def list_missing(self) -> list[str]:
+        """Return the paths of the logs that another program has removed."""
+        return [path for path in map(self.paths.log, self._bases) if self.fs.status(path) is None]
 
     def retain(self, below: int) -> RetentionResult:
         """Run one retention pass.

@@ -17,6 +17,7 @@ Source: docs/spec/segments.md, sections 6 to 9, 11 to 13, 15 and 16.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -28,6 +29,7 @@ from cursus import layout
 from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.record_frames import RecordFrames
+from cursus.formats.terminal import counted
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.lifetime import has_to_close
@@ -62,6 +64,7 @@ from cursus.storage.retention import RetentionResult
 from cursus.storage.segment_files import Frames, PartitionPaths
 from cursus.storage.segment_reader import Frame
 
+_logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
 _EVERYTHING = 1 << 30
 _PAGE = 1 << 20
@@ -138,6 +141,8 @@ class PartitionLog:
         #: Number of segments that compaction has replaced.
         self.compacted = 0
         self._stall, self._failed = Episode(), Episode()
+        #: The paths of the deleted logs that were reported.
+        self._missing: set[str] = set()
         #: The end and the size of each permitted write that is not on disk yet.
         self._granted: deque[tuple[int, int]] = deque()
         self._space = around.space or FreeSpaceGuard(
@@ -302,6 +307,19 @@ class PartitionLog:
         else:
             self._failed.begin(f"{name}, accepts no writes until a restart: {queue.failure}")
 
+    def _report_missing(self, paths: Sequence[str]) -> None:
+        """Log once for each log file that another program has removed."""
+        new = [path for path in paths if path not in self._missing]
+        if new and not (self._ending or self.closed):
+            self._missing.update(new)
+            more = f" and {counted(len(new) - 1, 'later segment')}" * (len(new) > 1)
+            _logger.error(
+                "another program has deleted %s%s, so consumers that need these records fail. "
+                "Stop the broker, and run `inspect-db verdict` with --fill-from for each backup",
+                new[0],
+                more,
+            )
+
     # -- reading -----------------------------------------------------------------------------
 
     async def read(
@@ -361,9 +379,11 @@ class PartitionLog:
                 try:
                     found: Result = await self.beside(work)
                     return found
-                except (ReadError, OSError):
+                except (ReadError, OSError) as error:
                     await self._queue.between_jobs()
                     if self._same_closed_segments(extent):
+                        if isinstance(error, FileNotFoundError) and error.filename:
+                            self._report_missing([error.filename])
                         raise
                     # The files were replaced or removed during the read, so read again.
         finally:
@@ -438,8 +458,14 @@ class PartitionLog:
             end = min(end, await self.beside(self._files.first_kept))
             if not await self.before_removal(end):
                 return RetentionResult(skipped_reason="checkpoint_not_written")
-        result: RetentionResult = await self._queue.alone(partial(self._files.retain, end))
-        return result
+
+        def job() -> tuple[RetentionResult, list[str]]:
+            result = self._files.retain(end)
+            return result, [] if result.failure else self._files.list_missing()
+
+        done: tuple[RetentionResult, list[str]] = await self._queue.alone(job)
+        self._report_missing(done[1])
+        return done[0]
 
     @property
     def is_compacted(self) -> bool:

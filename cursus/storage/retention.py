@@ -72,7 +72,7 @@ def retain(
         removed(base)
 
     try:
-        segments = [read_segment(fs, paths.log(base), now_ns) for base in bases]
+        segments = read_segments(fs, paths, bases, now_ns)
         count = count_expired(settings, paths.topic, segments, now_ns)
         for number, base in enumerate(bases[:-1]):
             _close_mode(fs, paths, base)  # also for the closed segments that remain
@@ -94,8 +94,10 @@ def remove_segment(
     moved = fs.status(index) is not None
     if moved:
         fs.rename(index, layout.deleted(index))
+    present = fs.status(log) is not None  # another program may have deleted it
     try:
-        fs.rename(log, layout.deleted(log))
+        if present:
+            fs.rename(log, layout.deleted(log))
     except OSError:
         if moved:
             fs.rename(layout.deleted(index), index)
@@ -106,7 +108,8 @@ def remove_segment(
         fs.unlink(paths.file(name))
     if moved:
         fs.unlink(layout.deleted(index))
-    fs.unlink(layout.deleted(log))
+    if present:
+        fs.unlink(layout.deleted(log))
     fs.sync_directory(paths.directory)
 
 
@@ -128,6 +131,21 @@ def _close_mode(fs: FileSystem, paths: PartitionPaths, base: int) -> None:
     for path in (paths.log(base), paths.index(base)):
         if fs.status(path) is not None:
             fs.change_mode(path, CLOSED_MODE)
+
+
+def read_segments(
+    fs: FileSystem, paths: PartitionPaths, bases: Sequence[int], now_ns: int
+) -> list[Segment]:
+    """Return the sizes and times of the logs with these base offsets, which are in ascending order.
+
+    A missing log counts as empty, and as old as the next one. If it counted as new, retention would
+    never pass it. If it went at once, groups would skip records that a backup can bring back.
+    """
+    found: list[Segment] = []
+    for base in reversed(bases):
+        later_ns = found[-1].written_ns if found else now_ns
+        found.append(read_segment(fs, paths.log(base), later_ns))
+    return found[::-1]
 
 
 def read_segment(fs: FileSystem, path: str, now_ns: int) -> Segment:

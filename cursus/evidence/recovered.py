@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -49,9 +50,25 @@ def about_access(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | Non
     """The members ``access`` and ``borrowed`` of the report about ``new_dir``, if it has one."""
     with suppress(*_UNUSABLE):
         report = _report(new_dir)
-        members = report.get("access", ()), report["borrowed"]
+        risks = report["access"] if "access" in report else _derive_risks(report)
+        members = risks, report["borrowed"]
         return msgspec.convert(members, tuple[tuple[Risk, ...], tuple[str, ...]])
     return None
+
+
+def names_every_risk(new_dir: str) -> bool:
+    """Has ``new_dir`` a report with ``access``? Earlier ones are silent after ``--expect``."""
+    with suppress(*_UNUSABLE):
+        return "access" in _report(new_dir) and about_access(new_dir) is not None
+    return False
+
+
+def _derive_risks(report: dict[str, Any]) -> list[dict[str, object]]:
+    """Before 0.5.0, a report named only the topics whose settings the recovery had guessed."""
+    opened = list(report.get("open_topics", ()))
+    lacks = (item["details"] for item in report.get("missing", ()) if item["kind"] == "settings")
+    names = dict.fromkeys(chain(opened, *lacks))
+    return [{"topic": name, "kind": "unknown_settings", "open": name in opened} for name in names]
 
 
 def _report(new_dir: str) -> dict[str, Any]:

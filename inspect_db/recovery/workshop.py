@@ -27,6 +27,8 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from cursus import layout
+from cursus.host.access import Account
+from cursus.host.attributes import Attributes, Direct
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
 from inspect_db.recovery.route import Beside
@@ -58,10 +60,21 @@ class Workshop:
     def give_names(self) -> None:
         """Rename the parts, which must be whole and durable."""
         self.require_free_names()
+        self._share_with_broker()
         write(self._naming, b"")
         for part, name in zip(self._parts, self._beside.made, strict=True):
             os.rename(part, name)
             sync_folder(os.path.dirname(name))
+
+    def _share_with_broker(self) -> None:
+        """Let root give the other parts to the owner of the new directory.
+
+        That account restores the positions, and its ``cursus replace`` reads the report.
+        """
+        attributes: Attributes[str] = Attributes(Direct(), Account.of(os.lstat(self.log_dir)))
+        attributes.give_tree(self.salvage)
+        attributes.give(self.screen)
+        attributes.give(self.report)
 
     def empty(self) -> None:
         """Remove everything but the lock."""

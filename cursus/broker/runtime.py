@@ -38,6 +38,7 @@ from cursus.broker.upkeep import Upkeep
 from cursus.catalogue import FINDINGS, REFUSALS
 from cursus.compatibility.starting import also_blocking
 from cursus.findings import STEP_NAMES, Finding, FormatError, Step
+from cursus.host.room import FULL
 from cursus.replay import startup
 from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.plan import Plan
@@ -49,6 +50,9 @@ from cursus.storage.locks import HeldLock
 
 #: Error code for an operating system error at startup, if no finding describes this error.
 _SYSTEM_ERROR: Final = "file_unreadable"
+_GAIN_ROOM: Final = (
+    "The disk is full. Delete no file of the broker. `inspect-db verdict` says how to gain room."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,7 +352,7 @@ class Runtime:
 def _failure(error: StoreError | FormatError | OSError, step: Step) -> Diagnostics:
     if isinstance(error, OSError):
         path = error.filename if isinstance(error.filename, str) else ""
-        action = FINDINGS[_SYSTEM_ERROR].action
+        action = _GAIN_ROOM if error.errno in FULL else FINDINGS[_SYSTEM_ERROR].action
         return Diagnostics(step, _SYSTEM_ERROR, path, None, error.strerror or str(error), action)
     known = FINDINGS.get(error.code) or REFUSALS.get(error.code)
     path = getattr(error, "path", "") or ""

@@ -7,21 +7,23 @@ they are offers, which change no verdict and are never stored. Nothing is writte
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from cursus import layout
 from cursus.formats import replace_record
+from cursus.formats.name_lists import listed
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 from cursus.host import access
 from cursus.host.access import WRITE, WRITE_IN, Account
-from cursus.host.room import Room
+from cursus.host.room import Room, mib
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
-from inspect_db.incident.result import Offer
+from inspect_db.incident.result import Assessment, Incident, Offer, Step
 
 KINDS: Final = frozenset({"permissions", "space", "unfinished_replace"})
 #: A broker opens these files for writing. It replaces its other files, or only reads them.
@@ -41,6 +43,11 @@ _LEAST_BYTES: Final = 1 << 16
 _LEAST_FILES: Final = 16
 #: Up to this many files are corrected by name.
 _NAMED: Final = 3
+_FULL, _NEARLY_FULL = "The disk is full", "The disk is nearly full"
+_HEADLINES: Final = {
+    _FULL: "THE DISK IS FULL: a broker cannot write, and may fail to start.",
+    _NEARLY_FULL: "THE DISK IS NEARLY FULL: a broker refuses writes.",
+}
 
 
 def offers(
@@ -56,9 +63,52 @@ def offers(
         text = "The file system is read-only. If a broker is to run here, mount it for writing."
         yield Offer("permissions", text, None)
         return
-    yield from _space(root, disk, room, room.reserve(settings))
+    if shortage := _describe_shortage(disk, room, room.reserve(settings)):
+        yield _offer_room(root, *shortage, room, evidence, plan, settings)
     yield from _permissions(root, access.broker_account(root), evidence, plan)
     yield from _unarmed_guard(evidence, plan, config)
+
+
+def announce_shortage(found: Sequence[Offer]) -> Iterator[str]:
+    """The lines before the headline, which is only about the files."""
+    for item in found:
+        if item.kind == "space":
+            yield _HEADLINES[item.text.partition(":")[0]]
+            yield "Gain room as shown below, and delete no file of the broker. With enough room:"
+            yield ""
+
+
+def explain_denial(plan: Plan, found: Assessment, here: Sequence[Offer]) -> Assessment | None:
+    """The assessment if the broker's own account may not read its files, or else ``None``.
+
+    Everything else that was concluded is then wrong, because it takes these files for missing.
+    """
+    repair = next((it for it in here if it.kind == "permissions" and it.command), None)
+    if repair is None or repair.command is None:
+        return None
+    root = os.path.realpath(plan.log_dir)
+    account = access.broker_account(root)
+    names = [
+        name
+        for name, needed in _list_unreadable(root, plan)
+        if not account.may(os.path.join(root, name), needed & ~os.W_OK)
+    ]
+    if not names:
+        return None
+    text = f"The account {account.name} may not read {listed(names)}, as after a copy by root."
+    as_root = " as root" * repair.command.startswith("chown")
+    steps = (
+        Step(f"If {account.name} is the broker's account, run{as_root}:", repair.command),
+        Step("Run `inspect-db verdict` again, because it could not check these files."),
+    )
+    return Assessment((Incident("permissions", text),), found.impact, steps)
+
+
+def _list_unreadable(root: str, plan: Plan) -> Iterator[tuple[str, int]]:
+    """The files and folders of a broker that this process may not read, as in :func:`_needs`."""
+    for item in plan.findings:
+        if item.code == "file_unreadable" and item.effect == "unknown":
+            yield item.path or ".", WRITE_IN if os.path.isdir(f"{root}/{item.path}") else os.R_OK
 
 
 def _unarmed_guard(evidence: Evidence, plan: Plan, config: str | None) -> Iterator[Offer]:
@@ -83,26 +133,65 @@ def _unarmed_guard(evidence: Evidence, plan: Plan, config: str | None) -> Iterat
             yield Offer("unfinished_replace", text, record.command(evidence.log_dir, config))
 
 
-def _space(root: str, disk: os.statvfs_result, room: Room, reserve: int) -> Iterator[Offer]:
-    free, option = room.free, "-h"
+def _describe_shortage(disk: os.statvfs_result, room: Room, reserve: int) -> tuple[str, str] | None:
+    """A sentence, and the option of ``df`` that shows it."""
     if not room.holds(_LEAST_BYTES):
-        fact = f"The disk is full: it has {counted(free, 'byte')} free, and a broker cannot write."
-    elif disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
-        fact, option = "The disk is full: it has no inodes for new files.", "-i"
-    elif not room.holds(reserve):
-        fact = (
-            f"The disk is nearly full: it has {free:,} bytes free, and with less than {reserve:,} "
-            "a broker refuses writes."
+        return f"{_FULL}: it has {counted(room.free, 'byte')} free.", "-h"
+    if disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
+        return f"{_FULL}: it has no inodes for new files.", "-i"
+    if not room.holds(reserve):
+        return f"{_NEARLY_FULL}: it has {room.free:,} bytes free, and needs {reserve:,}.", "-h"
+    return None
+
+
+def _offer_room(
+    root: str,
+    fact: str,
+    option: str,
+    room: Room,
+    evidence: Evidence,
+    plan: Plan,
+    settings: Mapping[str, Any],
+) -> Offer:
+    from inspect_db.incident import places  # a healthy directory does not need it
+
+    size, look = places.size_of(evidence), f"df {option} {quote(root)}"
+    if 2 * size < room.total - room.free:
+        advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
+        return Offer("space", f"{fact} {advice}", look)
+    text = f"{fact} The broker's own data takes {mib(size)} of {mib(room.total)}."
+    if fact.startswith(_NEARLY_FULL) and (topic := _find_largest_deleting(evidence, plan)):
+        text += (
+            f" To give up the oldest records of {topic}, also unread ones, lower its "
+            "--retention-bytes with `cursus topic alter` while the broker runs."
         )
-    else:
-        return
-    advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
-    yield Offer("space", f"{fact} {advice}", f"df {option} {quote(root)}")
+    text += " To lose nothing, enlarge the disk. Or stop the broker, copy its directory to a larger"
+    text += " disk, and set log_dir to the copy"
+    if not plan.in_use:
+        with suppress(places.NoPlace):
+            folder = places.choose(root, places.Need(size, reserve=True), settings)
+            target = os.path.join(folder, f"{os.path.basename(root)}-moved")
+            if not os.path.lexists(target):
+                command = f"cursus backup --log-dir {quote(root)} -o {quote(target)}"
+                return Offer("space", f"{text}:", command)
+    return Offer("space", f"{text}. Make the copy with `cursus backup`.", look)
+
+
+def _find_largest_deleting(evidence: Evidence, plan: Plan) -> str | None:
+    """The largest topic from which retention may delete."""
+    sizes: Counter[str] = Counter()
+    for entry in evidence.entries:
+        topic = plan.manifest.by_name.get(entry.topic or "")
+        if topic and entry.kind is FileKind.SEGMENT_LOG and topic.name != layout.INTERNAL_TOPIC:
+            deletes = topic.policy.cleanup_policy == "delete" and not topic.event_sourcing
+            sizes[topic.name] += entry.size * deletes
+    return next((name for name, size in sizes.most_common(1) if size), None)
 
 
 def _permissions(root: str, account: Account, evidence: Evidence, plan: Plan) -> Iterator[Offer]:
     # A broker at work has opened its files. It needs the directory itself only later.
-    needs = {".": WRITE_IN} | dict(() if plan.in_use else _needs(evidence, plan))
+    unreadable = dict(_list_unreadable(root, plan))
+    needs = {".": WRITE_IN} | unreadable | dict(() if plan.in_use else _needs(evidence, plan))
     paths = {name: os.path.normpath(os.path.join(root, name)) for name in needs}
     denied = [name for name, needed in needs.items() if not account.may(paths[name], needed)]
     if not denied:
@@ -118,7 +207,8 @@ def _permissions(root: str, account: Account, evidence: Evidence, plan: Plan) ->
     text = (
         f"The account {account.name} cannot write {first}{more}, so a broker would fail under it."
     )
-    if len(denied) <= _NAMED:
+    # An unreadable file or folder hides what else is wrong.
+    if len(denied) <= _NAMED and unreadable.keys().isdisjoint(denied):
         option, targets = "", " ".join(quote(paths[name]) for name in denied)
     elif forbidden_place(root):
         yield Offer("permissions", text, None)

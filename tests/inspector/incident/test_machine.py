@@ -94,7 +94,7 @@ def test_a_disk_that_is_really_full(tmp_path):
     done = subprocess.run([*unshare, f"{mount}; {fill}; {ask}"], capture_output=True, check=True)
     (offer,) = json.loads(done.stdout)["offers"]
     assert offer["kind"] == "space"
-    assert offer["text"].startswith("The disk is full: it has 0 bytes free")
+    assert offer["text"].startswith("The disk is full: it has 0 bytes free.")
 
 
 def test_an_empty_volume_that_the_broker_cannot_write_is_said_to_stop_it(tmp_path):

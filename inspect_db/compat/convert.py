@@ -38,12 +38,19 @@ def _from_6(copy: apsw.Connection) -> None:
         copy.execute(script("compat", "from_6.sql"))
 
 
+def _from_7(copy: apsw.Connection) -> None:
+    copy.execute("drop table if exists orphan_contents")
+    if {"topics", "segments"} <= _objects(copy, "table").keys():  # reports may have no logs
+        copy.execute(script("compat", "from_7.sql"))
+
+
 #: The step that leaves each released schema. Schemas 1 and 3 were never released, and schema 5
 #: needs no step, because schema 6 only adds to it.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
     2: _from_2,
     4: _from_4,
     6: _from_6,
+    7: _from_7,
 }
 
 

@@ -96,15 +96,21 @@ def strays(rows: Rows, limit: int = LINES) -> Object:
     """The orphaned directories, and the declared topics that lack partitions."""
     stray = "false" if lacks_manifest(rows) else _STRAY
     source = f"from topics as t join _topic_totals as s using (topic) where {stray}"
-    return {
-        "strays": objects(
-            rows,
-            "select t.topic, t.declared, t.declared_partitions, t.partitions_on_disk, "
-            f"t.missing_partitions, t.segments, s.bytes {source} "
-            f"order by s.bytes desc, t.topic limit {limit}",
-        ),
-        "strays_total": total(rows, f"select count(*) {source}"),
-    }
+    found = objects(
+        rows,
+        "select t.topic, t.declared, t.declared_partitions, t.partitions_on_disk, "
+        f"t.missing_partitions, t.segments, s.bytes {source} "
+        f"order by s.bytes desc, t.topic limit {limit}",
+    )
+    for item in found:
+        item["contents"] = _contents(rows, name(item["topic"]))
+    return {"strays": found, "strays_total": total(rows, f"select count(*) {source}")}
+
+
+def _contents(rows: Rows, topic: SqlName) -> Object | None:
+    """The row of ``orphan_contents``, if the topic is an orphan and the evidence had its files."""
+    sql = "select * from orphan_contents where topic = ?"
+    return next(iter(if_known(lambda: objects(rows, sql, (topic,))) or ()), None)
 
 
 def directory(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
@@ -131,6 +137,7 @@ def directory(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
         **found,
         **_FILES.read(rows, choice, (topic, inside)),
         "only_segments": (known := coverage_of(rows)) is not None and "damage" not in known.tables,
+        "contents": _contents(rows, topic),
         "missing": _missing(rows, topic) if found["missing_partitions"] else [],
         "groups": if_known(lambda: objects(rows, readers, (topic, LINES))),
         **findings_where(rows, _IN_DIRECTORY, (topic, inside)),

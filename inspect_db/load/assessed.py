@@ -22,16 +22,17 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.incident.result import Assessment, Impact
 from inspect_db.load.findings import load_assessment
+from inspect_db.load.orphans import load_orphans
 from inspect_db.load.writer import Writer
 from inspect_db.verdict import assessment
 
-TABLES: Final = (*Assessment.__struct_fields__, "_assessed")
+TABLES: Final = (*Assessment.__struct_fields__, "orphan_contents", "_assessed")
 #: The whole impact if nothing was counted, as after a read error. The next attempt may succeed.
 _UNCOUNTED: Final = (Impact(measure="possibly_missing", records=None, precision="unknown"),)
 
 
 def assess(writer: Writer, evidence: LogDirectory, plan: Plan, config: StartupConfig) -> None:
-    """Bring :data:`TABLES` up to date. The table ``files`` must be loaded."""
+    """Bring :data:`TABLES` up to date. The tables ``files`` and ``topics`` must be loaded."""
     connection = writer.connection
     # Taken first, so that a change during the assessment is noticed by the next update.
     facts = hashlib.sha256()
@@ -49,8 +50,9 @@ def assess(writer: Writer, evidence: LogDirectory, plan: Plan, config: StartupCo
         connection.execute(f"delete from {table}")
     found = assessment(evidence, plan, config)
     load_assessment(writer, found)
+    compared = load_orphans(writer, evidence, plan)
     # Without an incident, the assessment costs nothing.
-    if found.incidents and found.impact != _UNCOUNTED:
+    if compared and found.incidents and found.impact != _UNCOUNTED:
         connection.execute("insert into _assessed values (?)", (basis(),))
 
 

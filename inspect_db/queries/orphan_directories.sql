@@ -3,7 +3,8 @@
 -- occasion: will it start
 -- how to read: If `refuses` is 1, the directory contains live segments, so a broker refuses to
 --   start. Do not move it on your own: `inspect-db verdict` prints the way out.
---   `last_commit` suggests when the topic was last used. JSON reports have no times.
+--   `last_commit` suggests when the topic was last used. JSON reports have no times. The query
+--   `orphan_contents` tells whether a directory is only a copy.
 select
     t.topic,
     sum(s.size) as bytes,

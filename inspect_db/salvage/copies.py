@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Final
 
 from cursus import layout
+from cursus.evidence.strays import topic_in
 from cursus.formats import timestamps
 from cursus.replay import startup
 from cursus.replay.changes.storage_state import PartitionKey
@@ -95,6 +96,10 @@ def copied_folders(evidence: Evidence, plan: Plan) -> Iterator[Copy]:
         if item.code == _FOREIGN and "found_topic" in item.detail:
             folder = item.path.partition("/")[0]
             named.setdefault(folder, Counter())[str(item.detail["found_topic"])] += 1
+    for (folder, _), found in plan.partitions.items():
+        # After damage, a scan looks only for records with the name of the folder.
+        if found.log.damaged and folder in plan.topics.undeclared and folder not in named:
+            named[folder] = Counter([topic_in(evidence, folder) or folder])
     declared = declared_topics(evidence, plan) if named else None
     for folder, counts in sorted(named.items()):
         topic = counts.most_common(1)[0][0]

@@ -8,6 +8,7 @@ records, an equal record at the same offset.
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from typing import Final, Literal
 import numpy as np
 
 from cursus import layout
+from cursus.formats.record import Record
 from cursus.formats.terminal import counted
 from cursus.layout import FileClass, FileKind
 from cursus.replay.changes.storage_state import PartitionKey
@@ -37,17 +39,18 @@ _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
 
 @dataclass(frozen=True, slots=True)
 class Orphan:
-    """A folder beside the live log of ``topic``, which its records name. Markers count as records.
+    """A folder beside the live log of ``topic``, which its records name. Markers are not records.
 
-    ``unshared`` has, for each partition, the records that the live log lacks. ``unread_bytes``
-    belong to no sound record, and ``other_files`` are no logs; both count only what the live folder
-    lacks. ``caveat`` says why the live log is no safe place for the records, if it is not.
+    ``unshared`` has, for each partition, the records that the live log lacks. ``markers``, the
+    ``unread_bytes`` outside sound records, and ``other_files`` than logs also count only what the
+    live folder lacks. ``caveat`` says why no live log can be relied on for the records.
     """
 
     folder: str
     topic: str
     records: int
     unshared: Mapping[int, int]
+    markers: int
     unread_bytes: int
     other_files: int
     caveat: str | None
@@ -60,12 +63,12 @@ class Orphan:
     @property
     def has_more(self) -> bool:
         """Has the folder anything that the live folder lacks?"""
-        return bool(self.only_here or self.unread_bytes or self.other_files)
+        return bool(self.only_here or self.markers or self.unread_bytes or self.other_files)
 
     @property
     def answer(self) -> Answer:
         """May it be deleted? Only ``only a copy`` and ``empty`` mean yes."""
-        if self.only_here or self.other_files or (self.records and self.caveat):
+        if self.only_here or self.markers or self.other_files or (self.records and self.caveat):
             return "keep"
         if self.unread_bytes:
             return "unknown"
@@ -85,6 +88,10 @@ class Orphan:
             said = [f"It has no{' readable' * bool(self.unread_bytes)} records."]
         if self.records and self.caveat:
             said.append(self.caveat)
+        if self.markers and not self.only_here:
+            said.append(
+                f"It has {counted(self.markers, 'transaction marker')} that no live log has."
+            )
         if self.unread_bytes:
             unread = counted(self.unread_bytes, "byte")
             said.append(f"Its logs have {unread} that cannot be read or compared.")
@@ -115,18 +122,20 @@ def compare_orphan(
     def is_there(path: str, start: int, length: int) -> bool:
         return is_served and _has_same_bytes(evidence, theirs.evidence, path, start, length)
 
-    records, unread, unshared, scanned = 0, 0, {}, set()
+    records, markers, unread, unshared, scanned = 0, 0, 0, {}, set()
     for key in (key for key in theirs.plan.partitions if key[0] == topic):
         log = theirs.log(key)
         paths = [segment.ref.path for segment in log.own]
         scanned.update(paths)
         places = log.good[["segment", "position", "length"]].tolist()
         rest = log.good[np.array([not is_there(paths[n], *span) for n, *span in places], np.bool_)]
-        records += int(log.good["size"].sum())
-        unshared[key[1]] = int(rest["size"].sum())
+        equal: Counter[bool] = Counter()
         if len(rest) and is_served:
             live = live_log(key) if live_log else Log(evidence, plan, key, definition)
-            unshared[key[1]] -= _count_equal(log, rest, live)
+            equal.update(bool(it.transaction_marker) for it in _equal_records(log, rest, live))
+        records += int((log.good["size"] - log.good["markers"]).sum())
+        unshared[key[1]] = int((rest["size"] - rest["markers"]).sum()) - equal[False]
+        markers += int(rest["markers"].sum()) - equal[True]
         holes = ((it.ref.path, hole) for it in log.own for hole in it.holes())
         unread += sum(it.length for path, it in holes if not is_there(path, it.position, it.length))
     other = sum(
@@ -137,7 +146,8 @@ def compare_orphan(
     # A folder that cannot be listed may have anything.
     hidden = (it.path for it in evidence.walk_findings if it.code == "file_unreadable")
     other += sum(path.partition("/")[0] == folder for path in hidden)
-    return Orphan(folder, topic, records, unshared, unread, other, _caveat(plan, folder, topic))
+    caveat = _caveat(plan, folder, topic)
+    return Orphan(folder, topic, records, unshared, markers, unread, other, caveat)
 
 
 def _caveat(plan: Plan, folder: str, topic: str) -> str | None:
@@ -179,17 +189,17 @@ def _has_same_bytes(ours: Evidence, theirs: Evidence, path: str, start: int, len
     return False
 
 
-def _count_equal(log: Log, rows: Stretches, live: Log) -> int:
-    """The number of records in ``rows`` that ``live`` has at the same offset."""
+def _equal_records(log: Log, rows: Stretches, live: Log) -> Iterator[Record]:
+    """The records in ``rows`` that ``live`` has at the same offset."""
     kept = np.array([not segment.ref.deleted for segment in live.segments], np.bool_)
     ours = _meeting(live.good[kept[live.good["segment"]]], rows)
     candidates = (record for _, record in live.records(ours))
-    count, candidate = 0, next(candidates, None)
+    candidate = next(candidates, None)
     for _, record in log.records(_meeting(rows, ours)):
         while candidate is not None and candidate.offset < record.offset:
             candidate = next(candidates, None)
-        count += candidate == record
-    return count
+        if candidate == record:
+            yield record
 
 
 def _meeting(rows: Stretches, others: Stretches) -> Stretches:

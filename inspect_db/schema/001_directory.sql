@@ -335,3 +335,14 @@ left join segments as s on s.file_id = f.file_id
 where t.declared = 0
   and t.segments > 0
 group by t.topic;
+
+create table orphan_contents ( -- What each orphaned directory has that no live log has. The build compares the files, so it needs neither records nor payloads in the database. Markers are not records.
+    topic any not null primary key, -- Name of the directory.
+    answer text not null, -- May it be deleted? `only a copy` and `empty` mean yes. The other answers are `keep` and `unknown`.
+    named_topic any, -- The topic that its records name; null if it has no readable record.
+    records any, -- Number of readable records, also in segments that are marked as deleted; null if it is unknown. Records that damage makes doubtful do not count, and `reason` mentions their bytes.
+    in_live_log integer, -- Number of these records that the live log of `named_topic` has too, with the same offset and contents; null if it is unknown.
+    only_here integer, -- Number of these records that the live log lacks; null if it is unknown.
+    disk_bytes integer, -- The disk space that deleting the directory frees. Holes in files do not count, nor do files with a hard link elsewhere. Blocks that a file system shares between files do count. Null for an archive, or if it is unknown.
+    reason text not null -- The grounds for the answer.
+) strict, without rowid;

@@ -34,7 +34,7 @@ def _set(names: str) -> frozenset[str]:
 _ALL: Final = frozenset(schema_objects()) - _set(
     "build findings finding_codes recovery_steps recovery_actions"
 )
-_MANIFEST: Final = _set("topics inventory orphan_directories")
+_MANIFEST: Final = _set("topics inventory orphan_directories orphan_contents")
 _JOURNAL: Final = _set(
     "journal_frames transactions transaction_partitions staged_records staged_offsets events"
 )
@@ -51,7 +51,7 @@ _ABOUT_LOGS: Final = _set("files damage committed_offsets group_partitions consu
 #: These tables describe the files of a topic as they are, or list what the files have lost.
 _AS_FOUND: Final = _set(
     "files damage topics partitions segments checkpoints inventory orphan_directories "
-    "aggregate_gaps producer_gaps"
+    "orphan_contents aggregate_gaps producer_gaps"
 )
 #: These tables keep their rows if a log loses records, but their columns count or find them.
 _COUNTING_RECORDS: Final = _set(

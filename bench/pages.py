@@ -126,20 +126,42 @@ select group_name, 'big', 1, n, '2026-01-01T00:00:00.000000000Z', 'live', 'snaps
 from consumer_groups cross join n where topic = 'big';
 
 insert into _consumer_records (file_id, position, history_id, revision, committed_at, base,
-                               last_revision)
+                               last_revision, moves)
 with recursive n (n) as (select 1000 union all select n + 1 from n where n + 1 < 1000 + :long)
 select 999997, n * 100, history_id, n,
        strftime('%Y-%m-%dT%H:%M:%S.000000000Z', 1767225600 + n, 'unixepoch'),
-       iif(n % 1000, n / 1000 * 100000, null), iif(n % 1000, null, n + 999)
+       iif(n % 1000, n / 1000 * 100000, null), iif(n % 1000, null, n + 999),
+       iif(n % 1000, cast(printf('%03d', n % 1000) as blob), null)
 from _histories cross join n where group_name = 'group-000000';
 
-insert into group_lives (group_name, epoch, state, commits)
-values ('group-000000', 1, 'current', :long + :revisions);
+insert into group_lives (group_name, epoch, topic, state, began, commits)
+select group_name, 1, topic, 'current', written_at,
+       :revisions + :long * (group_name = 'group-000000')
+from lifecycle_records where file_id = 999999;
+
+insert into lifecycle_records (group_name, epoch, type, topic, partition_count, written_at, state,
+                               disposition, content, file_id, position)
+with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :groups / 50)
+select printf('ended-%06d', n), 2, 'group_tombstone', 'big', 0,
+       strftime('%Y-%m-%dT%H:%M:%S.000000000Z', 1760000000 + n / 10 * 60, 'unixepoch'), 'live',
+       'lifecycle_current', 0, 999999, n
+from n;
+
+insert into group_lives (group_name, epoch, state, ended, commits)
+select group_name, 1, 'over', written_at, 0 from lifecycle_records where group_name glob 'ended-*';
 
 insert into snapshot_offsets (file_id, position, partition, committed_offset)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < 4)
 select file_id, position, n, 100
 from _consumer_records cross join n where file_id in (999997, 999998) and base is null;
+
+update _base_offsets set committed_offset = position / 100, first_digit = 1, digits = 3
+where file_id = 999997;
+
+update committed_offsets set committed_offset = 999 + :long, revision = 999 + :long
+where group_name = 'group-000000' and partition < 4;
+
+update partitions set base_offset = :each where topic = 'big';
 
 insert into journal_frames (file_id, position, length, version, kind, transactional_id,
                             producer_epoch, revision, state, updated_at, after_damage,

@@ -163,6 +163,13 @@ def _partition(row: _Row, value: Any, addresses: Addresses) -> str | None:
     return addresses.partition(topic, value) if isinstance(value, int) else None
 
 
+def _offset(row: _Row, value: Any, addresses: Addresses) -> str | None:
+    """The records of a forward step. Those of an earlier epoch may be from another log."""
+    if row["removed"] is None or not isinstance(value, int):
+        return None
+    return addresses.offset(row["topic"], row["partition"], value)
+
+
 def _code(row: _Row, value: Any, addresses: Addresses) -> str | None:
     return addresses.code(value) if isinstance(value, str) else None
 
@@ -187,6 +194,7 @@ _LINKS: Final[dict[str, Callable[[_Row, Any, Addresses], str | None]]] = {
     "group_name": _group,
     "topic": _topic,
     "partition": _partition,
+    "first_offset": _offset,
     "code": _code,
     "finding_id": _finding,
     "transactional_id": _transaction,

@@ -33,12 +33,14 @@ from inspect_db.documents import (
     if_known,
     inventory,
     later,
+    missed,
     objects,
     overview,
     record_list,
     records,
     recovered,
     search,
+    topic_history,
     topics,
     transactions,
 )
@@ -197,8 +199,10 @@ def _orphan_report(page: Page) -> Any:
 
 def _groups(page: Page) -> Any:
     found = groups.GROUPS.read(page.rows, page.choice)
-    more = {"recovered": recovered(page.rows), "later_records": later.count(page.rows)}
-    return page.answer("groups.html", found | more | {"historical": groups.historical(page.rows)})
+    found |= {"recovered": recovered(page.rows), "later_records": later.count(page.rows)}
+    found |= {"historical": groups.historical(page.rows)}
+    partitions = groups.count_partitions(page.rows, found["items"]) if page.shows_optional else {}
+    return page.answer("groups.html", found, partitions=partitions)
 
 
 def _group(page: Page) -> Any:
@@ -210,6 +214,7 @@ def _group(page: Page) -> Any:
     if axis and "axis" in page.query:
         axis = one_of("axis", page.query["axis"], {"time": "time", "commits": "commits"})
     image = chart.offsets(found["timeline"], page.addresses, by_time=axis == "time")
+    found |= missed.missed(page.rows, name) if page.shows_optional else {}
     return page.answer("group.html", found, image=image, axis=axis)
 
 
@@ -247,6 +252,7 @@ def _topic(page: Page) -> Any:
     found = topics.topic(page.rows, name, page.choice.page)
     if found is None:
         raise page.unknown("topic", name, page.addresses.topic)
+    found |= topic_history.history(page.rows, name) if page.shows_optional else {}
     return page.answer("topic.html", found, unreachable=topics.unreachable(page.rows))
 
 
@@ -401,8 +407,8 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _page("findings", _findings, optional=_WAY_OUT),
     _page(r"findings/(?P<code>[^/.]+)", _code, optional=_WAY_OUT),
     _page(r"finding/(?P<finding>[0-9]+)", _finding, optional=_WAY_OUT),
-    _page("groups", _groups),
-    _page(r"group/(?P<group>[^/.]+)", _group),
+    _page("groups", _groups, optional=["topics"]),
+    _page(r"group/(?P<group>[^/.]+)", _group, optional=missed.TABLES),
     _page("transactions", _transactions),
     _page(
         r"transaction/(?P<transaction>[^/.]+)",
@@ -411,7 +417,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
         optional=["staged_records"],
     ),
     _page("topics", _topics),
-    _page(_TOPIC, _topic),
+    _page(_TOPIC, _topic, optional=topic_history.TABLES),
     _page(f"{_TOPIC}/aggregates", _aggregates),
     _page(_PARTITION, _partition),
     _page(f"{_PARTITION}/records", _records, evidence=True, optional=["damage"]),

@@ -7,7 +7,7 @@ truncated, and ``…_total`` is the full length of a list.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from inspect_db.compat import advice
@@ -34,7 +34,7 @@ def plain(column: str, value: Any) -> Any:
     return value
 
 
-def objects(rows: Rows, sql: str, values: Sequence[Any] = ()) -> list[Object]:
+def objects(rows: Rows, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()) -> list[Object]:
     """Run a query, and return its rows as objects. A finding gets today's advice."""
     cursor = rows.execute(sql, values)
     columns = [item[0] for item in cursor.description]

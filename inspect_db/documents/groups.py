@@ -24,6 +24,7 @@ from inspect_db.documents.listing import Listing
 from inspect_db.documents.timeline import losses, timeline
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, SqlNumber, from_name
+from inspect_db.values import name as stored_name
 
 #: Maximum number of revisions on the page. The newest come first.
 REVISIONS: Final = 50
@@ -63,7 +64,7 @@ _REASONS: Final = {
 
 GROUPS: Final = Listing(
     "g.group_name, g.state, g.topic, g.epoch, g.disputed, s.lag, s.bytes, s.last_activity, "
-    "s.outside, s.unexplained",
+    "s.outside, s.unexplained, g.partition_count",
     "consumer_groups as g cross join _group_totals as s using (group_name)",
     searched="g.group_name || ' ' || coalesce(g.topic, '')",
     key="g.group_name",
@@ -128,6 +129,15 @@ def group(rows: Rows, name: SqlName) -> Object | None:
         "later_records": newer,
         **findings_where(rows, _OF_GROUP, (name, name)),
     }
+
+
+def count_partitions(rows: Rows, listed: list[Object]) -> dict[str, int]:
+    """The number of partitions on disk for the topics of these groups."""
+    names = list({stored_name(item["topic"]) for item in listed if item["topic"] is not None})
+    marks = ", ".join("?" * len(names))
+    sql = f"select topic, partitions_on_disk from topics where topic in ({marks})"
+    found = if_known(lambda: objects(rows, sql, names))
+    return {item["topic"]: item["partitions_on_disk"] for item in found or ()}
 
 
 def historical(rows: Rows) -> list[Object] | None:

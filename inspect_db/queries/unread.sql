@@ -8,7 +8,8 @@
 --   will then miss all new records until the log reaches the committed offset. A partition
 --   for which the group has never committed has no `committed_offset`, and all its records count.
 --   If `historical` is 1, the row is the lag under an older release. No current broker uses that
---   offset. If there is a `doubt`, damage may hide a later commit of the group.
+--   offset. If there is a `doubt`, damage may hide a later commit of the group. Partitions that
+--   a group does not read have no rows, but a note.
 -- parameter group: Name of the group; all groups if omitted.
 with lags as (
     select group_name, topic, partition, committed_offset, place, unread, unreachable, log_end,

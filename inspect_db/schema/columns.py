@@ -30,10 +30,11 @@ _LISTED: Final[dict[Kind, str]] = {
     "bytes": "content control_key control_value key metadata payload",
     # UTC with nine decimal digits.
     "time": """
-        as_of at began began_at built_at changed_at committed_after committed_at committed_before
-        ended first_committed_at last_commit modified_at updated_at written_at
+        as_of at began began_at built_at came_back changed_at committed_after committed_at
+        committed_before ended ended_with first_committed_at last_commit modified_at not_after
+        not_before updated_at written_at
     """,
-    # Unsigned 64-bit numbers. `low` and `high` occur only in the queries of pages.
+    # Unsigned 64-bit numbers. `low`, `high` and `offsets` occur only in queries.
     "unsigned": """
         actual aggregate_version base_offset checkpoint_sequence committed_offset damaged_offsets
         declared_partitions device effective_sequence epoch epoch_after epoch_before expected
@@ -44,7 +45,7 @@ _LISTED: Final[dict[Kind, str]] = {
         missing_offsets missing_partitions next_offset offset_after offset_before outside_by
         partitions previous_last previous_offset previous_revision record_offset records
         registration_epoch replication_factor revision revision_step sequence stored truncate_epoch
-        truncate_revision undeclared_partitions version
+        truncate_revision undeclared_partitions version offsets
     """,
     # Signed 64-bit numbers.
     "signed": """

@@ -21,7 +21,8 @@ database. In SQL, the name of the parameter is the schema name of this database.
 data that a build can omit: ``records`` or ``payloads``. An older schema can need more: the
 ``records``, if it did not store the answer, or their ``metadata``, which it never has. ``if commits
 are missing`` ends the note that the answer gets after compaction (:mod:`inspect_db.sql.notes`).
-``answer`` names the columns that a narrow terminal must not omit.
+``answer`` names the columns that a narrow terminal must not omit. The statement can use the macros
+of :mod:`inspect_db.schema`.
 """
 
 from __future__ import annotations
@@ -200,7 +201,7 @@ def named_queries() -> dict[str, NamedQuery]:
     """All queries by name, in the order in which an investigator needs them."""
     folder = resources.files("inspect_db") / "queries"
     files = sorted(item.name for item in folder.iterdir() if item.name.endswith(".sql"))
-    found = (_parse(file[:-4], (folder / file).read_text("utf-8")) for file in files)
+    found = (_parse(file[:-4], script("queries", file)) for file in files)
     ordered = sorted(found, key=lambda query: (OCCASIONS.index(query.occasion), query.name))
     return {query.name: query for query in ordered}
 

@@ -35,6 +35,11 @@ _WHOLE: Final = {
 }
 #: The searches count the lost offsets in a note of their own.
 _COUNTING_LOSSES: Final = frozenset(("records_of_key", "payload_search"))
+_UNRECORDED: Final = {
+    "forward_steps": "the files cannot tell a reset, which skips records, from fast work.",
+    "never_received": "a reset can have skipped more records. See the query forward_steps.",
+    "topic_history": "only tombstones of groups show a deletion, so events can be missing.",
+}
 _FRAMES: Final = """
 select transactional_id from journal_frames
 where kind <> 'watermark' and (:id is null or transactional_id = :id)
@@ -129,6 +134,34 @@ def on_unsearched(rows: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
     return (note,) if rows.execute(sql).fetchall() else ()
 
 
+def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The note on a lag, if a group does not read all partitions of its topic."""
+    if query.name != "unread":
+        return ()
+    sql = (
+        "select group_name, count(*), sum(records) "
+        f"from ({named_queries()['never_received'].sql}\n) "
+        "where reason = 'not_assigned' group by group_name order by 3 desc, 1"
+    )
+    if not (found := rows.execute(sql, {"group": values.get("group")}).fetchall()):
+        return ()
+    name, partitions, records = found[0]
+    others = [from_name(other) for other, *_ in found[1:]]
+    left_out = counted(records, "record") if records else "all records"
+    note = (
+        f"group {listed([from_name(name)])} does not read {counted(partitions, 'partition')} of "
+        f"its topic, so the answer leaves out {left_out} there. "
+        + f"Other groups that do not read all partitions: {listed(others)}. " * bool(others)
+        + "See the query never_received."
+    )
+    return (Cut(note),)
+
+
+def on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tuple[str, ...]:
+    """The note on what no log directory records."""
+    return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
+
+
 #: Each check reads other tables than the answer, and so needs other permissions.
 CHECKS: Final[tuple[Check, ...]] = (
     on_limit,
@@ -136,4 +169,6 @@ CHECKS: Final[tuple[Check, ...]] = (
     on_compaction,
     on_rewritten_journal,
     on_unsearched,
+    on_unassigned,
+    on_unrecorded,
 )

@@ -17,6 +17,7 @@ SHOP = "shop-killed"
 LOGS = "[co]*/*.log"
 #: These queries describe the files and the start as they are, so a loss changes their answers.
 OF_THE_PRESENT = {
+    "never_received",  # its rows are the losses
     *("changed_files", "checkpoints", "copies", "damage", "files_to_back_up", "findings_by_code"),
     *("other_files", "recovery_actions", "recovery_steps", "segment_seams", "topic_drift"),
     *("aggregate_gaps", "producer_gaps", "orphan_directories"),

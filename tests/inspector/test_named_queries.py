@@ -210,6 +210,29 @@ def nothing() -> Rows:
     return []
 
 
+@answers("topic_history", SMALL, "event group_name epoch", True, topic="drafts")
+def topic_that_was_deleted() -> Rows:
+    assert "drafts" not in truth(SMALL)["topics"]
+    tombstone = truth(SMALL)["consumer_groups"]["draft-bot"]["epoch"]
+    return [("deleted", None, None), ("group_ended", "draft-bot", tombstone - 1)]
+
+
+@answers("never_received", "damaged-missing-segment", "partition reason", group="default-group")
+def hole_before_a_group_without_commits() -> Rows:
+    return [(0, "missing")]
+
+
+@answers("forward_steps", SMALL, "epoch revision last_offset", group="stock-sync", limit="99")
+def commits_of_one_partition() -> Rows:
+    logs = help_.log_dir(SMALL).glob("__consumer_offsets/*.log")
+    written = (json.loads(record.payload) for log in logs for _, record, _ in frames(log))
+    return [
+        (item["epoch"], item["revision"], item["offsets"][0]["offset"] - 1)
+        for item in written
+        if (item["group"], item["type"]) == ("stock-sync", "offset_snapshot")
+    ]
+
+
 @answers("aggregate_gaps", skips_a_version, "topic partition key expected found")
 def version_that_was_skipped() -> Rows:
     log = help_.log_dir(SMALL) / LOG.format("quotes", 0, 127)

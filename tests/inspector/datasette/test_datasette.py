@@ -69,6 +69,7 @@ def test_views_over_all_records_are_neither_counted_nor_sampled(small: Site, vie
 
 def given(query: catalogue.NamedQuery) -> dict[str, str]:
     values = {"key": "quote-0001", "group": "billing", "moment": "2026-09-08T08:00:00Z"}
+    values["topic"] = "drafts"
     return {item.name: values[item.name] for item in query.parameters if item.required}
 
 

@@ -36,7 +36,12 @@ HEALTHY = ["small-healthy", "shop-healthy", "shop-killed"]
 CAPTURES = [name for name in help_.FIXTURES if (help_.ROOT / name / "expected.json").exists()]
 #: The parts of a URL that do not tell which kind of page it is.
 NAMED = r"(?:(?<=group/)|(?<=topic/)|(?<=ion/)|(?<=ory/)|(?<=ings/)|(?<=gate/))[^/.]+|\d+"
-GIVEN = {"key": "quote-0001", "group": "billing", "moment": "2026-09-08T08:00:00Z"}
+GIVEN = {
+    "key": "quote-0001",
+    "group": "billing",
+    "moment": "2026-09-08T08:00:00Z",
+    "topic": "orders",
+}
 
 
 def truth(name: str) -> dict[str, Any]:
@@ -116,8 +121,12 @@ def every_query_answers(name: str) -> None:
         given = {p.name: GIVEN[p.name] for p in query.parameters if p.required}
         response = own.get(f"/{part(name)}/query-{query.name}.json", params=given)
         if response.status_code == 400:  # as in the commands, a name that no table has is an error
-            assert "no group 'billing'" in response.json()["error"]
-            sql = "select 1 from group_lives where group_name = 'billing'"
+            missing, sql = (
+                ("topic 'orders'", "select 1 from topics where topic = 'orders'")
+                if "topic" in given
+                else ("group 'billing'", "select 1 from group_lives where group_name = 'billing'")
+            )
+            assert f"no {missing}" in response.json()["error"]
             assert not connection.execute(sql).fetchall()
             continue
         assert response.status_code == 200, (query.name, response.text)

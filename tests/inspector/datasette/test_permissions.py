@@ -75,6 +75,7 @@ def our_pages(database):
 
 def addresses(name, database, everything):
     values = {"key": RECORDS[0], "text": "385", "group": "billing", "moment": "2026-09-08"}
+    values["topic"] = "orders"
     found = [f"/-/cursus/{name}/{page}" for page in our_pages(database)]
     for query in named_queries().values():
         if not query.databases and (everything or "payloads" in query.needs or "key" in query.name):

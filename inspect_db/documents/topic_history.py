@@ -1,0 +1,42 @@
+"""What happened to a topic, for its page. The query ``topic_history`` decides it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from inspect_db.documents import LINES, Object, objects
+from inspect_db.documents.groups import ITEMS
+from inspect_db.reading import Rows
+from inspect_db.sql import checks, cuts
+from inspect_db.sql.catalogue import named_queries
+from inspect_db.values import SqlName
+
+#: A user who may not view these tables gets the page without the history.
+TABLES: Final = (
+    *("damage", "group_lives", "lifecycle_records", "offset_history", "snapshot_runs"),
+    *("_base_offsets", "_consumer_records", "_histories"),
+)
+_OF_EVENT: Final = ("at", "event", "certainty", "not_before", "not_after", "why")
+
+
+def history(rows: Rows, topic: SqlName) -> Object:
+    """The latest events of a topic, and the groups that ended last. Both are oldest first."""
+    query, values = named_queries()["topic_history"], {"topic": topic}
+    if checks.lack(rows, query):
+        return {"history": None, "ended_groups": None, "notes": []}
+    found = objects(rows, query.sql, values)
+    events = [item for item in found if item["group_name"] is None]
+    ended = [item for item in found if item["group_name"] is not None]
+    return {
+        "history": [{key: item[key] for key in _OF_EVENT} for item in events[-LINES:]],
+        "history_total": len(events),
+        "ended_groups": [item | _offsets(item["stood_at"] or "") for item in ended[-LINES:]],
+        "ended_groups_total": len(ended),
+        "notes": list(cuts.on_gaps(rows, query, values)),
+    }
+
+
+def _offsets(stood_at: str) -> Object:
+    pairs = sorted(tuple(map(int, pair.split(":"))) for pair in stood_at.split())
+    shown = [{"partition": at, "committed_offset": offset} for at, offset in pairs[:ITEMS]]
+    return {"stood_at": shown, "stood_at_total": len(pairs)}

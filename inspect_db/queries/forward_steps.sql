@@ -1,0 +1,124 @@
+-- title: Largest forward steps
+-- question: Where did a group move furthest in one commit?
+-- occasion: offsets and groups
+-- answer: partition first_offset last_offset offsets kind
+-- how to read: The largest step is first. In it, the group passed `first_offset` to `last_offset`.
+--   The files cannot tell a reset, which skips these records, from fast work. The `kind` is `commit`,
+--   `first_commit` (the first of a partition, counted from offset 0), or `several_commits` if the
+--   commits in between are no longer on disk. `removed` counts the offsets of the step that are before
+--   the present log start. It is null for an earlier epoch, which may have read an earlier log. A
+--   `min_step` makes a long history fast, but can miss a step that the group later took back.
+-- if commits are missing: A step can consist of several commits
+-- parameter group: Name of the group. (required)
+-- parameter topic: Name of the topic; all topics if omitted.
+-- parameter partition: Number of the partition; all partitions if omitted. [integer]
+-- parameter min_step: Fewest offsets in a step. (default 1) [integer]
+-- parameter limit: Maximum number of rows. (default 10) [integer]
+with recursive histories as (
+    select topic, epoch, max(last_revision) as revision
+    from snapshot_runs
+    where group_name = :group and (:topic is null or topic = :topic)
+      and typeof(last_revision) = 'integer'
+    group by topic, epoch
+),
+-- Offsets never go back within an epoch, so a span of revisions has no step that is larger than its
+-- whole distance. Halve the spans until they are short. `found` is the offset at `middle`.
+spans (topic, epoch, partition, low, before, middle, found, high, after) as (
+    select h.topic, h.epoch, o.partition, 0, coalesce((
+            select max(i.committed_offset)
+            from lifecycle_records as l
+            join initial_offsets as i using (file_id, position)
+            where (l.group_name, l.epoch, i.topic, i.partition) = (:group, h.epoch, h.topic, o.partition)
+        ), 0), h.revision, max(o.committed_offset), h.revision, null
+    from histories as h
+    cross join offset_history as o
+        on (o.group_name, o.topic, o.epoch, o.revision) = (:group, h.topic, h.epoch, h.revision)
+    where o.state <> 'deleted' and (:partition is null or o.partition = :partition)
+    group by h.topic, h.epoch, o.partition
+    union all
+    select topic, epoch, partition, iif(upper, middle, low), iif(upper, found, before),
+        iif(upper, middle + (high - middle) / 2, low + (middle - low) / 2),
+        coalesce((
+            select (
+                select committed_offset from snapshot_offsets as o
+                where (o.file_id, o.position, o.partition) = (s.file_id, s.position, b.partition)
+            )
+            from snapshots as s
+            where (s.group_name, s.topic, s.epoch) = (:group, b.topic, b.epoch)
+              and s.revision <= iif(upper, middle + (high - middle) / 2, low + (middle - low) / 2)
+              and s.state <> 'deleted'
+            order by s.revision desc
+            limit 1
+        ), iif(upper, found, before)),
+        iif(upper, high, middle), iif(upper, after, found)
+    from spans as b
+    cross join (select 0 as upper union all select 1)
+    where (high - low > 16 or after is null) and iif(upper, high > middle, middle > low)
+      and (
+        iif(upper, after - found, found - before) >= :min_step
+        or :min_step <= 1 and (
+            select disputed or exists (
+                select 1 from offset_losses where group_name = :group and cause = 'moved_back'
+            )
+            from consumer_groups
+            where group_name = :group
+        )
+      )
+),
+moves as (
+    select b.topic, b.epoch, b.partition, o.revision, o.committed_offset as after,
+        lag(o.committed_offset, 1, b.before) over (
+            partition by b.topic, b.epoch, b.partition, b.low
+            order by o.revision, o.committed_offset
+        ) as before,
+        o.file_id, o.position, o.committed_at
+    from spans as b
+    cross join offset_history as o
+        on (o.group_name, o.topic, o.epoch, o.partition) = (:group, b.topic, b.epoch, b.partition)
+        and o.revision > b.low and o.revision <= b.high
+    where b.high - b.low <= 16 and b.after is not null and o.state <> 'deleted'
+),
+steps as (
+    select *, (
+        select revision from snapshots as s
+        where (s.group_name, s.topic, s.epoch) = (:group, b.topic, b.epoch)
+          and s.revision < b.revision and s.state <> 'deleted'
+        order by s.revision desc
+        limit 1
+    ) as previous
+    from (
+        select * from moves
+        where after > before and after - before >= :min_step
+        order by after - before desc, epoch desc, revision desc, topic, partition
+        -- The note on the limit counts this many further rows.
+        limit min(:limit, 1000000000) + 10000
+    ) as b
+)
+select
+    b.topic,
+    b.partition,
+    b.before as first_offset,
+    @minus(b.after, 1) as last_offset,
+    @minus(b.after, b.before) as offsets,
+    case
+        when b.revision - coalesce(b.previous, 0) > 1 then 'several_commits'
+        when b.before = 0 and not exists (
+            select 1 from offset_history as o
+            where (o.group_name, o.topic, o.epoch, o.revision, o.partition)
+                = (:group, b.topic, b.epoch, b.previous, b.partition)
+        ) then 'first_commit'
+        else 'commit'
+    end as kind,
+    b.committed_at,
+    b.epoch,
+    b.revision,
+    (
+        select max(0, min(b.after, p.base_offset) - b.before)
+        from consumer_groups as g, partitions as p
+        where (g.group_name, g.epoch, p.topic, p.partition) = (:group, b.epoch, b.topic, b.partition)
+    ) as removed,
+    b.file_id,
+    b.position
+from steps as b
+order by offsets desc, b.epoch desc, b.revision desc, b.topic, b.partition
+limit :limit

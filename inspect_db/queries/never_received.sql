@@ -1,0 +1,169 @@
+-- title: Records that a group never got
+-- question: Which records did a group never get?
+-- occasion: offsets and groups
+-- answer: group_name partition first_offset last_offset reason certainty
+-- how to read: Each row is a range of offsets, which can include transaction markers. The `reason` is
+--   `not_assigned` (the group does not read this partition), `retention` (the log now starts later),
+--   `beyond_end` (the group will skip new records), `no_log`, or a kind of the table `damage`.
+--   `records` counts those that can still be read. The answer covers the current epoch of the group,
+--   and goes by its commits: a consumer can have fetched records without committing them. If a group
+--   has passed offsets that are gone now, the files do not show which came first, so the
+--   `certainty` is `unknown` or `probably`. Records that compaction replaced are not listed. For
+--   records that a reset skipped, see `forward_steps`.
+-- if commits are missing: What the group got between two distant commits is unknown
+-- parameter group: Name of the group; all groups if omitted.
+with recursive readers as materialized (
+    select group_name, topic, partition_count, epoch, state,
+        case
+            when disputed then ' The group has two offset histories.'
+            when doubt is not null then ' Damage may hide a later commit.'
+            when epoch > 1 then ' An earlier epoch of the group may have got them.'
+        end as caveat,
+        doubt
+    from consumer_groups
+    where group_name = :group or :group is null and state <> 'deleted'
+),
+subscriptions as materialized (
+    select * from readers where state = 'live' and topic not glob '*[*?]*'
+    union all
+    select g.group_name, t.topic, g.partition_count, g.epoch, g.state, g.caveat, g.doubt
+    from readers as g
+    cross join topics as t on t.topic glob replace(substr(g.topic, 1, 10000), '[', '[[]')
+    where g.state = 'live' and g.topic glob '*[*?]*' and t.topic <> '__consumer_offsets'
+      and t.declared is not 0
+),
+positions as materialized (
+    select g.group_name, g.topic, p.partition, g.epoch, g.caveat, c.revision,
+        coalesce(c.committed_offset, 0) as committed, p.log_end, p.cut_position,
+        -- If retention cannot have removed the start of a log, the table damage has it.
+        iif(exists (
+            select 1 from damage as d
+            where (d.topic, d.partition) = (p.topic, p.partition) and d.first_offset < p.base_offset
+        ), 0, p.base_offset) as log_start
+    from subscriptions as g
+    cross join partitions as p on p.topic = g.topic and p.partition < g.partition_count
+    left join committed_offsets as c
+        on (c.group_name, c.topic, c.partition) = (g.group_name, g.topic, p.partition)
+    where p.base_offset is not null
+),
+-- Find the commit that passed the present log start, by halving the revisions. Each row has the
+-- offset at the revision `middle`.
+search (group_name, topic, partition, epoch, log_start, low, before, high, after, middle, found) as (
+    select group_name, topic, partition, epoch, log_start, 0, 0, revision, committed, revision,
+        committed
+    from positions
+    where log_start > 0 and committed >= log_start and typeof(revision) = 'integer'
+    union all
+    select group_name, topic, partition, epoch, log_start,
+        iif(found < log_start, middle, low), iif(found < log_start, found, before),
+        iif(found < log_start, high, middle), iif(found < log_start, after, found),
+        iif(found < log_start, middle + (high - middle) / 2, low + (middle - low) / 2),
+        coalesce((
+            select (
+                select committed_offset from snapshot_offsets as o
+                where (o.file_id, o.position, o.partition) = (s.file_id, s.position, b.partition)
+            )
+            from snapshots as s
+            where (s.group_name, s.topic, s.epoch) = (b.group_name, b.topic, b.epoch)
+              and s.revision <= iif(found < log_start, middle + (high - middle) / 2, low + (middle - low) / 2)
+              and s.state = 'live'
+            order by s.revision desc
+            limit 1
+        ), 0)
+    from search as b
+    where high - low > 1
+),
+crossings as materialized (
+    select b.*,
+        (low = 0 or exists (
+            select 1 from snapshots as s
+            where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, low)
+        )) and log_start - before > max(after - log_start, (
+            select records from segments as s
+            where (s.topic, s.partition, s.base_offset) = (b.topic, b.partition, b.log_start)
+              and s.state = 'live'
+        )) as leap
+    from search as b
+    where high - low = 1
+),
+-- `past` is 1 if the range ends before its `bound`.
+ranges (group_name, topic, partition, first_offset, bound, past, records, reason, certainty, why) as (
+    select g.group_name, g.topic, p.partition, iif(p.log_end > 0, 0, null),
+        nullif(p.log_end, 0), 1, p.data_records, 'not_assigned',
+        iif(g.doubt is null, 'certain', 'probably'),
+        'The group was registered without this partition, and never reads it.'
+        || iif(g.doubt is null, '', ' Damage may hide a later registration.')
+    from subscriptions as g
+    cross join partitions as p on p.topic = g.topic and p.partition >= g.partition_count
+    union all
+    select group_name, topic, partition, committed, log_start, 1, 0, 'retention',
+        iif(caveat is null, 'certain', 'probably'),
+        'The log starts after the position of the group.' || coalesce(caveat, '')
+    from positions
+    where committed < log_start
+    union all
+    select group_name, topic, partition, before, log_start, 1, 0, 'retention',
+        iif(leap, 'probably', 'unknown'),
+        iif(
+            leap,
+            'One commit passed more than a segment of removed offsets, from ' || before || ' to '
+            || after || '. Fast work before the removal would look the same.',
+            'The group passed them on its way from ' || before || ' to ' || after
+            || ', before or after their removal.'
+        )
+    from crossings
+    union all
+    select group_name, topic, partition, 0, before, 1, 0, 'retention', 'unknown',
+        'The group passed them before or after their removal.'
+    from crossings
+    where before > 0
+    union all
+    select group_name, topic, partition, 0, committed, 1, 0, 'retention', 'unknown',
+        'The group passed them before or after their removal.'
+    from positions
+    where committed > 0 and committed < log_start
+    union all
+    select group_name, topic, partition, max(first_offset, committed), last_offset, 0, 0,
+        kind, iif(caveat is null and not torn, 'certain', 'probably'),
+        'No broker delivers them, and the group has not passed them.' || iif(
+            torn, ' This is an unfinished write, which may never have been acknowledged.',
+            coalesce(caveat, '')
+        )
+    from (
+        select *, cut_position is not null and kind = 'damaged' and first_offset >= log_end as torn
+        from positions
+        cross join damage using (topic, partition)
+    )
+    where last_offset >= committed
+    union all
+    select group_name, topic, partition, first_offset, min(last_offset, committed),
+        committed <= last_offset, 0, kind, 'unknown', 'The group passed them before or after the damage.'
+    from positions
+    cross join damage using (topic, partition)
+    where first_offset < committed
+    union all
+    select group_name, topic, partition, log_end, committed, 1, 0, 'beyond_end', 'probably',
+        'The group stands after the end of the log, so it will skip new records with these offsets.'
+    from positions
+    where committed > log_end
+    union all
+    select g.group_name, g.topic, null, null, null, null, null, 'no_log', 'unknown',
+        'A partition of the group has no log, so its records are unknown.'
+    from subscriptions as g
+    where g.partition_count > (
+        select count(*) from partitions as p
+        where p.topic = g.topic and p.partition < g.partition_count and p.base_offset is not null
+    ) and not exists (
+        select 1 from topics as t
+        where t.topic = g.topic and t.missing_partitions = 0 and t.declared_partitions < g.partition_count
+    )
+    union all
+    select group_name, topic, null, null, null, null, null, 'group_' || state, 'unknown',
+        'The group has no current offsets. The query topic_history shows where it stood.'
+    from readers
+    where state <> 'live'
+)
+select group_name, topic, partition, first_offset, @minus(bound, past) as last_offset,
+    iif(past, distance, distance + 1) as offsets, records, reason, certainty, why
+from (select *, @minus(bound, first_offset) as distance from ranges)
+order by certainty = 'unknown', group_name, topic, partition, first_offset

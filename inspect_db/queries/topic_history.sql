@@ -1,0 +1,314 @@
+-- title: History of a topic
+-- question: What happened to this topic, and which groups ended then?
+-- occasion: offsets and groups
+-- answer: event certainty group_name stood_at came_back
+-- how to read: The oldest event is first. No file records the history of a topic, so each event is
+--   `certain`, `probably` true or `unknown`, and `why` gives the reason. Truncating or deleting a
+--   topic ends all its groups, and their tombstones date the event. Without such groups, a deletion
+--   leaves no trace. `at` is about when it happened; if that is unknown, `not_before` and
+--   `not_after` give what is known. `recreated` means deleted at that time, and created again later.
+--   For a `group_ended`, `ended_with` is the time of the topic's event, `stood_at` has its last
+--   offsets on disk as `partition:offset`, and `came_back` is its next registration on disk.
+-- if commits are missing: Events can be missing, and a group can have stood further
+-- parameter topic: Name of the topic. (required)
+with definition as materialized (
+    select
+        t.lifecycle_epoch - 1 as truncations,
+        'The manifest counts ' || (t.lifecycle_epoch - 1)
+            || iif(t.lifecycle_epoch = 2, ' truncation.', ' truncations.') as counted,
+        t.revision - t.lifecycle_epoch as changes,
+        t.declared_partitions,
+        case
+            when t.declared then 'declared'
+            when not exists (select 1 from topics where declared) then 'unknown'
+            when t.segments then 'orphan'
+            when :topic glob '*[*?]*' then 'pattern'
+            else 'gone'
+        end as state,
+        -- A truncation writes its marker last. A copy can make the time of a file later.
+        (
+            select min(modified_at) from files
+            where topic = :topic and mtime_ns > 0
+              and kind = iif(t.lifecycle_epoch > 1, 'lifecycle_epoch', 'segment_log')
+              and (t.lifecycle_epoch = 1 or t.marker_epoch = t.lifecycle_epoch)
+        ) as log_existed
+    from (select 1)
+    left join topics as t on t.topic = :topic
+),
+traces as (
+    select group_name, epoch - (type = 'group_tombstone') as epoch,
+        nullif(partition_count, 0) as partition_count,
+        iif(type = 'group_registration', written_at, null) as seen, null as revision
+    from lifecycle_records
+    where topic = :topic and state <> 'deleted'
+    union all
+    select group_name, epoch, null, first_committed_at, last_revision
+    from snapshot_runs
+    where topic = :topic
+),
+lives as materialized (
+    select l.group_name, l.epoch, l.state, l.began, l.ended, l.last_commit, t.partition_count,
+        t.revision, t.seen,
+        coalesce(l.ended, iif(l.state = 'current', '9', max(t.seen, coalesce(l.last_commit, ''))))
+            as last_seen
+    from (
+        select group_name, epoch, max(partition_count) as partition_count, min(seen) as seen,
+            max(revision) as revision
+        from traces
+        group by group_name, epoch
+    ) as t
+    cross join group_lives as l on (l.group_name, l.epoch) = (t.group_name, t.epoch)
+),
+last_offsets as (
+    select distinct l.group_name, l.epoch, o.partition, o.committed_offset,
+        p.next_offset < o.committed_offset and p.damaged_offsets = 0 and p.missing_offsets = 0
+            and p.readable as beyond_end
+    from lives as l
+    cross join offset_history as o
+        on (o.group_name, o.topic, o.epoch, o.revision) = (l.group_name, :topic, l.epoch, l.revision)
+    left join partitions as p on p.topic = :topic and p.partition = o.partition
+    where l.state = 'over' and o.state <> 'deleted'
+    order by 1, 2, 3
+),
+-- A group that does not fit the present log has read an earlier one.
+endings as materialized (
+    select l.*, o.stood_at,
+        coalesce(o.beyond_end or l.partition_count > d.declared_partitions, 0) as misfit
+    from lives as l
+    cross join definition as d
+    left join (
+        select group_name, epoch, group_concat(partition || ':' || committed_offset, ' ') as stood_at,
+            max(beyond_end) as beyond_end
+        from last_offsets
+        group by group_name, epoch
+    ) as o using (group_name, epoch)
+    where l.state = 'over'
+),
+-- A registration in this topic after the first epoch, whose tombstone before it is gone.
+forgotten as materialized (
+    select l.group_name, l.began
+    from lives as l
+    where l.epoch > 1 and l.began is not null
+      and not exists (
+        select 1 from group_lives as e
+        where e.group_name = l.group_name and e.epoch between l.epoch - 2 and l.epoch - 1
+          and (e.ended is not null or e.topic is not null or e.commits)
+      )
+),
+moments as (
+    select seen as at, 1 as change, null as group_name, null as epoch, null as last_commit
+    from lives
+    where seen is not null and exists (select 1 from lives where state = 'over')
+    union all
+    select last_seen, -(seen is not null), iif(ended is null, null, group_name), epoch, last_commit
+    from lives
+    where last_seen < '9'
+),
+-- The broker ends the groups of a topic at once, in the order of their names.
+ordered as (
+    select *, sum(change) over by_time as remaining,
+        not coalesce(
+            cast(lag(group_name) over by_time as blob) < cast(group_name as blob)
+            and (julianday(at) - julianday(lag(at) over by_time)) * 86400 < 2
+            and coalesce(last_commit, '') <= lag(at) over by_time,
+            0
+        ) as begins
+    from moments
+    window by_time as (order by at, change desc, group_name rows unbounded preceding)
+),
+tombstones as materialized (
+    select group_name, epoch, at, remaining,
+        sum(begins) over (order by at, group_name rows unbounded preceding) as batch
+    from ordered
+    where group_name is not null
+),
+-- The moments after which the topic had no group, unless its log is older.
+sweeps as materialized (
+    select batch, min(t.at) as at, count(*) as groups, max(e.misfit) as misfit,
+        max(group_name = 'default-group') as with_default,
+        iif(d.truncations, abs(julianday(d.log_existed) - julianday(max(t.at))) * 86400, null)
+            as to_marker
+    from tombstones as t
+    join endings as e using (group_name, epoch)
+    cross join definition as d
+    group by batch
+    having min(remaining) = 0
+       and (max(e.misfit) or not coalesce(
+           (julianday(min(t.at)) - julianday(d.log_existed)) * 86400 > 2, 0
+       ))
+),
+-- If no tombstone confirms the time of the marker, it counts only if the broker has worked since.
+marker as materialized (
+    select iif(
+        truncations and exists (
+            select 1 from group_lives
+            where began > log_existed or last_commit > log_existed or ended > log_existed
+        ) and not exists (
+            select 1 from lives
+            where state = 'current' and (julianday(log_existed) - julianday(seen)) * 86400 > 2
+        ),
+        log_existed,
+        null
+    ) as at
+    from definition
+),
+signs as (
+    select s.*,
+        case
+            when marked then 'the marker of the last truncation has the same time'
+            when groups > 1 then groups || ' groups ended at once, and none was left'
+            when with_default then 'default-group ended, and no group was left'
+            when d.state = 'gone' and s.batch = max(s.batch) over () then 'its last group ended'
+            when misfit and not d.truncations and s.batch = max(s.batch) over ()
+                then 'its last group ended, and its offsets or partitions do not fit the present log'
+        end as sign,
+        -- The truncations and deletions since then, if each of them has left a trace.
+        count(*) over later - 1 + (m.at is not null and not max(marked) over ()) as since
+    from (
+        select *, coalesce(to_marker < 2, 0) and row_number() over (order by to_marker) = 1 as marked
+        from sweeps
+    ) as s
+    cross join marker as m
+    cross join definition as d
+    window later as (order by s.batch desc)
+),
+restarts as materialized (
+    select batch, at, sign, marked,
+        case
+            when marked then 'truncated'
+            when sign is null then 'last_group_ended'
+            when not count(sign) over later and d.state = 'gone' then 'deleted'
+            when not count(sign) over later and d.truncations = 0 then 'recreated'
+            when count(*) over later > count(sign) over later or exists (select 1 from forgotten)
+                then 'truncated_or_recreated'
+            when since < d.truncations then 'truncated'
+            when since = d.truncations then 'recreated'
+            else 'truncated_or_recreated'
+        end as event
+    from signs
+    cross join definition as d
+    window later as (order by batch desc rows between unbounded preceding and 1 preceding)
+),
+-- A group is registered for all the partitions that its topic has then.
+sizes as (
+    select *, lag(partitions) over by_time as before, lag(at) over by_time as since
+    from (
+        select began as at, partition_count as partitions from lives where partition_count
+        union all
+        select '9', declared_partitions from definition where state = 'declared'
+    )
+    window by_time as (order by at, partitions)
+),
+growths as (
+    select s.*, max(r.at <= s.at and not r.marked) as interrupted
+    from sizes as s
+    cross join definition as d
+    left join restarts as r on r.at > s.since
+    where partitions > before
+    group by s.at, s.partitions
+    having d.changes is not 0 or count(r.at)
+),
+present as materialized (
+    select min(seen) as since from lives where state = 'current'
+),
+history (place, batch, at, event, certainty, group_name, epoch, stood_at, came_back, ended_with,
+    not_before, not_after, why) as (
+    select '', null, null, 'created', 'certain', null, null, null, null, null, null, p.since,
+        'The files do not show when, nor whether an earlier topic had this name.'
+    from definition as d, present as p
+    where d.state = 'declared'
+    union all
+    select r.at, batch, r.at, event, iif(marked, 'certain', iif(sign is null, 'unknown', 'probably')),
+        null, null, null, null, null, null, null,
+        coalesce(upper(substr(sign, 1, 1)) || substr(sign, 2), 'No group was left') || '. ' || case
+            when marked then d.counted
+            when sign is null and d.truncations and m.at is null then 'This may be a truncation '
+                || 'that the manifest counts, or only a deletion of the group.'
+            when sign is null then 'The files do not show whether the topic was truncated or '
+                || 'deleted, or only the group.'
+            when event = 'deleted' then 'The manifest no longer has the topic.'
+            when event = 'truncated' then 'This fits the number of truncations in the manifest.'
+            when event = 'recreated' then 'The manifest counts no truncation that explains this.'
+            else 'The files do not show which of the two it was.'
+        end || iif(marked or sign is null, '', ' Deleting only the groups then would look the same.')
+    from restarts as r
+    cross join definition as d
+    cross join marker as m
+    union all
+    select coalesce(m.at, p.since, '9'), null, m.at, 'truncated', 'certain', null, null, null, null,
+        null, null, iif(m.at is null, p.since, null),
+        d.counted || ' ' || iif(
+            m.at is null,
+            'The marker file does not date the last one, because a copy can have changed its time.',
+            'The time is that of the marker file of the last one.'
+        )
+    from definition as d, marker as m, present as p
+    where d.truncations
+    union all
+    select max(e.last_seen), null, null, 'recreated', 'probably', null, null, null, null, null,
+        max(e.last_seen), p.since,
+        'The offsets or partitions of an ended group do not fit the present log, and the manifest '
+        || 'counts no truncation. A wrong commit would look the same.'
+    from endings as e, definition as d, present as p
+    where e.misfit and d.truncations = 0
+    group by p.since
+    union all
+    select '9', null, null, iif(d.state = 'gone', 'deleted', 'undeclared'),
+        iif(d.state = 'gone', 'probably', 'unknown'), null, null, null, null, null, null, null,
+        case d.state
+            when 'gone' then 'Groups name the topic, but the manifest does not. No tombstone dates this.'
+            when 'orphan' then 'The manifest lacks this folder. A deletion was interrupted, the '
+                || 'manifest is older, or the folder was copied here.'
+            else 'Without a readable manifest, truncations and changes are unknown.'
+        end
+    from definition as d
+    where d.state not in ('declared', 'pattern')
+    union all
+    select since, null, null, iif(interrupted, 'grown_or_recreated', 'grown'), 'probably', null,
+        null, null, null, null, since, nullif(at, '9'),
+        'From ' || before || ' to ' || partitions || ' partitions: a group was registered for '
+        || before || iif(at = '9', ', and the manifest has ', ', and a later one for ')
+        || partitions || '.'
+    from growths
+    union all
+    select '9', null, null, 'changed', 'certain', null, null, null, null, null, null, null,
+        'The manifest counts ' || changes || iif(changes = 1, ' change', ' changes')
+        || ' of partitions or settings, but does not say what or when.'
+    from definition
+    where changes > 0
+    union all
+    select coalesce(e.last_seen, ''), 0, e.ended, 'group_ended', 'certain', e.group_name, e.epoch,
+        e.stood_at,
+        (
+            select min(began) from lives as n
+            where n.group_name = e.group_name and n.epoch > e.epoch
+        ),
+        iif(r.sign is null, null, r.at), iif(e.ended is null, e.last_seen, null),
+        iif(e.ended is null, (
+            select min(began) from group_lives as n
+            where n.group_name = e.group_name and n.epoch > e.epoch
+        ), null),
+        case
+            when e.ended is null then 'Its tombstone is no longer on disk, so the cause is unknown.'
+            when r.sign is not null then 'Probably the truncation or deletion of the topic ended it.'
+            when r.batch is not null then 'The cause is unknown.'
+            else 'Probably only the group was deleted, because another group or the log outlived it.'
+        end
+    from endings as e
+    left join tombstones as t using (group_name, epoch)
+    left join restarts as r using (batch)
+    union all
+    select began, 0, null, 'group_ended', 'unknown', group_name, null, null, began, null, null, began,
+        'The group had an earlier epoch that is no longer on disk. Its topic and its end are unknown.'
+    from forgotten
+)
+select at, event, certainty, group_name, epoch, stood_at, came_back, ended_with, not_before,
+    not_after, why
+from (
+    select *, count(batch) over (partition by event, certainty) as dated,
+        max(event in ('recreated', 'truncated_or_recreated')) over () as created_again
+    from history
+)
+-- An event that tombstones date replaces the same event without them.
+where (batch is not null or not dated) and not (event = 'created' and created_again)
+order by place, group_name is not null, event glob 'grown*', group_name, epoch

@@ -1,0 +1,196 @@
+"""A real storage whose topics and groups come and go, and a ledger of what was done to them."""
+
+import os
+import shutil
+from collections import defaultdict
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.machine import this_machine
+from cursus.broker.settings import Settings
+from cursus.formats.record import Record
+from cursus.storage.log_settings import LogSettings
+from support.store_help import files
+
+SECOND = 10**9
+BEGIN = 1_600_000_000 * SECOND
+SETTINGS = Settings(
+    log=LogSettings(
+        log_segment_bytes=1024,
+        log_index_size_bytes=4096,
+        log_retention_hours=-1,
+        log_min_cleanable_dirty_ratio=0.01,
+    )
+)
+
+
+@dataclass
+class Event:
+    """``begin`` and ``end`` enclose the call. ``ended`` has the lives that it ended."""
+
+    topic: str
+    kind: str
+    begin: str
+    end: str
+    ended: list
+
+
+@dataclass
+class Life:
+    """One epoch of a group. ``steps`` has revision, partition, and the offsets before and after."""
+
+    group: str
+    topic: str
+    epoch: int
+    partitions: int
+    registered: Event
+    ended: Event | None = None
+    offsets: dict = field(default_factory=dict)
+    got: dict = field(default_factory=lambda: defaultdict(set))
+    steps: list = field(default_factory=list)
+
+
+class World:
+    """Its clock also gives the files their times. ``pause`` seconds pass after each action."""
+
+    def __init__(self, directory, pause=60):
+        self.directory, self.pause, self.now = directory, pause, BEGIN
+        self.events, self.lives, self.live = [], [], {}
+        #: For each topic, the start and end of each partition.
+        self.logs = {}
+        machine = replace(this_machine(files(None)), now_ns=self._tick)
+        self.runtime = BlockingRuntime.start(str(directory), SETTINGS, machine)
+        self.storage = self.runtime.storage
+
+    def _tick(self):
+        self.now += 1000
+        return self.now
+
+    def _time(self):
+        seconds, rest = divmod(self._tick(), SECOND)
+        return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest:09}Z"
+
+    def _do(self, topic, kind, call, ended=()):
+        begin = self._time()
+        call()
+        for entry in os.scandir(self.directory / topic) if topic in self.logs else ():
+            if entry.stat().st_mtime_ns > self.now:
+                os.utime(entry, ns=(self.now, self.now))
+        event = Event(topic, kind, begin, self._time(), list(ended))
+        self.events.append(event)
+        for life in event.ended:
+            life.ended = event
+            del self.live[life.group]
+        self.now += int(self.pause * SECOND)
+        return event
+
+    def _readers(self, topic):
+        return [life for life in self.live.values() if life.topic == topic]
+
+    def create(self, topic, partitions=1):
+        """Create a topic, or give it this many partitions."""
+        kind = "grown" if topic in self.logs else "created"
+        logs = self.logs.setdefault(topic, [])
+        logs += [[0, 0] for _ in range(partitions - len(logs))]
+        given = {"partitions": partitions, "retention_bytes": 2500}
+        return self._do(topic, kind, lambda: self.storage.create_topic(topic, given))
+
+    def truncate(self, topic):
+        revision = self.storage.topics[topic].revision
+        self.logs[topic] = [[0, 0] for _ in self.logs[topic]]
+        call = lambda: self.storage.truncate_topic(topic, revision)  # noqa: E731
+        return self._do(topic, "truncated", call, self._readers(topic))
+
+    def delete(self, topic):
+        del self.logs[topic]
+        call = lambda: self.storage.delete_topic(topic)  # noqa: E731
+        return self._do(topic, "deleted", call, self._readers(topic))
+
+    def register(self, group, topic):
+        count = len(self.logs[topic])
+        event = self._do(topic, "joined", lambda: self.storage.register_group(group, topic, count))
+        epoch = 1 + 2 * sum(life.group == group for life in self.lives)
+        self.live[group] = Life(group, topic, epoch, count, event)
+        self.lives.append(self.live[group])
+        return event
+
+    def delete_group(self, group):
+        life = self.live[group]
+        return self._do(life.topic, "left", lambda: self.storage.delete_group(group), [life])
+
+    def send(self, topic, partition, count):
+        self.logs[topic][partition][1] += count
+
+        def publish():
+            for done in range(0, count, 4):
+                records = [Record(payload=b"x" * 100)] * min(4, count - done)
+                self.storage.publish(topic, partition, records)
+
+        self._do(topic, "sent", publish)
+
+    def retain(self, topic, partition):
+        self._do(topic, "retained", lambda: self.storage.retain(topic, partition))
+        self.logs[topic][partition][0] = self.segments(topic, partition)[0][0]
+
+    def segments(self, topic, partition):
+        """The base offset and path of each segment."""
+        paths = sorted((self.directory / topic).glob(f"partition_{partition}_segment_*.log"))
+        return [(int(path.stem[-20:]), path) for path in paths]
+
+    def read(self, group, partition, count, *, reset=False):
+        """Receive records as a consumer does and commit, or commit without receiving them."""
+        life = self.live[group]
+        start, end = self.logs[life.topic][partition]
+        before = life.offsets.get(partition, 0)
+        first = max(before, start)
+        after = min(first + count, end)
+        if after > first:
+            life.got[partition].update(() if reset else range(first, after))
+            life.offsets[partition] = after
+            life.steps.append((len(life.steps) + 1, partition, before, after))
+            commit = lambda: self.storage.commit_offsets(group, life.topic, {partition: after})  # noqa: E731
+            self._do(life.topic, "committed", commit)
+
+    def compact_offsets(self):
+        for topic, partition in self.storage.partitions:
+            if topic == layout.INTERNAL_TOPIC:
+                self.storage.compact(topic, partition)
+
+    def close(self, *, copied=False):
+        """The log directory, or a copy whose files have lost their times."""
+        self.runtime.close()
+        if not copied:
+            return self.directory
+        target = self.directory.with_name("copy")
+        return shutil.copytree(self.directory, target, copy_function=shutil.copy)
+
+
+def wander(world, random, steps):
+    """Do random things to two topics and five groups."""
+    for _ in range(steps):
+        topic = random.choice("ab")
+        if topic not in world.logs:
+            world.create(topic, random.randint(1, 2))
+            continue
+        group, count = f"g{random.randrange(5)}", len(world.logs[topic])
+        life, dice = world.live.get(group), random.random()
+        if dice < 0.025:
+            world.truncate(topic)
+        elif dice < 0.05:
+            world.delete(topic)
+        elif dice < 0.08:
+            world.create(topic, count + 1)
+        elif dice < 0.30:
+            partition = random.randrange(min(count, 2))
+            world.send(topic, partition, random.randint(1, 24))
+            if random.random() < 0.6:
+                world.retain(topic, partition)
+        elif life is None:
+            world.register(group, topic)
+        elif dice < 0.34:
+            world.delete_group(group)
+        else:
+            partition = random.randrange(min(life.partitions, 2))
+            world.read(group, partition, 100 if dice < 0.4 else 3, reset=dice < 0.4)

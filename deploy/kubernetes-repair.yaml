@@ -20,6 +20,8 @@ spec:
     - name: repair
       image: registry.example.com/cursus
       command: [sleep, infinity]
+      resources:
+        requests: {cpu: 500m, memory: 1Gi}
       securityContext:
         readOnlyRootFilesystem: true
         allowPrivilegeEscalation: false
@@ -31,4 +33,4 @@ spec:
   volumes:
     - {name: data, persistentVolumeClaim: {claimName: cursus-data}}
     - {name: backups, persistentVolumeClaim: {claimName: cursus-backups}}
-    - {name: tmp, emptyDir: {medium: Memory}}
+    - {name: tmp, emptyDir: {medium: Memory, sizeLimit: 256Mi}}

@@ -58,6 +58,15 @@ spec:
       containers:
         - name: cursus
           image: registry.example.com/cursus
+          env:
+            - name: POD_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # The original's clients connect to this name. Without it, the broker names localhost.
+            - name: ADVERTISED_CLIENT_HOST
+              value: cursus-0.cursus.$(POD_NAMESPACE).svc
+          # A pod without requests is the first to be evicted. Files in /tmp count as memory.
+          resources:
+            requests: {cpu: 500m, memory: 1Gi}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
@@ -77,4 +86,4 @@ spec:
       volumes:
         - {name: data, persistentVolumeClaim: {claimName: cursus-data}}
         - {name: backups, persistentVolumeClaim: {claimName: cursus-backups}}
-        - {name: tmp, emptyDir: {medium: Memory}}
+        - {name: tmp, emptyDir: {medium: Memory, sizeLimit: 256Mi}}

@@ -81,6 +81,17 @@ def test_the_repair_pod_has_the_account_and_the_volumes_of_the_broker() -> None:
     assert f"-o cursus -g cursus -m 0750 {paths}\n" in image
 
 
+def test_the_pod_advertises_its_name_in_the_service() -> None:
+    *_, service, stateful = yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_bytes())
+    (container,) = stateful["spec"]["template"]["spec"]["containers"]
+    namespace, host = container["env"]
+    assert namespace["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.namespace"}}
+    value = host["value"].replace(f"$({namespace['name']})", "shop")
+    loaded = load(environment={namespace["name"]: "shop", host["name"]: value})
+    name = f"{stateful['metadata']['name']}-0.{service['metadata']['name']}.shop.svc"
+    assert (loaded.config.advertised_address, list(loaded.warnings)) == ((name, 9000), [])
+
+
 ALERTS = ROOT / "deploy" / "alerts.yml"
 #: For each metric its labels, its values on a good day, and its values on a bad day.
 SERIES = {

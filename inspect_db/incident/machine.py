@@ -95,7 +95,8 @@ def explain_denial(plan: Plan, found: Assessment, here: Sequence[Offer]) -> Asse
     ]
     if not names:
         return None
-    text = f"The account {account.name} may not read {listed(names)}, as after a copy by root."
+    tops = listed(dict.fromkeys(name.partition("/")[0] for name in names))
+    text = f"The account {account.name} may not read all of {tops}, as after a copy by root."
     as_root = " as root" * repair.command.startswith("chown")
     steps = (
         Step(f"If {account.name} is the broker's account, run{as_root}:", repair.command),

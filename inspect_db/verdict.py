@@ -238,9 +238,9 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
     yield from lines
     if not fits_one_screen(lines):
         yield ""
-        yield verdict_text.answer(judged, may_lack=judged.data_may_be_missing)
-        if found and (cost := text.answer(found)):
-            yield cost
+        answer = verdict_text.answer(judged, may_lack=judged.data_may_be_missing)
+        cost = text.answer(found) if found else ""
+        yield f"{answer.partition(':')[0]}. {cost}" if cost else answer
         if reminder := text.reminder(judged.offers):
             yield reminder
 
@@ -268,4 +268,7 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
         for line in verdict_text.details(judged, everything=everything):
             yield _REFERRAL.sub(r"\1 way out above", line) if found.way_out else line
     else:
-        yield from verdict_text.briefly(judged)
+        told = " ".join(item.text for item in found.incidents)
+        for line in verdict_text.briefly(judged):
+            code, _, where = line.partition(" in ")
+            yield code if where and ", " not in code and f" {where}:" in told else line

@@ -78,10 +78,11 @@ def steps(found: Replacement) -> Iterator[str]:
         yield f"The command will {verb} {files} from {paths.log_dir} to {paths.archive}."
     if found.archive_only:
         return
+    subject = "The command" if archive is None else "It"
     if paths.source is None:
-        yield f"The command will leave {paths.log_dir} empty."
+        yield f"{subject} will leave {paths.log_dir} empty."
     else:
-        yield f"The command will copy {paths.source} into {paths.log_dir}."
+        yield f"{subject} will copy {paths.source} into {paths.log_dir}."
     if found.litter:
         yield f"It will not touch what is not Cursus data: {listed(found.litter)}."
     if found.left_out:
@@ -113,7 +114,7 @@ def result(found: Replacement, *, repeated: bool) -> Iterator[str]:
     elif corrections or found.placed.closed:
         yield "Done. The old files are in the archive."
     else:
-        yield "Done. The old files are in the archive, and you can start the broker."
+        yield "Done. You can start the broker."
     yield from corrections
 
 
@@ -181,7 +182,7 @@ def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
         for name, group in old.consumers.groups.items()
         if name in groups and groups[name].offsets != group.offsets
     ):
-        yield f"Groups that lose their committed offsets, or get others: {listed(moved)}."
+        yield f"Groups whose offsets are lost or change: {listed(moved)}."
     if new is not None and before:
         yield f"Whatever {new.log_dir} lacks will remain only in the archive."
 

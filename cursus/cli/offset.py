@@ -104,8 +104,8 @@ def reset(
     broker refuses an offset below the committed one. To read older records again, use a new group.
     If one group of a file cannot be moved, the command moves the others and exits with 1. If the
     file is from another recovery, it moves none.
-    After a restore, --from is a decision of the application's owner, outside the supported
-    bootstrap.
+    After a restore, the application's owner runs --from before the consumers start, so that the
+    groups do not repeat what they have read.
 
     \b
         cursus offset reset mail --to latest

@@ -97,7 +97,7 @@ def restore(
                 say(f"error: {reason}")
             say("nothing was changed")
             return REFUSED
-        if plan.positions or plan.dated:
+        if plan.positions or plan.dated or plan.unproven:
             _check_place(file)
         for text in access.warnings(plan.risks):
             say(text)
@@ -250,18 +250,26 @@ def _write_positions(
 
 
 def _finish(plan: Plan, file: Path) -> None:
+    from cursus.formats.positions import UNPROVEN_NAME, UNPROVEN_RISK
+
     if plan.positions:
         _write_positions(plan, file, plan.positions, plan.unknown)
         say(
-            "no offsets were committed, so groups read all records again; to skip what they have "
-            "read, outside the supported bootstrap: "
+            "no offsets were committed, so groups read all records again; to prevent that, the "
+            "application's owner runs this before the consumers start: "
             f"cursus offset reset --from {quote(str(file))}"
         )
     elif plan.positions is None:
         say("no file of positions was written, because the salvage has no reliable offsets")
     if plan.dated:
         _write_positions(plan, dated := file.with_name(plan.dated_name), plan.dated, {})
-        say(f"{dated} has the older positions that a backup has for the other groups")
+        say(
+            f"{dated} has earlier positions of groups without exact ones; a later deletion of such "
+            "a group would be unknown"
+        )
+    if plan.unproven:
+        _write_positions(plan, unproven := file.with_name(UNPROVEN_NAME), plan.unproven, {})
+        say(f"{unproven} has the last readable commits, but {UNPROVEN_RISK}")
     rows = _rows(plan)
     counts = (
         f"{counted(len(rows), 'topic')}, {counted(len(plan.groups), 'group')}, "

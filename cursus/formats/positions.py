@@ -29,6 +29,11 @@ import msgspec
 from cursus.formats import typed_json
 
 FILE_NAME: Final = "positions.json"
+#: The exact positions together with those of :func:`dated_name`, if there are both.
+ALL_NAME: Final = "positions-all.json"
+#: Commits that may be from an earlier life of their topic, and the sentence that must go with them.
+UNPROVEN_NAME: Final = "unproven-positions.json"
+UNPROVEN_RISK: Final = "skips records for good if the topic was truncated or created again since"
 
 _Number = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -62,7 +67,7 @@ class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def dated_name(date: str) -> str:
-    """The name of the file with the positions that a backup of this day has."""
+    """The name of the file with the earlier positions of groups that have no exact ones."""
     return f"positions-{re.sub('[^0-9a-z-]', '', date)[:10]}.json"
 
 

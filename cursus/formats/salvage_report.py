@@ -147,11 +147,17 @@ class SavedGroup(msgspec.Struct, frozen=True):
 
 
 class DatedPositions(msgspec.Struct, frozen=True):
-    """The offsets that groups without exact ones had in the copy ``origin`` on a day."""
+    """Earlier offsets of groups without exact ones, which repeat records and skip none.
+
+    They are those of the copy ``origin`` on a day, or higher ones that the directory proves. The
+    groups in ``last_readable`` have their last readable commit. If no copy has offsets, ``origin``
+    is the directory, and ``date`` the day of the latest of these commits.
+    """
 
     origin: str
     date: str
     groups: tuple[SavedGroup, ...]
+    last_readable: tuple[str, ...] = ()
 
 
 class LastCommit(msgspec.Struct, frozen=True):
@@ -197,6 +203,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     exact_groups: tuple[str, ...] = ()
     groups_missing: str | None = None
     dated_positions: DatedPositions | None = None
+    #: Last readable commits that may be from before a truncation or a deletion of their topic.
+    unproven_positions: tuple[SavedGroup, ...] = ()
     #: Those ``notes`` that name settings from copies.
     borrowed: tuple[str, ...] = ()
     #: Those ``notes`` that say that groups or their offsets may be missing.

@@ -58,6 +58,7 @@ async def _register(client: Client, plan: Plan, group: SavedGroup) -> None:
         plan.groups.remove(group)
         plan.whole = False
         plan.dated = [item for item in plan.dated if item.group != group.group]
+        plan.unproven = [item for item in plan.unproven if item.group != group.group]
         if plan.positions is not None:
             plan.positions = [item for item in plan.positions if item.group != group.group]
 

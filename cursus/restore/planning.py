@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
@@ -29,6 +29,9 @@ from cursus.wire.frame import Command
 
 #: Maximum number of aggregates of a partition that are named one by one.
 _NAMED: Final = 10
+
+#: For each topic and partition, the old offset of each group.
+_Committed = dict[tuple[str, int], dict[str, int]]
 
 
 @dataclass
@@ -64,9 +67,11 @@ class Plan:
     groups: list[SavedGroup] = field(default_factory=list)
     positions: list[Position] | None = None
     unknown: dict[str, str] = field(default_factory=dict)
-    #: The positions that a backup has for those groups, and the name of their file.
+    #: Earlier positions of those groups, and the name of their file.
     dated: list[Position] = field(default_factory=list)
     dated_name: str = ""
+    #: Positions of those groups that may skip records.
+    unproven: list[Position] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     #: Those ``notes`` that say that the salvage lacks records or settings.
     lacks: set[str] = field(default_factory=set)
@@ -182,22 +187,14 @@ class _Planner:
             },
             **{item.group: item for item in (report.groups if report else ())},
         }
-        self._committed: dict[tuple[str, int], dict[str, int]] = defaultdict(dict)
         if report and (report.offsets_replayed or report.exact_groups):
             self.found.positions = []
             self.found.unknown = {item.group: item.doubt for item in report.groups if item.doubt}
-            for group in report.with_positions:
-                for topic, offsets in group.offsets.items():
-                    for partition, offset in offsets.items():
-                        self._committed[topic, partition][group.group] = offset
-        self._dated: set[str] = set()
-        if report and (dated := report.dated_positions):
-            self.found.dated_name = dated_name(dated.date)
-            for group in dated.groups:
-                self._dated.add(group.group)
-                for topic, offsets in group.offsets.items():
-                    for partition, offset in offsets.items():
-                        self._committed[topic, partition][group.group] = offset
+        dated = report.dated_positions if report else None
+        self.found.dated_name = dated_name(dated.date) if dated else ""
+        self._exact = _by_partition(report.with_positions if report else ())
+        self._dated = _by_partition(dated.groups if dated else ())
+        self._unproven = _by_partition(report.unproven_positions if report else ())
         # The broker registers the default group for the first topic that it creates.
         first = getattr(self._groups.get(DEFAULT_GROUP), "topic", None)
         names = {*self._saved, *self._expected, *self._logs}
@@ -313,7 +310,8 @@ class _Planner:
                 "in the file of expectations, and delete the topic if it already exists"
             )
         log.events = wanted.event_sourcing
-        committed = self._committed[log.topic, log.partition].values()
+        sources = (self._exact, self._dated, self._unproven)
+        committed = [old for it in sources for old in it[log.topic, log.partition].values()]
         return await log.scan(committed, self._progress)
 
     async def _partition(
@@ -396,18 +394,29 @@ class _Planner:
                 found.groups.append(SavedGroup(name, group.topic, {}, count))
                 continue
             found.left_out.append(f"group {name} on {group.topic}, because {reason}")
-        positions = sorted(self._positions(), key=lambda item: item.group)
-        found.dated = [item for item in positions if item.group in self._dated]
+        found.dated, found.unproven = self._positions(self._dated), self._positions(self._unproven)
         if found.positions is not None:
-            found.positions = [item for item in positions if item.group not in self._dated]
+            found.positions = self._positions(self._exact)
 
-    def _positions(self) -> Iterator[Position]:
+    def _positions(self, committed: _Committed) -> list[Position]:
         carried = {group.group for group in self.found.groups}
-        for topic in self.found.topics:
-            for log in (item.log for item in topic.partitions):
-                for group, old in self._committed[log.topic, log.partition].items():
-                    if group in carried:
-                        yield Position(group, log.topic, log.partition, log.positions[old], old)
+        found = (
+            Position(group, log.topic, log.partition, log.positions[old], old)
+            for topic in self.found.topics
+            for log in (item.log for item in topic.partitions)
+            for group, old in committed[log.topic, log.partition].items()
+            if group in carried
+        )
+        return sorted(found, key=lambda item: item.group)
+
+
+def _by_partition(groups: Iterable[SavedGroup]) -> _Committed:
+    found: _Committed = defaultdict(dict)
+    for group in groups:
+        for topic, offsets in group.offsets.items():
+            for partition, offset in offsets.items():
+                found[topic, partition][group.group] = offset
+    return found
 
 
 def _changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 SETTINGS: Final = "cursus.settings"
 #: The key for the absolute path of that file.
 CONFIG_FILE: Final = "cursus.config_file"
+#: For ``--fill-from backups/*``, which the shell turns into further arguments.
+ONE_COPY: Final = "--fill-from takes one copy, so repeat it: --fill-from FIRST --fill-from SECOND"
 
 
 def _as_of(_: click.Context, __: click.Parameter, value: str | None) -> int:

@@ -21,6 +21,7 @@ from cursus import __version__
 from cursus.cli.commands import Commands
 from cursus.evidence.collector import collect_rarely
 from inspect_db.cli import completion
+from inspect_db.cli.options import ONE_COPY
 from inspect_db.cli.output import say
 from inspect_db.failure import Failure
 
@@ -116,6 +117,8 @@ def run(arguments: Sequence[str]) -> int:
         return 2
     except click.UsageError as error:
         _fail(error.format_message())
+        if "extra argument" in error.message and "--fill-from" in " ".join(arguments):
+            say(ONE_COPY)
         if error.ctx is not None:
             say(f"try: {error.ctx.command_path} --help")
         return 2

@@ -8,6 +8,7 @@ import click
 
 from inspect_db.cli import options
 from inspect_db.cli.output import show, write_json
+from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
@@ -61,6 +62,8 @@ def command(
     from cursus.formats.terminal import Command
     from inspect_db import sources, verdict
 
+    if fill_from and len(log_dir) > 1:
+        raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.ONE_COPY}")
     meta = click.get_current_context().meta
     with sources.opened(log_dir) as source:
         if source.kind == "database":

@@ -13,6 +13,7 @@ reads files again only if records may be lost. docs/recovery-contract.md has the
     rereading  the offsets that groups will have after a recovery
     places     the folder for new files
     way_out    the commands
+    replacement  a whole copy in the place of the directory
     offers     what the named copies have, and the way out does not take
     machine    the permissions and the free space, which are no facts about the files
     conflicts  the conflict copies of sync tools

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from cursus import layout
+from cursus.formats.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import group_reads, is_pattern
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
@@ -25,6 +26,12 @@ class GroupPosition:
     topic: str
     offsets: Mapping[PartitionKey, int]
     exact: bool
+
+    @classmethod
+    def of(cls, group: SavedGroup, *, exact: bool) -> GroupPosition:
+        """The position of a group of a salvage."""
+        offsets = {(name, at): to for name, its in group.offsets.items() for at, to in its.items()}
+        return cls(group.group, group.topic, offsets, exact)
 
     def reads(self, topic: str) -> bool:
         """Does the group consume this topic?"""

@@ -3,30 +3,29 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from cursus import layout
-from cursus.evidence.checksums import changed_backup, has_changed
+from cursus.evidence.checksums import has_changed
 from cursus.formats import positions
 from cursus.formats.shell import quote
 from cursus.formats.terminal import counted
 from cursus.replay.limited import listed
-from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap.steps import addresses
-from inspect_db.incident import places
+from inspect_db.incident import places, replacement, rereading
+from inspect_db.incident.impact import GroupPosition
+from inspect_db.incident.losses import loss_of
+from inspect_db.incident.replacement import AGAIN
 from inspect_db.incident.result import Offer
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.recovery import route
 from inspect_db.salvage import Copy, Directory
 from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.expiry import expiry
 from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.leftovers import Leftover
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
-_AGAIN: Final = "Then run `inspect-db verdict` again for the command."
 _THEN: Final = {
     "absent": "If you need it, save it, and run `cursus restore` on the result:",
     "truncated": "If that was a mistake, save them, and run `cursus restore` on the result. If the "
@@ -39,26 +38,44 @@ _THEN: Final = {
 }
 
 
-def offers(directory: Directory, at: CommandContext, *, restored: bool) -> Iterator[Offer]:
-    """The newest copy comes first. ``restored`` means that the way out is a recovery."""
+def offers(
+    directory: Directory, at: CommandContext, *, restored: bool, serving: Copy | None = None
+) -> Iterator[Offer]:
+    """The newest copy comes first.
+
+    ``restored`` means that the way out is a recovery, and ``serving`` is the copy that it puts into
+    service.
+    """
     found = directory.leftovers(filled=restored)
     if restored and not at.archived:
         # A short list must not hide this offer, because it is useless once the consumers run.
-        yield from _positions(directory, at)
+        yield from _unproven_positions(directory, at)
     for comparison in newest_first(directory.named):
         copy, number = comparison.copy, directory.named.index(comparison) + 1
         own = [item for item in found if item.copy is copy]
-        whole = not (restored or comparison.is_past) and _can_serve(copy, at)
-        if own and whole and comparison.has_all_of_the_directory():
-            yield _replacement(directory, comparison, own, at)
+        if copy is serving:
+            continue
+        if own and not (restored or serving) and replacement.can_replace(comparison, at):
+            yield replacement.offer(directory, comparison, own, at)
         elif len(own) > 1 and _is_of_another_history(comparison, directory.plan):
             yield _whole_salvage(copy, own, at, number)
         else:
+            if not restored and (taken := _count_taken(directory, copy, own)):
+                yield _recovery(directory, copy, taken, at)
+                own = [item for item in own if not _is_taken(item, taken)]
             yield from (_of(item, at, number) for item in own)
 
 
-def _positions(directory: Directory, at: CommandContext) -> Iterator[Offer]:
-    if not (dated := directory.dated_positions):
+def _unproven_positions(directory: Directory, at: CommandContext) -> Iterator[Offer]:
+    if not (groups := directory.earlier.unproven):
+        return
+    readers = [GroupPosition.of(item, exact=False) for item in groups]
+    losses = {
+        key: loss_of(directory, key, {}, stale=False)
+        for key in directory.wanted
+        if any(key in item.offsets for item in readers)
+    }
+    if not (records := sum(rereading.new_offsets(directory, readers, losses))):
         return
     try:
         saved = at.beside(directory.evidence).salvage
@@ -66,70 +83,50 @@ def _positions(directory: Directory, at: CommandContext) -> Iterator[Offer]:
         return  # the way out says what is needed, and the next verdict makes this offer
     yield Offer(
         "positions",
-        f"{dated.origin} ({dated.date}) has offsets of "
-        f"{listed([group.group for group in dated.groups])}. The application's owner can restore "
-        "them when the new broker runs, before the consumers start. Then these groups repeat only "
-        f"what they have read since that day.{route.about_connecting(at.settings)}",
-        route.reset_command(os.path.join(saved, positions.dated_name(dated.date)), at.settings),
-        copy=dated.origin,
-    )
-
-
-def _can_serve(copy: Copy, at: CommandContext) -> bool:
-    """Would ``cursus replace`` take the copy, and would a broker open all its logs?"""
-    source, plan = copy.source, copy.plan
-    on_disk = source is not None and source.kind == "directory" and source.archive is None
-    intact = not (select_faults(plan.findings) or changed_backup(plan.findings) or plan.in_use)
-    # A broker finishes an interrupted truncation, which deletes the records that the copy shows.
-    opened = all(item.live or not item.log.record_count for item in plan.partitions.values())
-    return on_disk and intact and opened and not at.archived
-
-
-def _replacement(
-    directory: Directory, comparison: Comparison, found: Sequence[Leftover], at: CommandContext
-) -> Offer:
-    copy, records = comparison.copy, sum(item.records or 0 for item in found)
-    topics = listed(sorted({item.topic for item in found}))
-    command, then = None, "To put the copy into service, run this before a broker starts here:"
-    if risk := _risk_of_replacing(directory.plan, comparison, at):
-        then = f"But {risk}. Read this plan, and add --execute if you accept it:"
-    try:
-        archive = at.new_path("archive", places.Need(moved=places.size_of(directory.evidence)))
-        command = route.replace_command(at.log_dir, copy.name, archive, at.config, execute=not risk)
-    except places.NoPlace as error:
-        then = f"{error} {_AGAIN}"
-    if any(item.code == "backup_checksum_mismatch" for item in copy.plan.findings):
-        stale = f"delete {layout.CHECKSUM_LIST} there if a broker has run on it"
-        command, then = None, f"But it differs from its checksum list, so {stale}. {_AGAIN}"
-    if directory.plan.in_use:
-        command, then = None, f"The broker can add records at any time, so stop it. {_AGAIN}"
-    return Offer(
-        "newer_copy",
-        f"{copy.label} has all records of this directory, and more: {counted(records, 'record')} "
-        f"of {topics}. {then}",
-        command,
-        copy=copy.name,
+        f"Before consumers start, the application's owner can give "
+        f"{listed([group.group for group in groups])} the last readable commit. That saves up to "
+        f"{counted(records, 'repeated record')}, but {positions.UNPROVEN_RISK}."
+        + route.about_connecting(at.settings),
+        route.reset_command(os.path.join(saved, positions.UNPROVEN_NAME), at.settings),
         records=records,
     )
 
 
-def _risk_of_replacing(plan: Plan, comparison: Comparison, at: CommandContext) -> str | None:
-    """Why a broker may serve less, deleted records, or more clients."""
-    copy = comparison.copy
-    ours, theirs = plan.manifest.by_name, copy.plan.manifest.by_name
-    newer = [it for it in ours if it in theirs and comparison.relation(it) == "newer"]
-    if newer and not comparison.has_gone_on:
-        return f"it is unknown whether somebody has since deleted and created {listed(newer)} again"
-    if changed := [it for it in ours if it in theirs and ours[it].policy != theirs[it].policy]:
-        return f"it has other settings for {listed(changed)}"
-    expiring = {
-        key[0]
-        for key, item in copy.plan.partitions.items()
-        if item.log.record_count
-        and expiry(copy, key, theirs.get(key[0]), at.settings, start=None, size=0).kept
-        > item.log.log_start
-    }
-    return f"retention may delete records of {listed(sorted(expiring))}" if expiring else None
+def _count_taken(directory: Directory, copy: Copy, own: Sequence[Leftover]) -> dict[str, int]:
+    """The records of each topic that a recovery would take from the copy."""
+    taken = {item.topic: item.records or 0 for item in own if item.kind == "more_records"}
+    for item in directory.leftovers(filled=True) if taken else ():
+        if item.copy is copy and item.kind == "more_records":
+            taken[item.topic] -= item.records or 0
+    return {topic: count for topic, count in taken.items() if count}
+
+
+def _is_taken(item: Leftover, taken: Mapping[str, int]) -> bool:
+    return item.kind == "more_records" and taken.get(item.topic) == item.records
+
+
+def _recovery(
+    directory: Directory, copy: Copy, taken: Mapping[str, int], at: CommandContext
+) -> Offer:
+    """Only records before the start of a log get here. Any other loss makes this the way out."""
+    records = sum(taken.values())
+    command, then = None, "Stop the broker, run this, and follow its steps:"
+    try:
+        new_dir = at.beside(directory.evidence).new_dir
+        copies = [os.path.abspath(path) for path in at.fill_from]
+        source = directory.plan.log_dir
+        command = route.recover_command(source, new_dir, fill_from=copies, config=at.config)
+    except places.NoPlace as error:
+        then = f"{error} {AGAIN}"
+    return Offer(
+        "recovery",
+        f"{copy.label} has {counted(records, 'older record')} of {listed(sorted(taken))}. "
+        "Retention may have removed them, or somebody has deleted segments. A recovery puts them "
+        f"back in order, but changes all offsets. {then}",
+        command,
+        copy.name,
+        records=records,
+    )
 
 
 def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
@@ -153,7 +150,7 @@ def _whole_salvage(copy: Copy, found: Sequence[Leftover], at: CommandContext, nu
         saved = at.new_path(f"from-copy-{number}", need)
         command = f"inspect-db salvage {quote(copy.name)} -o {quote(saved)}"
     except places.NoPlace as error:
-        then = f"{error} {_AGAIN}"
+        then = f"{error} {AGAIN}"
     records = sum(item.records or 0 for item in found)
     return Offer("other_history", f"{text} {then}", command, copy.name, records=records)
 
@@ -174,7 +171,10 @@ def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
                 f"inspect-db salvage {quote(item.copy.name)} --topic={quote(item.topic)} -o {saved}"
             )
         except places.NoPlace as error:
-            then = f"{error} {_AGAIN}"
+            then = f"{error} {AGAIN}"
+        if item.may_have_expired:
+            known = "" if at.config else " (--config may tell, and then permits a recovery)"
+            then = f"Retention may have removed them{known}. {then}"
         if has_changed(item.copy.plan.findings, item.topic):
             doubt = "In this topic, the copy differs from its checksum list"
             then = f"{doubt}, so records may be wrong. {then}"

@@ -14,8 +14,8 @@ MEASURES: Final[Mapping[str, str]] = {
     "left_out": "intact records that the restore leaves out",
     "recoverable": "records recovered",
     "possibly_missing": "records possibly missing",
-    "read_again": "records it reads again",
-    "never_read": "records it never gets",
+    "read_again": "records repeated",
+    "never_read": "records never read",
     "missing_versions": "versions missing",
 }
 NOT_STORED: Final = (
@@ -26,7 +26,7 @@ NOT_STORED: Final = (
 ROWS: Final = 8
 OFFERS: Final = 4
 _EVERY: Final = {
-    "read_again": "any group that is not listed",
+    "read_again": "any other group",
     "never_read": "any group",
     "missing_versions": "any aggregate",
 }
@@ -43,7 +43,7 @@ _FIRST: Final = {
     "unfinished_replace": "finish the interrupted `cursus replace`",
 }
 _OVERDUE: Final = "Overdue segments"
-_RENUMBERED: Final = "Offsets change, because a recovery numbers the records from 0 without gaps."
+_RENUMBERED: Final = "Offsets change: a recovery renumbers records."
 NO_IMPACT: Final = "No file shows a lost or repeated record."
 _NAME: Final = 60
 
@@ -126,8 +126,9 @@ def lines(
             yield f"  … and {len(found.impact) - ROWS:,} more (--all shows them)"
     elif is_harmless(found):
         yield from ("", "Impact, after the way out", f"  {NO_IMPACT}")
-    if found.impact or is_harmless(found):
-        yield from (f"  {safe_text(text)}" for text in _about_offsets(found))
+    recovers = any(str(step.command).startswith("inspect-db recover ") for step in found.way_out)
+    if recovers and (found.impact or is_harmless(found)):
+        yield f"  {_RENUMBERED}"
     if first:
         yield from ("", "Before a broker runs here", *_offered(first))
     yield from overdue
@@ -176,7 +177,7 @@ def reminder(offers: Sequence[Offer]) -> str:
     if "overdue_segment" in kinds:
         said.append(f'A broker will delete old records: see "{_OVERDUE}".')
     if "positions" in kinds:
-        said.append('A copy has offsets: see "For you to decide" before the consumers start.')
+        said.append('Groups can repeat less: see "For you to decide" before consumers start.')
     elif any(item.copy for item in offers):
         said.append('A copy differs: see "For you to decide".')
     return " ".join(said)
@@ -191,20 +192,11 @@ def answer(found: Assessment) -> str:
     if is_harmless(found):
         said = ["As far as the files show, the way out loses no record."]
     again = any(item.measure == "read_again" for item in found.impact)
-    said += ["Groups may read records again."] * again
-    if number:
-        repeat = "They repeat more" if again else "Groups read records again"
-        said.append(f"{repeat} unless step {number} is done before the consumers start.")
+    if again:
+        said.append(f"Groups may repeat records{f', more without step {number}' * bool(number)}.")
+    elif number:
+        said.append(f"Without step {number}, groups repeat records.")
     return " ".join(filter(None, said))
-
-
-def _about_offsets(found: Assessment) -> Iterator[str]:
-    """What the figures of the impact do not show."""
-    if number := _step_for_offsets(found):
-        cost = str(found.way_out[number - 1].without).replace("this step", "that step")
-        yield f"This holds only if step {number} is done before the consumers start. {cost}"
-    if any(str(step.command).startswith("inspect-db recover ") for step in found.way_out):
-        yield _RENUMBERED
 
 
 def _step_for_offsets(found: Assessment) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -11,11 +12,13 @@ from typing import Any, Final
 from msgspec import structs
 
 from cursus.findings import Finding
+from cursus.formats import positions
 from cursus.formats.replace_record import ReplaceRecord
 from cursus.formats.terminal import counted
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed
+from cursus.user_files import read_limited
 from inspect_db.bootstrap.steps import addresses, new_paths, quote
 from inspect_db.incident import places
 from inspect_db.incident.places import Need
@@ -71,9 +74,17 @@ _UNSEEN_POSITIONS: Final = Step(
 def look_for_copies(at: CommandContext) -> Step:
     """The first step if records are lost and the user has named no copy."""
     return Step(
-        "If you have a backup or any other copy, run `inspect-db verdict` again with "
-        "`--fill-from COPY`. The copy may have the lost records."
+        "If you have a backup, first run `inspect-db verdict` again with `--fill-from COPY`: it "
+        "may have what is lost."
     )
+
+
+def with_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
+    """In a recovery, the hints join the first step, so that ``recover`` has the same numbers."""
+    if route.NEW_BACKUP not in steps:
+        return (*hints, *steps)
+    text = " ".join(step.text for step in (*hints, steps[0]))
+    return (structs.replace(steps[0], text=text), *steps[1:])
 
 
 def elsewhere(*, restored: bool) -> Step:
@@ -184,7 +195,7 @@ def move_groups(
     new: Sequence[str],
     again: int,
 ) -> Step:
-    """Commit the offsets that the journal proves. The groups in ``new`` are registered first."""
+    """Commit the offsets in ``moves``. The groups in ``new`` are registered first."""
     client, commands = addresses(at.settings)[0], []
     for group, offsets in moves.items():
         if group in new:
@@ -196,8 +207,8 @@ def move_groups(
             for (topic, partition), offset in sorted(offsets.items())
         ]
     return Step(
-        f"The application's owner moves {listed(moves)} to the offsets that the journal proves, "
-        f"before the consumers start.{route.about_connecting(at.settings)}",
+        f"The application's owner moves {listed(moves)} to the offsets that the journal or a "
+        f"backup proves, before consumers start.{route.about_connecting(at.settings)}",
         " && ".join(commands),
         owner=True,
         without=f"Without this step, groups read up to {counted(again, 'more record')} again.",
@@ -232,38 +243,30 @@ def recover(
     beside: route.Beside,
     unknown: Sequence[str],
     borrowed: Iterable[str],
-    again: int | None,
+    offsets: route.Offsets,
     *,
     older_release: bool,
 ) -> Iterator[Step]:
     """Build a new directory, and put it into service. The settings of ``unknown`` are lost.
 
-    ``borrowed`` are the warnings about settings from copies. Without the owner's step, the groups
-    read ``again`` records. ``None`` omits this step.
+    ``borrowed`` are the warnings about settings from copies.
     """
-    copies = " and the copies" * bool(at.fill_from)
-    yield STOP
-    yield Step(
-        f"Build a new directory from the old one{copies}. Nothing else is changed.",
-        route.recover_command(
-            at.log_dir,
-            beside.new_dir,
-            fill_from=[os.path.abspath(path) for path in at.fill_from],
-            config=at.config,
-        ),
-    )
+    text = "Build a new directory."
     if unknown:
-        yield Step(
-            f"The settings of {listed(unknown)} are unknown, and the defaults give everyone "
-            f"access. To protect a topic, correct {beside.expected}. Then run the command that "
-            "`recover` printed, and continue with its steps."
+        text += (
+            f" The settings of {listed(unknown)} are unknown, and the defaults give everyone "
+            f"access. To protect a topic, then correct {beside.expected}, run the command that "
+            "`recover` prints, and continue with its steps."
         )
-    yield from (Step(f"Check the result: {text}.") for text in borrowed)
-    yield from route.remaining_steps(
+    text += "".join(f" Check the result: {warning}." for warning in borrowed)
+    copies = [os.path.abspath(path) for path in at.fill_from]
+    command = route.recover_command(at.log_dir, beside.new_dir, fill_from=copies, config=at.config)
+    yield from route.list_steps(
         at.log_dir,
         beside,
         at.settings,
-        read_again=again,
+        offsets,
+        build=Step(text, command),
         older_release=older_release,
         config=at.config,
     )
@@ -290,19 +293,40 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
         return
     archive = str(guard.detail["archive"])
     record = ReplaceRecord("log_dir", at.log_dir, archive, None if source is None else str(source))
-    yield from (STOP, Step("Finish the replacement.", record.command(at.log_dir, at.config)))
+    finish = Step("Finish the replacement.", record.command(at.log_dir, at.config))
     beside = route.Beside(str(source))
     if source is None or _is_file(beside.report) is False:
-        yield from (START, START_APPLICATIONS)
-        return
-    seen = _is_file(beside.positions)
-    for step in route.after_replace(beside, at.settings, None if seen is False else _FROM_START):
-        if step.owner and not (seen and os.access(beside.positions, os.R_OK)):
+        yield from (STOP, finish, START, START_APPLICATIONS)
+    else:
+        yield from (
+            STOP,
+            Step("The new directory is already built."),
+            finish,
+            *route.after_replace(_owners_steps(at, beside)),
+        )
+
+
+def _owners_steps(at: CommandContext, beside: route.Beside) -> Iterator[Step]:
+    """The steps for the files of positions that a finished recovery has left."""
+    dated = glob.glob(f"{glob.escape(beside.salvage)}/positions-[0-9u]*.json")
+    both = os.path.join(beside.salvage, positions.ALL_NAME)
+    for file in [both] if _is_file(both) else [beside.positions, *dated]:
+        if (seen := _is_file(file)) is False or (file == beside.positions and _moves_nobody(file)):
+            continue
+        warning = route.UNKNOWN_DELETION * (file != beside.positions)
+        step, more = route.owners_step(file, at.settings, _FROM_START, warning), ""
+        if not (seen and os.access(file, os.R_OK)):
             more = " This account cannot read the file, so use the one that ran the recovery."
-            more += " If the file does not exist, skip this step." * (seen is None)
-            yield structs.replace(step, text=step.text + more)
-        else:
-            yield step
+        if seen is None:
+            more += f" If the file does not exist, or {beside.screen} names another, follow that."
+        yield structs.replace(step, text=step.text + more)
+
+
+def _moves_nobody(file: str) -> bool:
+    try:
+        return not any(item.offset for item in positions.decode(read_limited(file)).positions)
+    except (OSError, ValueError):
+        return False
 
 
 def _is_file(path: str) -> bool | None:

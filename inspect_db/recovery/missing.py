@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from cursus import restore
+from cursus.formats.positions import UNPROVEN_NAME, UNPROVEN_RISK
 from cursus.formats.salvage_report import Report, Salvaged, SavedGroup
 from cursus.formats.terminal import counted, spanned
 from cursus.replay.limited import listed
 from inspect_db.recovery.result import Missing, Topic
+
+_NO_TRACE: Final = "Other groups may be lost, and would read from the beginning"
 
 
 def missing(
@@ -26,7 +30,8 @@ def missing(
         text = "It lacks what only a later release stores, so keep the old directory"
         yield Missing("later_release", None, text, report.later_release)
     if report.unknown:
-        yield Missing("unknowable", None, "A loss may have left no trace", report.unknown)
+        text = "Check that it has all topics and records that you expect"
+        yield Missing("unknowable", None, text, report.unknown)
 
 
 def _records(report: Report) -> Iterator[Missing]:
@@ -35,7 +40,7 @@ def _records(report: Report) -> Iterator[Missing]:
     if gaps := [(item, gap) for item in parts for gap in item.lost]:
         count = sum(gap.last - gap.first + 1 for _, gap in gaps)
         places = [f"{_name(it)}, {spanned('old offset', gap.first, gap.last)}" for it, gap in gaps]
-        text = f"It lacks the records of {counted(count, 'offset')}, so any later ones move down"
+        text = f"It lacks the records of {counted(count, 'offset')}, so later ones move down"
         yield Missing("lost", count, text, tuple(places))
     if signs := tuple(dict.fromkeys(text for it in parts for text in _signs(it, report))):
         text = f"It may lack {'more ' * bool(gaps)}records"
@@ -52,12 +57,14 @@ def _left_out(report: Report, sent: restore.Plan, topics: Sequence[Topic]) -> Mi
     """What the salvage has, and the new broker has not taken."""
     parts = report.partitions
     lacking = {
-        "saved record": sum(it.records for it in parts) - sum(it.records for it in topics),
+        "record": sum(it.records for it in parts) - sum(it.records for it in topics),
         "snapshot": sum(it.snapshots for it in parts) - sum(it.snapshots for it in topics),
         "group": len({it.group for it in report.groups} - {it.group for it in sent.groups}),
     }
-    what = ", ".join(counted(n, noun) for noun, n in lacking.items() if n) or "everything"
-    text = f"The new broker could not take {what}"
+    what = " and ".join(counted(n, noun) for noun, n in lacking.items() if n) or "some data"
+    text = f"It leaves out {what}, which the salvage keeps"
+    if lacking["record"]:
+        text += " (repeat with a backup in --fill-from to close the gap before them)"
     return Missing("left_out", sum(lacking.values()), text, tuple(sent.left_out))
 
 
@@ -67,19 +74,21 @@ def _groups(report: Report, sent: restore.Plan) -> Iterator[Missing]:
     inexact = [item for item in report.groups if item.group not in exact]
     if inexact:
         text = _about_offsets(len(inexact), len({item.group for item in sent.dated}))
+        if sent.unproven:
+            text += f" ({UNPROVEN_NAME} repeats less, but {UNPROVEN_RISK})"
         yield Missing("positions", len(inexact), text, tuple(_reasons(inexact)))
     if report.groups_missing or not (inexact or report.has_all_positions):
         why = {report.groups_missing} - {item.doubt for item in inexact}
-        yield Missing("groups", None, "It may lack groups", tuple(filter(None, why)))
+        yield Missing("groups", None, _NO_TRACE, tuple(filter(None, why)))
 
 
-def _about_offsets(inexact: int, in_backup: int) -> str:
-    """``in_backup`` of the ``inexact`` groups can continue where a backup has them."""
-    older = f"{counted(in_backup, 'group')} can continue only from the older offsets of a backup"
-    lost = f"{counted(inexact - in_backup, 'group')} must read everything again"
-    if not in_backup:
+def _about_offsets(inexact: int, earlier: int) -> str:
+    """``earlier`` of the ``inexact`` groups can continue from an earlier commit."""
+    some = f"{counted(earlier, 'group')} may repeat records"
+    lost = f"{counted(inexact - earlier, 'group')} must read everything again"
+    if not earlier:
         return lost
-    return older if in_backup == inexact else f"{older}, and {lost}"
+    return some if earlier == inexact else f"{some}, and {lost}"
 
 
 def _reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:

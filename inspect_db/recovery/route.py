@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
@@ -11,9 +11,11 @@ from typing import Any, Final
 from cursus import layout
 from cursus.evidence import recovered
 from cursus.formats import positions
+from cursus.formats.salvage_report import DatedPositions
 from cursus.formats.terminal import counted
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
+from cursus.replay.limited import listed
 from inspect_db.bootstrap.steps import about_owner_access, addresses, quote
 from inspect_db.incident.result import Step
 
@@ -21,6 +23,9 @@ from inspect_db.incident.result import Step
 STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
 START: Final = Step("Start the broker, for example:", "systemctl start cursus")
 START_APPLICATIONS: Final = Step("Start the applications.")
+_BUILT: Final = Step("Already done.")
+NEW_BACKUP: Final = Step("Take a new backup: older ones cannot repair this directory.")
+UNKNOWN_DELETION: Final = " A later deletion of a group would be unknown."
 #: Lines of JSON with binary values need a third more than the log, and so does a new log for the
 #: short records of older releases.
 _GROWTH: Final = 1.35
@@ -122,57 +127,78 @@ def replace_command(
     return f"cursus replace {paths}{options}{' --execute' * execute}"
 
 
-def read_again(new_offsets: Iterable[int]) -> int | None:
-    """The records that the owner's step spares the groups, or ``None`` if it would move none.
+@dataclass(frozen=True, slots=True)
+class Offsets:
+    """The records that the owner's step spares the groups, by ``exact`` and by ``earlier`` offsets.
 
-    ``new_offsets`` are those in the new directory, where each offset is one record. The old ones
-    also count markers, and records that are gone.
+    Each is a sum of offsets in the new directory, where each offset is one record. The old ones
+    also count markers, and records that are gone. ``dated`` is the source of the earlier ones.
     """
-    return sum(new_offsets) or None
+
+    exact: int = 0
+    earlier: int = 0
+    dated: DatedPositions | None = None
+
+    @property
+    def file_name(self) -> str:
+        """The file of the salvage that has them all."""
+        if not (self.earlier and self.dated):
+            return positions.FILE_NAME
+        return positions.ALL_NAME if self.exact else positions.dated_name(self.dated.date)
 
 
-def remaining_steps(
+def list_steps(
     log_dir: str,
     beside: Beside,
     settings: Mapping[str, Any],
+    offsets: Offsets,
     *,
-    read_again: int | None,
+    build: Step = _BUILT,
     older_release: bool = False,
     config: str | None = None,
-) -> Iterator[Step]:
-    """The steps after a recovery, when the broker is stopped.
+) -> list[Step]:
+    """The steps of a recovery. The verdict and ``recover`` differ only in the step ``build``.
 
-    ``settings`` are from the broker's configuration file ``config``. ``read_again`` comes from the
-    function with this name.
+    ``settings`` are from the broker's configuration file ``config``.
     """
-    yield Step(
-        "Archive the old directory, and put the new one in its place.",
+    replace = Step(
+        "Archive and replace the old directory.",
         replace_command(log_dir, beside.new_dir, beside.archive, config),
     )
-    without = None
-    if read_again is not None:
-        again = counted(read_again, "more record")
-        without = f"Without this step, groups read up to {again} again."
-    yield from after_replace(beside, settings, without, older_release=older_release)
+    owners = []
+    if again := offsets.exact + offsets.earlier:
+        file = os.path.join(beside.salvage, offsets.file_name)
+        without = f"Without this step, groups read up to {counted(again, 'more record')} again."
+        warning = about_earlier(offsets.dated) if offsets.earlier and offsets.dated else ""
+        owners.append(owners_step(file, settings, without, warning))
+    return [STOP, build, replace, *after_replace(owners, older_release=older_release)]
 
 
-def after_replace(
-    beside: Beside, settings: Mapping[str, Any], without: str | None, *, older_release: bool = False
-) -> Iterator[Step]:
-    """``without`` says what the owner's step saves, or is ``None`` if no group has positions."""
+def after_replace(owners: Iterable[Step], *, older_release: bool = False) -> list[Step]:
+    """The steps around those of the application's owner."""
     # The unit of the service may still name the older program.
     current = Step("Start the current broker, not the older one, for example:", START.command)
-    yield current if older_release else START
-    if without is not None:
-        yield Step(
-            "The new directory has no committed offsets. The application's owner restores them "
-            f"before the consumers start.{about_connecting(settings)}",
-            reset_command(beside.positions, settings),
-            owner=True,
-            without=without,
-        )
-    yield START_APPLICATIONS
-    yield Step("Take a new backup. Older ones cannot fill gaps in the new log.")
+    return [current if older_release else START, *owners, START_APPLICATIONS, NEW_BACKUP]
+
+
+def owners_step(file: str, settings: Mapping[str, Any], without: str, warning: str = "") -> Step:
+    """The step that applies a file of positions. ``without`` says what it prevents."""
+    return Step(
+        f"Before consumers start, the application's owner restores their offsets.{warning}"
+        + about_connecting(settings),
+        reset_command(file, settings),
+        owner=True,
+        without=without,
+    )
+
+
+def about_earlier(dated: DatedPositions) -> str:
+    """The warning about offsets that are not exact, with a space before it."""
+    copied = [item.group for item in dated.groups if item.group not in dated.last_readable]
+    sources = [f"the backup of {dated.date} for {listed(copied)}"] * bool(copied)
+    if dated.last_readable:
+        sources.append(f"the last readable commit for {listed(dated.last_readable)}")
+    return f" This uses {', and '.join(sources)}.{UNKNOWN_DELETION}"
 
 
 def reset_command(file: str, settings: Mapping[str, Any]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 from msgspec import structs
@@ -16,7 +16,6 @@ from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import access, expectations, positions
 from cursus.formats.display import safe_text
-from cursus.formats.name_lists import listed
 from cursus.formats.salvage_report import Report
 from cursus.formats.terminal import counted, spanned
 from cursus.host import mounts
@@ -126,6 +125,13 @@ def _build(
         write(inside(beside.positions), content)
     if sent.dated:
         write(inside(sent.dated_name), positions.encode(sent.dated, sent.last_records))
+    if _offsets(report, sent).file_name == positions.ALL_NAME:
+        moved = [*(sent.positions or ()), *sent.dated]
+        names = {item.group for item in moved}
+        rest = {name: why for name, why in sent.unknown.items() if name not in names}
+        write(inside(positions.ALL_NAME), positions.encode(moved, sent.last_records, rest))
+    if sent.unproven:
+        write(inside(positions.UNPROVEN_NAME), positions.encode(sent.unproven, sent.last_records))
     guessed = expected_topics(it.wanted for it in sent.topics if it.wanted.name not in known)
     unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
     policies = access.policies(item.wanted for item in sent.topics)
@@ -226,45 +232,28 @@ def _steps(
         text = "A broker was using the source, so this was only a rehearsal. Recover again."
         yield from (route.STOP, Step(text, _again(request, request.expect)))
         return
-    remaining = route.remaining_steps(
+    steps = route.list_steps(
         "BROKERS_LOG_DIR" if source.archive else source.name,
         request.beside,
         request.settings,
-        read_again=route.read_again(item.offset for item in sent.positions or ()),
+        _offsets(report, sent),
         config=request.config,
         older_release=bool(report.older_release),
     )
-    for step in (route.STOP, *_with_owners_steps(list(remaining), request, sent, logins)):
+    # Only a finished recovery knows the logins.
+    needed = f" These topics need a login: {safe_text(access.about_logins(logins))}." * bool(logins)
+    for step in steps:
+        text = step.text + needed * step.owner
         # Without the replacement, a script would apply the new positions to the old log.
         if source.archive and step.command:
-            text = step.text.replace(", for example:", ".") + EXAMPLE + step.command
+            text = text.replace(", for example:", ".") + EXAMPLE + step.command
             yield structs.replace(step, text=text, command=None)
         else:
-            yield step
+            yield structs.replace(step, text=text)
 
 
-def _with_owners_steps(
-    steps: list[Step], request: Request, sent: restore.Plan, logins: Mapping[str, tuple[str, ...]]
-) -> Iterator[Step]:
-    """Add what only a finished recovery knows: the logins, and the offsets of a backup."""
-
-    def about_logins(moved: Iterable[positions.Position]) -> str:
-        topics = {item.topic for item in moved}
-        needed = {topic: names for topic, names in logins.items() if topic in topics}
-        text = f" These topics need a login: {safe_text(access.about_logins(needed))}."
-        return text if needed else ""
-
-    for step in steps:
-        if step == route.START_APPLICATIONS and sent.dated:
-            file = os.path.join(request.beside.salvage, sent.dated_name)
-            groups = listed(dict.fromkeys(item.group for item in sent.dated))
-            yield Step(
-                f"The application's owner gives {safe_text(groups)} the older offsets of a backup, "
-                f"before the consumers start.{route.about_connecting(request.settings)}"
-                + about_logins(sent.dated),
-                route.reset_command(file, request.settings),
-                owner=True,
-                without="Without this step, they read from the beginning.",
-            )
-        more = about_logins(sent.positions or ()) if step.owner else ""
-        yield structs.replace(step, text=step.text + more)
+def _offsets(report: Report, sent: restore.Plan) -> route.Offsets:
+    exact, earlier = (
+        sum(it.offset for it in found) for found in (sent.positions or (), sent.dated)
+    )
+    return route.Offsets(exact, earlier, report.dated_positions)

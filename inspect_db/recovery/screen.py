@@ -75,7 +75,9 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
     yield f"It has {', '.join(counts)} and {counted(len(result.groups), 'group')}."
     for number, item in enumerate(result.missing):
         yield f"{safe_text(_sentence(item, details if number < explained else 0))}."
-    yield "Groups have no offsets. Producer IDs and transactional IDs begin anew."
+    # The owner's step says the same about the groups.
+    groups = "Groups have no offsets. " * (not any(step.owner for step in result.steps))
+    yield f"{groups}Producer and transactional IDs begin anew."
     yield from (f"Note: {safe_text(text)}." for text in result.notes[:notes])
     rest = len(result.notes[notes:])
     more = f" and {counted(rest, 'more note' if notes else 'note')}" if rest else ""

@@ -14,7 +14,6 @@ from msgspec import structs
 from cursus import layout
 from cursus.formats import salvage_report
 from cursus.formats.salvage_report import (
-    DatedPositions,
     LastCommit,
     Report,
     Salvaged,
@@ -40,7 +39,8 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Copy, opened_copies, require_whole
 from inspect_db.salvage.expiry import Expiry, expiry
 from inspect_db.salvage.filling import fill, has_lost_head, may_add
-from inspect_db.salvage.from_copies import dated_positions, newer_definitions, unknown_groups
+from inspect_db.salvage.from_copies import newer_definitions, unknown_groups
+from inspect_db.salvage.last_commits import Earlier, find_earlier
 from inspect_db.salvage.leftovers import Leftover
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.orphans import Orphan, compare_orphan
@@ -215,7 +215,7 @@ class Directory:
         if not self.borrowed_groups:
             return found
         groups = sorted([*found.groups, *self.borrowed_groups], key=lambda item: item.group)
-        return Positions(groups, found.missing)
+        return replace(found, groups=groups)
 
     @cached_property
     def borrowed_groups(self) -> list[SavedGroup]:
@@ -228,9 +228,9 @@ class Directory:
         ]
 
     @cached_property
-    def dated_positions(self) -> DatedPositions | None:
-        """The offsets that a copy has for the groups whose exact offsets are lost."""
-        return dated_positions(self.plan, self.positions.groups, self.named) if self.named else None
+    def earlier(self) -> Earlier:
+        """The offsets that are left for the groups whose exact offsets are lost."""
+        return find_earlier(self.evidence, self.plan, self.positions, self.named)
 
     @cached_property
     def _own_positions(self) -> Positions:
@@ -402,7 +402,8 @@ class Directory:
             last_commits=tuple(commits),
             exact_groups=exact if doubt else (),
             groups_missing=self.positions.missing,
-            dated_positions=self.dated_positions,
+            dated_positions=self.earlier.safe,
+            unproven_positions=self.earlier.unproven,
             borrowed=tuple(self.about_borrowed()),
             about_groups=tuple(about_groups),
             about_manifest=() if self._is_declared or self.undefined else (_NO_MANIFEST,),

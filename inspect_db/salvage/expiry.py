@@ -26,12 +26,13 @@ class Expiry(NamedTuple):
     """The offsets below ``expired`` have expired, and those from ``kept`` on have not.
 
     The files cannot decide those in between. ``off`` means that the topic and the broker are known
-    to have no limit of age or size.
+    to have no limit of age or size. ``by_age`` means that they are known to have one of age only.
     """
 
     expired: int
     kept: int
     off: bool = False
+    by_age: bool = False
 
 
 class _Limits(NamedTuple):
@@ -80,7 +81,8 @@ def expiry(
         if may_have_run and (old or 0 < limits.size < total):
             expired = end
         total -= segment.size
-    return Expiry(expired, max(kept, expired), off=limits == _Limits(0, 0, known=True))
+    timed, sizeless = bool(limits.hours), limits.known and not limits.size
+    return Expiry(expired, max(kept, expired), sizeless and not timed, sizeless and timed)
 
 
 def _limits(

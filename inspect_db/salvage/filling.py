@@ -54,7 +54,7 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
                 comparison.copy, log.key, log.definition, settings, start=start, size=size
             )
             if not removed and has_lost_head(log.plan, log.key, comparison, limits):
-                log.rule_out_expiry(theirs.log.log_start)
+                log.rule_out_expiry(max(theirs.log.log_start, limits.kept * limits.by_age))
             if _lost(log) or may_add(theirs.log, limits, start or 0, log.end):
                 fillings.append(_Filling(log, comparison, limits))
                 refusals += () if removed else fillings[-1].run()
@@ -69,16 +69,20 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
 
 
 def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, limits: Expiry) -> bool:
-    """Does a copy show that the log once began earlier, although retention is off?
+    """Does a copy show that the log once began earlier, although retention cannot be the reason?
 
-    A limit of age is not enough, because a copy that has not kept its times looks too young.
+    A limit of age counts only if the copy has kept its times. Otherwise it looks too young.
     """
     ours, theirs = plan.partitions.get(key), comparison.copy.plan.partitions[key].log
     # A ``.deleted`` segment shows that retention has run, whatever the configuration says today.
-    if ours is None or ours.log.deleted or not limits.off:
+    if ours is None or ours.log.deleted or not (limits.off or limits.by_age):
         return False
-    earlier = theirs.log_start < min(ours.log.log_start, theirs.log_end)
-    return earlier and comparison.relation(key[0]) in {"same", "unproven"}
+    first = theirs.log_start if limits.off else max(theirs.log_start, limits.kept)
+    if first >= min(ours.log.log_start, theirs.log_end):
+        return False
+    if limits.off:
+        return comparison.relation(key[0]) in {"same", "unproven"}
+    return comparison.relation(key[0]) == "same" and comparison.has_kept_times
 
 
 def may_add(theirs: CheckedLog, limits: Expiry, start: int, end: int) -> bool:

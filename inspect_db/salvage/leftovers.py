@@ -39,6 +39,8 @@ class Leftover:
     deliberate: bool
     records: int | None = None
     group: str | None = None
+    #: The copy has records before the start of a log of this topic.
+    may_have_expired: bool = False
 
     def __str__(self) -> str:
         return f"{self.copy.label} has {self.text}"
@@ -63,7 +65,9 @@ def of_topic(
         text = f'{counted(count, "record")} of "{topic}", {_REASONS[relation]}'
         # A longer copy is a problem of its partition, and an undecided expiry only a note.
         deliberate = relation == "same" or comparison.is_past
-        yield Leftover(_KINDS.get(relation, "other_history"), copy, topic, text, deliberate, count)
+        kind, expired = _KINDS.get(relation, "other_history"), comparison.begins_earlier(topic)
+        expired &= relation == "same"
+        yield Leftover(kind, copy, topic, text, deliberate, count, may_have_expired=expired)
 
 
 def of_settings(copy: Copy, topic: str) -> Leftover:

@@ -11,11 +11,11 @@ from itertools import groupby
 from multiprocessing import get_context
 from pathlib import Path
 
-from incidents import access_laws, copy_laws, figure_laws
+from incidents import access_laws, copy_laws, figure_laws, step_laws
 from incidents import advice_laws as laws
 from incidents.days import live
 from incidents.mishaps import AFTER_A_RECOVERY, PER_HISTORY, WEIGHTS, Mishap, is_at
-from incidents.recovery import Operator, carry_on, recover_and_live_on
+from incidents.recovery import Operator, carry_on, changes_the_broker, recover_and_live_on
 
 RECORDS = ("lost", "recoverable", "missing_versions")
 GROUPS = ("read_again", "never_read")
@@ -88,15 +88,17 @@ def _check(mishap, operator, counts, story):
     if mishap.expects and any(" recover " in (it["command"] or "") for it in verdict["way_out"]):
         counts[f"expectations: {mishap.expects}"] += 1
         yield from access_laws.expectations_open_nothing_silently(mishap, operator)
+    other = step_laws.recover_instead(mishap, verdict, operator)
     results = operator.follow(verdict["way_out"])
     if operator.recovered:
         counts["recoveries"] += 1
+        yield from step_laws.both_lists_have_the_same_numbers(verdict, operator.recovered)
         yield from access_laws.a_result_names_what_it_opens(mishap, operator.recovered)
     counts.update(filter(None, [operator.killed]))
     offers = [item for item in verdict["offers"] if item["kind"] not in MACHINE]
     counts.update(f"offers: {item['kind']}" for item in verdict["offers"])
     # Some offers change the broker's data, and the way out is judged without them.
-    if changing := any((item["command"] or "").startswith("cursus ") for item in offers):
+    if changing := any(changes_the_broker(item["command"] or "") for item in offers):
         results[True] = operator.work / "unasked"
         subprocess.run(["cp", "-a", operator.logs, results[True]], check=True)
     gains = operator.accept(offers)
@@ -119,7 +121,12 @@ def _check(mishap, operator, counts, story):
             accepted = carry_on(operator.logs, mishap.ledger) if changing else outcome
             found += copy_laws.nothing_in_a_copy_is_lost(mishap, accepted, gains)
             found += copy_laws.offers_cost_nothing(mishap, outcome, accepted)
-            found += copy_laws.the_way_out_takes_what_is_lost(mishap, outcome, accepted, verdict)
+            found += copy_laws.the_way_out_takes_what_is_lost(mishap, outcome, verdict)
+            found += step_laws.the_steps_are_the_best_route(mishap, outcome, accepted, offers)
+            found += step_laws.no_group_skips_a_record(mishap, outcome, verdict["way_out"])
+            if other:
+                counts["compared with a recovery"] += 1
+                found += step_laws.a_recovery_is_no_better(mishap, outcome, other, offers)
         yield from found
 
 

@@ -29,6 +29,9 @@ def all_commands_agree(verdict, operator):
     if verdict["impact"]:
         if not verdict["data_may_be_missing"]:
             yield "the verdict counts a loss, but its JSON says that no data may be missing"
+        copies = [str(path) for path in operator.backups]
+        if any(copy in item["text"] for item in verdict["incidents"] for copy in copies):
+            return  # only a copy shows this loss, and the other commands take none
         if examine(Task(logs, BuildOptions(as_of=0))).status == "starts_clean":
             yield "the verdict counts a loss, but the fleet is clean"
         if operator.is_ready():
@@ -46,6 +49,8 @@ def nothing_is_invented(mishap, outcome):
         if entry not in ledger.records:
             there = entry.value.encode() in mishap.traces.log(f"{entry.topic}/")
             there |= entry in mishap.older.records
+            if not mishap.files:  # a new disk gets the backup as it is
+                there |= any(entry.value.encode() in it[0] for it in mishap.backups[0].values())
             if not (there and entry in ledger.removed):
                 yield f"serves a record that the ledger does not have: {entry}"
     if len(set(outcome.served)) < len(outcome.served):

@@ -109,7 +109,7 @@ def offers_cost_nothing(mishap, unasked, accepted):
             yield f"after the offers, groups skip records: {dict(after - before)}"
 
 
-def the_way_out_takes_what_is_lost(mishap, unasked, accepted, verdict):
+def the_way_out_takes_what_is_lost(mishap, unasked, verdict):
     """After a single accident nothing is in doubt, so an offer is not enough."""
     if len(mishap.accidents) > 1:
         return
@@ -123,9 +123,9 @@ def the_way_out_takes_what_is_lost(mishap, unasked, accepted, verdict):
     if OFFSETS in accident.restores:
         if groups := _lost_groups(mishap, unasked.groups):
             yield f"the way out does not bring back the groups {groups}"
-        received = {(group, it) for group, entries in accepted.received.items() for it in entries}
+        received = {(group, it) for group, entries in unasked.received.items() for it in entries}
         done = {item for copy in mishap.copies for item in copy.ledger.processed}
         if again := done & received:
-            yield f"after the offers, groups repeat {len(again)} records from before the backup"
+            yield f"after the way out, groups repeat {len(again)} records from before the backup"
     if accident.offer and accident.offer not in {offer["kind"] for offer in verdict["offers"]}:
         yield f"there is no offer about {accident.offer}"

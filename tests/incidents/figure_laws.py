@@ -21,8 +21,8 @@ def _numbers(pattern, text):
 
 
 def _spared(steps):
-    """What the owner's step spares the groups, unless it takes the offsets of a backup."""
-    texts = (it["without"] for it in steps if it["owner"] and "positions.json" in it["command"])
+    """What the owner's step spares the groups."""
+    texts = (it["without"] for it in steps if it["owner"])
     return sum(_numbers(r"up to ([\d,]+)", " ".join(texts)))
 
 

@@ -6,6 +6,7 @@ import os
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import pairwise
 from typing import NamedTuple
 
 from incidents import traces
@@ -49,6 +50,8 @@ WEIGHTS = {
     "zero_backed_up": 3,
     "zero_records": 3,
     "zero_commits": 2,
+    "zero_tail": 0,
+    "delete_oldest": 0,
     "zero_events": 2,
     "zero_other": 1,
     "rename_log": 2,
@@ -69,6 +72,8 @@ LATER_WEIGHTS = WEIGHTS | {
     "lose_manifest": 12,
     "flip_manifest": 8,
 }
+#: From this seed on, every seed can also have these accidents.
+NEWEST_FROM, NEWEST_WEIGHTS = 100_000, {"zero_tail": 8, "delete_oldest": 4}
 #: Each of these decides which directory the other accidents happen to.
 ENDINGS = {*list(WEIGHTS)[: list(WEIGHTS).index("old_offsets")]}
 #: Syncthing, Dropbox, Nextcloud, OneDrive and Google Drive.
@@ -134,6 +139,7 @@ class Mishap:
         self.days, self.accidents = days, []
         later = is_at(LATER, seed, only)
         weights = LATER_WEIGHTS if later else WEIGHTS
+        weights = weights | NEWEST_WEIGHTS if seed >= NEWEST_FROM else weights
         weights = {name: weight for name, weight in weights.items() if name in only}
         while not self.accidents:
             self.touched, self.moves, self.conflicts = set(), [], None
@@ -268,7 +274,8 @@ class Mishap:
     def empty_disk(self):
         self.files, day = {}, self.rng.randrange(3)
         self.copies = [self.days.stops[day]]
-        return unseen(f"a new disk beside backup {day}", "another directory")
+        story = f"a new disk beside backup {day}"
+        return Accident(story, ("another directory", "missing"), lambda _: False)
 
     def older_directory(self):
         day = self.rng.randrange(2)
@@ -415,7 +422,7 @@ class Mishap:
         self.have_a_copy()
         self.drop(self.pick([f"{OFFSETS}/"]))
         story = f"removed the folder {OFFSETS}"
-        return Accident(story, ("missing",), restores=(OFFSETS,), offer="positions")
+        return Accident(story, ("missing",), restores=(OFFSETS,))
 
     def copytruncate(self):
         """logrotate copies and empties an active log. The broker goes on at its old position."""
@@ -462,6 +469,24 @@ class Mishap:
 
     def zero_commits(self):
         return self.zero(self.pick(self.logs(OFFSETS)))
+
+    def zero_tail(self):
+        """A power cut has made a log of commits longer, but has not written the data."""
+        logs = sorted(self.logs(OFFSETS, least=0))
+        name = self.pick({it.partition("_segment")[0]: it for it in logs}.values())
+        data = self.files[name][0] + bytes(self.rng.choice([16, 400, 4096]))
+        self.files[name] = (data, len(data))
+        return Accident(f"left zeros at the end of {name}", ("damaged_bytes",))
+
+    def delete_oldest(self):
+        """Somebody frees space. Without a copy, that looks like retention."""
+        self.have_a_copy()
+        logs = sorted(self.logs("rides", "payments", "offers", least=0))
+        pairs = ((it.partition("_segment")[0], it, after) for it, after in pairwise(logs))
+        closed = {part: it for part, it, after in reversed([*pairs]) if after.startswith(part)}
+        log = self.pick(closed.values())
+        self.drop(log.removesuffix("log"))
+        return Accident(f"deleted {log} to free space", ("missing",), lambda _: False)
 
     def zero_events(self):
         return self.zero(self.pick(self.logs("trips")))

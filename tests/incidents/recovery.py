@@ -33,6 +33,11 @@ NEW_RECORDS = 70
 NOBODY = 65534
 
 
+def changes_the_broker(command):
+    """Does the command of an offer do more than to save records?"""
+    return command.startswith(("cursus ", "inspect-db recover")) or "cursus replace" in command
+
+
 class Operator:
     """The log directory, the backups and the configuration of one broker, below ``work``."""
 
@@ -151,16 +156,26 @@ class Operator:
         elif command.startswith("cursus replace"):
             self.plan_of_replace = printed
 
+    def take_all(self, steps):
+        """Run the commands without an interruption, and leave the broker stopped."""
+        try:
+            for command in filter(None, (step["command"] for step in steps)):
+                self.run(command)
+        finally:
+            self.run("systemctl stop cursus")
+
     def accept(self, offers) -> "Gains":
         """Run the offered commands, after the way out."""
         before = set(self.work.glob("*/salvage.json"))
         try:
             for command in filter(None, (offer["command"] for offer in offers)):
-                if command.startswith("cursus "):
-                    offline = command.startswith("cursus replace")
+                offline = "cursus replace" in command or command.startswith("inspect-db recover")
+                if changes_the_broker(command):
                     self.run(f"systemctl {'stop' if offline else 'start'} cursus")
                 printed = self.run(command)
-                if command.startswith("cursus replace") and not command.endswith(" --execute"):
+                if command.startswith("inspect-db recover"):
+                    self.take_all(self.recovery(command, printed).report["steps"])
+                elif offline and not command.endswith(" --execute"):
                     # The offer has named a risk, and asks the operator to read the plan first.
                     assert "add --execute" in printed, f"the offer shows no plan: {printed}"
                     self.run(f"{command} --execute")

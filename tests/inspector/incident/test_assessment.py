@@ -206,7 +206,7 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
         ("billing", "never_read"): ("exact", 2),
     }
     assert "--fill-from" in document["way_out"][0]["text"]
-    assert [(step["command"] or "").split()[:2] for step in document["way_out"][1:]] == [
+    assert [(step["command"] or "").split()[:2] for step in document["way_out"]] == [
         ["systemctl", "stop"],
         ["inspect-db", "recover"],
         ["cursus", "replace"],
@@ -216,7 +216,7 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
         [],
     ]
     assert [step["owner"] for step in document["way_out"]][-4:] == [False, True, False, False]
-    assert "before the consumers start" in document["way_out"][-3]["text"]
+    assert "Before consumers start" in document["way_out"][-3]["text"]
     assert document["way_out"][-2]["text"] == "Start the applications."
 
 
@@ -381,7 +381,7 @@ def test_the_groups_that_lose_their_offsets_are_named(logs):
     assert ("billing", "read_again") not in figures(assessed(logs))
     for path in backup.glob(f"{layout.INTERNAL_TOPIC}/partition_2_segment_{0:020}.log"):
         zero(path, 2, 2)
-    assert figures(assessed(logs, backup))["notify", "read_again"] == ("at_most", 30)
+    assert figures(assessed(logs, backup))["notify", "read_again"] == ("at_most", 30 - 8)
 
 
 def test_a_changed_offset_in_a_backup_is_never_a_position(logs, tmp_path):

@@ -160,23 +160,22 @@ def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp
     assert [item.read_acl for item in planned if item.topic == "rides"] == [("hr",)]
 
 
-def test_lost_groups_come_back_and_their_old_offsets_are_only_offered(logs, backup, tmp_path):
+def test_lost_groups_come_back_and_a_step_restores_their_old_offsets(logs, backup, tmp_path):
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
     document = assessed(logs, backup)
-    assert figures(document)["notify", "read_again"] == ("at_most", 30)
+    assert figures(document)["notify", "read_again"] == ("at_most", 30 - 8)
     follow({"way_out": [it for it in document["way_out"] if " recover " in (it["command"] or "")]})
     (report,) = tmp_path.glob("*-report.json")
     assert {"billing", "notify"} <= {it["group"] for it in json.loads(report.read_text())["groups"]}
-    (offer,) = document["offers"]
+    (step,) = (item for item in document["way_out"] if item["owner"])
     (dated,) = tmp_path.glob("*-salvage/positions-20??-??-??.json")
-    assert (offer["kind"], str(dated) in offer["command"]) == ("positions", True)
+    assert (document["offers"], str(dated) in step["command"]) == ([], True)
     found = {it["group"]: it["offset"] for it in json.loads(dated.read_text())["positions"]}
     assert found == {"billing": 15, "notify": 8}  # the journal has the later commits of billing
     # The digest covers the value, the key, the type, two versions and the metadata.
     last = {"topic": "rides", "partition": 0, "offset": 29}
     last["sha256"] = hashlib.sha256(b"7:ride-290:0:1:01:00:").hexdigest()
     assert last in json.loads(dated.read_text())["last_records"]
-    assert not any(dated.name in (step["command"] or "") for step in document["way_out"])
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -185,23 +184,58 @@ def test_the_newest_copy_is_not_the_one_that_was_copied_last(logs, backup, tmp_p
     age(newer, 3)
     age(backup, 1)
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
-    (offer,) = assessed(logs, *sorted([backup, newer], reverse=reverse))["offers"]
-    assert (offer["kind"], offer["copy"]) == ("positions", str(newer))
+    document = assessed(logs, *sorted([backup, newer], reverse=reverse))
+    assert figures(document)["notify", "read_again"] == ("at_most", 30 - 13)
 
 
-@pytest.mark.parametrize("state", ["empty", "older"])
-def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, state, capsys):
-    directory = backup
-    if state == "empty":
-        (directory := logs.parent / "new disk").mkdir()
-    else:
-        assert not save(directory, logs)[0].complete
-    assert run(["verdict", str(directory), "--fill-from", str(logs)]) == 0
+@pytest.mark.parametrize("packed", [False, True])
+def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, packed, capsys):
+    assert not save(backup, logs)[0].complete
+    newer = shutil.make_archive("newer", "gztar", logs.parent, logs.name) if packed else logs
+    assert run(["verdict", str(backup), "--fill-from", str(newer)]) == 0
     assert "For you to decide" in capsys.readouterr().out
-    document = assessed(directory, logs)
+    document = assessed(backup, newer)
     assert (document["way_out"], [it["kind"] for it in document["offers"]]) == ([], ["newer_copy"])
     follow({"way_out": document["offers"]})
-    assert save(directory)[1] == RIDES
+    assert save(backup)[1] == RIDES
+
+
+@pytest.mark.parametrize("form", ["folder", "tar", "tar of the contents", "zip"])
+def test_an_empty_directory_gets_the_backup_in_numbered_steps(logs, form):
+    if form == "zip" and not shutil.which("unzip"):
+        pytest.skip("needs unzip")
+    (empty := logs.parent / "new disk").mkdir()
+    inside = (logs, ".") if "contents" in form else (logs.parent, logs.name)
+    if form != "folder":
+        logs = shutil.make_archive("last night", "zip" if form == "zip" else "gztar", *inside)
+    document = assessed(empty, logs)
+    assert (document["offers"], document["data_may_be_missing"]) == ([], True)
+    follow(document)
+    assert save(empty)[1] == RIDES
+
+
+@pytest.mark.parametrize("times", ["kept", "reset"])
+def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, times):
+    week = {"log_retention_hours": 168}
+    if times == "reset":
+        age(backup, 1)
+    remove(logs, FIRST)
+    with sources.opened(str(logs)) as source:
+        judged = verdict.assessed(source, settings=week, fill_from=[str(backup)])
+    assert save(logs, backup, settings=week)[1] == RIDES
+    if times == "kept":
+        assert (judged.offers, judged.data_may_be_missing) == ((), True)
+        assert figures(verdict.verdict_json(judged)) == {("rides", "recoverable"): ("exact", 10)}
+    else:
+        (offer,) = judged.offers
+        assert (offer.kind, offer.records, judged.assessment.way_out) == ("recovery", 10, ())
+        assert "Retention may have removed them" in offer.text
+
+
+@pytest.mark.parametrize("command", ["verdict", "recover -o new", "salvage -o new"])
+def test_a_pattern_after_fill_from_gets_the_right_form(logs, backup, command, capsys):
+    assert run([*command.split(), str(logs), "--fill-from", str(backup), str(backup)]) in {1, 2}
+    assert "--fill-from FIRST --fill-from SECOND" in " ".join(capsys.readouterr().err.split())
 
 
 def backed_up(logs):
@@ -233,7 +267,7 @@ def test_a_backup_on_which_a_broker_has_run_must_first_lose_its_checksum_list(lo
     assert offer["command"] is None
     assert f"delete {layout.CHECKSUM_LIST} there" in offer["text"]
     (newer / layout.CHECKSUM_LIST).unlink()
-    follow({"way_out": assessed(empty, newer)["offers"]})
+    follow(assessed(empty, newer))
     assert save(empty)[1] == [*RIDES, "other"]
 
 

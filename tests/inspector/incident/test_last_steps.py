@@ -35,17 +35,16 @@ def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs,
     assert owners(steps)["without"] == f"{said} again."
 
 
-def test_the_impact_says_what_depends_on_the_step_for_the_offsets(logs, capsys):
+def test_the_verdict_says_once_what_depends_on_the_step_for_the_offsets(logs, capsys):
     data = bytearray((logs / SECOND).read_bytes())
     data[1] ^= 1  # a length field, so no record is lost
     (logs / SECOND).write_bytes(data)
     assert run(["verdict", str(logs)]) == 5
     out = capsys.readouterr().out
     impact = out[out.index("Impact") : out.index("Way out")]
-    assert "only if step 5 is done before the consumers start" in impact
-    assert f"up to {13 + 15} more records again" in impact
+    assert out.count(f"up to {13 + 15} more records again") == 1
     assert "Offsets change" in impact
-    assert "unless step 5" in out.splitlines()[-1]
+    assert "Without step 5" in out.splitlines()[-1]
     assert "repeats no record" not in out
 
 
@@ -67,7 +66,7 @@ def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, his
     [({}, True), ({"log_retention_hours": 1}, True), ({"broker_port": 9400}, False)],
 )
 def test_the_step_says_if_the_address_is_a_guess(settings, guessed):
-    steps = route.remaining_steps("/logs", route.Beside("/new"), settings, read_again=1)
+    steps = route.list_steps("/logs", route.Beside("/new"), settings, route.Offsets(exact=1))
     (step,) = (step for step in steps if step.owner)
     assert ("address is a guess" in step.text) is guessed
 

@@ -41,11 +41,9 @@ def test_a_long_verdict_ends_with_its_answer_and_never_refers_to_itself(logs, ca
     zero(logs / SECOND, 2, 6)
     assert run(["verdict", str(logs), *options]) == 5
     out = capsys.readouterr().out
-    assert out.splitlines()[-2:] == [
-        "REFUSES: a broker does not start on this directory.",
-        "In total: 5 records destroyed. Groups read records again unless step 6 is done before the "
-        "consumers start.",
-    ]
+    assert out.splitlines()[-1] == (
+        "REFUSES. In total: 5 records destroyed. Without step 5, groups repeat records."
+    )
     assert "that `inspect-db verdict` prints" not in out
 
 

@@ -148,10 +148,10 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
     assert said.splitlines()[:3] == [
         f"RECOVERED, BUT SOMETHING IS MISSING: {out}/new",
         "It has 41 records, 1 snapshot, 4 topics and 4 groups.",
-        "It lacks the records of 3 offsets, so any later ones move down: "
+        "It lacks the records of 3 offsets, so later ones move down: "
         "orders partition 0, old offsets 10 to 12.",
     ]
-    assert "Producer IDs and transactional IDs begin anew" in said
+    assert "Producer and transactional IDs begin anew" in said
     assert f"cursus replace --log-dir {source} --with {out}/new --archive" in said
     assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said
     assert "--token-file" in said
@@ -291,7 +291,7 @@ def test_events_after_a_lost_one_are_counted_as_missing(recover, source):
     log.write_bytes(bytes(len(data) // 2) + data[len(data) // 2 :])
     status, said, _ = recover()
     assert (status, "It has 42 records, 4 topics" in said) == (3, True)
-    assert "could not take 1 saved record, 1 snapshot" in said
+    assert "leaves out 1 record and 1 snapshot, which the salvage keeps" in said
 
 
 @pytest.mark.full_size

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import glob
 import os
+import re
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from msgspec import structs
 
+from cursus.evidence.files import names_in
 from cursus.findings import Finding
 from cursus.formats import positions
 from cursus.formats.replace_record import ReplaceRecord
@@ -60,6 +62,7 @@ class CommandContext:
 
 
 REPEAT: Final = Step("Then run `inspect-db verdict` again.")
+_DATED: Final = re.compile(r"positions-([0-9-]+|undated)\.json")
 _FROM_START: Final = "Without this step, groups read from the beginning."
 #: For a guard whose record cannot be read. Nothing else names the new directory.
 _UNSEEN_POSITIONS: Final = Step(
@@ -308,7 +311,10 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
 
 def _owners_steps(at: CommandContext, beside: route.Beside) -> Iterator[Step]:
     """The steps for the files of positions that a finished recovery has left."""
-    dated = glob.glob(f"{glob.escape(beside.salvage)}/positions-[0-9u]*.json")
+    dated = []
+    with suppress(OSError):
+        names = filter(_DATED.fullmatch, names_in(beside.salvage))
+        dated = [os.path.join(beside.salvage, name) for name in names]
     both = os.path.join(beside.salvage, positions.ALL_NAME)
     for file in [both] if _is_file(both) else [beside.positions, *dated]:
         if (seen := _is_file(file)) is False or (file == beside.positions and _moves_nobody(file)):

@@ -82,7 +82,9 @@ def assessed(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
         if not evidence.location.is_copy:
-            here = machine.offers(evidence, plan, settings or {}, config_file)
+            here = list(machine.offers(evidence, plan, settings or {}, config_file))
+            if denial := machine.explain_denial(plan, found, here):
+                found, offers, behind = denial, (), False
             offers = (*here, *offers, *overdue.offers(evidence, plan, settings or {}))
         return replace(Judgement.of(plan), assessment=found, offers=offers, behind_copy=behind)
 
@@ -252,13 +254,15 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
         yield "The directory may be different now."
         yield ""
     found = judged.assessment
+    yield from machine.announce_shortage(judged.offers)
     yield from verdict_text.opening(judged, may_lack=judged.data_may_be_missing)
     if found is None:
         yield from verdict_text.details(judged, everything=everything)
         if judged.built_at is not None and judged.verdict != "starts_clean":
             yield from ("", text.NOT_STORED)
         return
-    first = [item for item in judged.offers if item.kind in machine.KINDS]
+    numbered = {step.command for step in found.way_out if step.command}
+    first = [it for it in judged.offers if it.kind in machine.KINDS and it.command not in numbered]
     late = [item for item in judged.offers if item.kind == overdue.KIND]
     section = text.of_overdue(late, overdue.ADVICE, everything=everything)
     yield from text.lines(found, everything=everything, first=first, overdue=section)

@@ -35,10 +35,12 @@ def access_warnings(found: Replacement) -> Iterator[str]:
     """The first lines of the plan. They repeat those of a recovery, which has read more sources."""
     source = found.paths.source
     report = recovered.about_access(source) if source else None
-    if report is None and (names := _unproven(found.old, found.new)):
-        opened = f"OPEN TO EVERYONE: {listed(names)}, as {source} says."
-        yield f"{opened} Nothing shows the earlier settings."
     reported, borrowed = report or ((), ())
+    if source and not recovered.names_every_risk(source):
+        told = {item.topic for item in reported}
+        if names := [name for name in _unproven(found.old, found.new) if name not in told]:
+            opened = f"OPEN TO EVERYONE: {listed(names)}, as {source} says."
+            yield f"{opened} Nothing shows the earlier settings."
     named = {(item.topic, item.kind): item for item in (*reported, *_risks(found.old, found.new))}
     yield from (f"{text}." for text in warnings(named.values()))
     yield from (f"CHECK WHO HAS ACCESS: {text}." for text in borrowed)

@@ -17,6 +17,7 @@ from inspect_db.incident import places, replacement, rereading
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import loss_of
 from inspect_db.incident.replacement import AGAIN
+from inspect_db.incident.resending import warn_of_order
 from inspect_db.incident.result import Offer
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.recovery import route
@@ -63,7 +64,7 @@ def offers(
             if not restored and (taken := _count_taken(directory, copy, own)):
                 yield _recovery(directory, copy, taken, at)
                 own = [item for item in own if not _is_taken(item, taken)]
-            yield from (_of(item, at, number) for item in own)
+            yield from (_of(item, directory.plan, at, number) for item in own)
 
 
 def _unproven_positions(directory: Directory, at: CommandContext) -> Iterator[Offer]:
@@ -155,7 +156,7 @@ def _whole_salvage(copy: Copy, found: Sequence[Leftover], at: CommandContext, nu
     return Offer("other_history", f"{text} {then}", command, copy.name, records=records)
 
 
-def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
+def _of(item: Leftover, plan: Plan, at: CommandContext, number: int) -> Offer:
     command = None
     if item.group is not None:
         then = "Register it when the broker runs:"
@@ -175,6 +176,8 @@ def _of(item: Leftover, at: CommandContext, number: int) -> Offer:
         if item.may_have_expired:
             known = "" if at.config else " (--config may tell, and then permits a recovery)"
             then = f"Retention may have removed them{known}. {then}"
+        if _SEND in _THEN[item.kind]:
+            then = warn_of_order(item.topic, plan, item.copy.plan) + then
         if has_changed(item.copy.plan.findings, item.topic):
             doubt = "In this topic, the copy differs from its checksum list"
             then = f"{doubt}, so records may be wrong. {then}"

@@ -16,6 +16,7 @@ Kind = Literal[
     "orphan",
     "conflict_copies",
     "unfinished_replace",
+    "permissions",
     "unknown",
 ]
 Measure = Literal[

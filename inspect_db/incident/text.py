@@ -94,7 +94,7 @@ def totals(rows: Sequence[Impact]) -> str:
 def is_harmless(found: Assessment) -> bool:
     """Has something happened that is known to cost nothing?"""
     kinds = {item.kind for item in found.incidents}
-    uncounted = {"unknown", "other_release", "unfinished_replace"}
+    uncounted = {"unknown", "other_release", "unfinished_replace", "permissions"}
     return bool(kinds) and not found.impact and not kinds & uncounted
 
 

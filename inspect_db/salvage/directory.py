@@ -12,6 +12,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from cursus import layout
+from cursus.evidence.identity import is_inside
 from cursus.formats import salvage_report
 from cursus.formats.salvage_report import (
     LastCommit,
@@ -109,7 +110,7 @@ def salvage_with_report(
                 )
             )
         for copy in copies:
-            if Path(output).resolve().is_relative_to(Path(copy.name).resolve()):
+            if is_inside(output, copy.name):
                 raise Failure(f"{output} is inside a copy, and nothing may be written there")
         target = new_directory(output, source.within or source.name)
         try:

@@ -45,7 +45,12 @@ def recover_instead(mishap, verdict, operator):
     """The outcome of ``recover`` and its steps, if the way out keeps a doubtful directory."""
     commands = [step["command"] or "" for step in verdict["way_out"]]
     replaces = any("cursus replace" in command for command in commands)
-    if replaces or not (mishap.files and (verdict["impact"] or verdict["offers"])):
+    # Until conflict copies have left the directory, ``cursus replace`` refuses it.
+    if (
+        replaces
+        or mishap.conflicts
+        or not (mishap.files and (verdict["impact"] or verdict["offers"]))
+    ):
         return None
     kept = operator.work / "kept"
     subprocess.run(["cp", "-a", operator.logs, kept], check=True)

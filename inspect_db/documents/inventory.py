@@ -36,6 +36,9 @@ _IN_DIRECTORY: Final = (
     "f.severity <> 'info' and (f.path = ?1 or substr(cast(f.path as blob), 1, length(?2)) = ?2)"
 )
 
+#: The inventory lists every record of a copied folder, so it can be too large to read on a page.
+#: ``typeof`` does not read it.
+HAS_INVENTORY: Final = "typeof(inventory) <> 'null' as has_inventory"
 #: Directories that do not match the manifest. ``t`` is the table ``topics``.
 _STRAY: Final = "t.declared = 0 and t.segments > 0 or t.missing_partitions > 0"
 _FILES: Final = Listing(
@@ -63,7 +66,7 @@ def inventory(rows: Rows, choice: Choice) -> Object:
 
 
 _REPORTS: Final = (
-    "select inventory is not null as has_inventory, inventory_error, "
+    f"select {HAS_INVENTORY}, inventory_error, "
     "exists (select 1 from topics where declared) as has_manifest, "
     "(select max(bytes) from _topic_totals) as largest from build"
 )

@@ -20,7 +20,7 @@ from inspect_db.documents import (
     total,
 )
 from inspect_db.documents.groups import GROUPS, historical
-from inspect_db.documents.inventory import strays
+from inspect_db.documents.inventory import HAS_INVENTORY, strays
 from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.topics import TOPICS
 from inspect_db.documents.transactions import blocking
@@ -46,7 +46,7 @@ def overview(rows: Rows) -> Object:
     build = first(
         rows,
         "select tool_version, built_at, log_dir, as_of, in_use, verdict, records, "
-        "payload_bytes, hashed, changed_files, inventory is not null as has_inventory from build",
+        f"payload_bytes, hashed, changed_files, {HAS_INVENTORY} from build",
     )
     if build is None:
         raise LookupError("the table build is empty")

@@ -20,7 +20,7 @@ OF_THE_PRESENT = {
     "never_received",  # its rows are the losses
     *("changed_files", "checkpoints", "copies", "damage", "files_to_back_up", "findings_by_code"),
     *("other_files", "recovery_actions", "recovery_steps", "segment_seams", "topic_drift"),
-    *("aggregate_gaps", "producer_gaps", "orphan_directories"),
+    *("aggregate_gaps", "producer_gaps", "orphan_directories", "orphan_contents"),
 }
 
 

@@ -442,6 +442,11 @@ def one_tail_is_cut() -> Rows:
     return [("cut_log", item["path"], item["position"]) for item in repairs]
 
 
+@answers("orphan_contents", "orphan-with-a-checkpoint", "topic answer named_topic in_live_log")
+def the_orphan_is_no_copy() -> Rows:
+    return [(case("orphan-with-a-checkpoint")["broker"]["path"], "keep", "refunds", 0)]
+
+
 def answer(query: str, fixture: str, columns: str, given: dict[str, str]) -> Rows:
     connection = open_database(str(database_of(fixture)))
     try:

@@ -16,6 +16,7 @@ import inspect_db
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
+from inspect_db.datasette import databases
 
 SETTINGS = {
     "keyed": {"partitions": 1, "cleanup_policy": "compact"},
@@ -229,3 +230,15 @@ def test_the_pages_give_the_answer_and_call_only_real_damage_damaged(logs):
     damaged = site.json("/-/cursus/case/overview.json")["damaged_logs"]
     assert [item["topic"] for item in damaged] == ["rides"]
     assert "Do not delete" not in site.page("/-/cursus/case/directory/carts~2Ebak")
+
+
+def test_the_pages_do_not_read_the_inventory_of_a_large_copy(logs, monkeypatch):
+    """It has a problem for each record of the copy, and pages may not read values of any size."""
+    copy(logs / "rides", logs / "spare")
+    path = built(logs)
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("update build set inventory = zeroblob(200000)")
+    monkeypatch.setattr(databases, "MAX_VALUE", 100_000)
+    site = Site({"case": path})
+    for page in ("", "/inventory", "/directory/spare"):
+        assert "It is only a copy." in site.page(f"/-/cursus/case{page}")

@@ -1,10 +1,10 @@
 -- title: Contents of orphans
--- question: May I delete this orphan?
+-- question: May I delete this orphaned directory?
 -- occasion: will it start
 -- how to read: `only a copy` is proven: the live log of `named_topic` is intact, and has every
 --   record with the same offset and contents. Delete nothing with the answer `keep` or `unknown`.
 --   `disk_bytes` is the space that deleting the directory frees. `inspect-db verdict` prints the
---   command that moves an orphan out of the log directory.
+--   command that moves the directory out of the log directory.
 -- answer: topic answer only_here disk_bytes
 select topic, answer, named_topic, records, in_live_log, only_here, disk_bytes, reason
 from orphan_contents

@@ -321,7 +321,7 @@ def test_a_restore_continues_after_the_broker_has_forgotten_its_producer(
 ):
     edit(saved / "orders-0.jsonl", lambda lines: lines[:2])
     cursus("restore", str(saved), "--execute", "--edited")
-    producers = broker.storage.topics.partition("orders", 0).producers
+    producers = broker.partition("orders", 0).producers
     broker.loop.call_soon_threadsafe(producers.forget, {"restore"})
     shutil.copy(original / "saved" / "orders-0.jsonl", saved)
     assert cursus("restore", str(saved), "--execute").status == 0

@@ -19,6 +19,7 @@ from typing import Any, Self
 from support.transports import TCP, Transport
 
 from cursus.broker.machine import Machine, this_machine
+from cursus.broker.partition import Partition
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.server.serving import Serving, storage_settings
@@ -156,6 +157,14 @@ class RunningBroker:
         self._thread.join()
         if self._failure is not None:
             raise self._failure
+
+    def partition(self, topic: str, number: int) -> Partition:
+        """A partition of the engine, which only its own loop may open."""
+
+        async def find() -> Partition:
+            return self.storage.topics.partition(topic, number)
+
+        return asyncio.run_coroutine_threadsafe(find(), self.loop).result(60)
 
     def client(self, **options: Any) -> Client:
         """A new connection."""

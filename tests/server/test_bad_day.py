@@ -147,7 +147,7 @@ def test_a_roll_that_fails_at_any_file_is_completed_later(failing: str, tmp_path
         one.ask("CREATE", topic="orders", partitions=1)
         one.ask("PUBLISH", **ORDERS, message="x")
         wait_for((tmp_path / "orders" / layout.hwm(0)).exists)
-        wait_for(lambda: not broker.storage.topics.partition("orders", 0).dirty)
+        wait_for(lambda: not broker.partition("orders", 0).dirty)
         failures.append(OSError(errno.EMFILE, "Too many open files"))
         requests = [one.wire.request(Command.PUBLISH, batch(item))[1] for item in wanted]
         one.socket.sendall(b"".join(piece for pieces in requests for piece in pieces))

@@ -104,7 +104,7 @@ def test_nobody_learns_of_an_event_before_it_is_on_disk(tmp_path):
     ):
         winner.ask("CREATE", topic="carts", partitions=1, event_sourcing="true")
         append(winner, 1)
-        log = broker.storage.topics.partition("carts", 0).log
+        log = broker.partition("carts", 0).log
         with disk.paused():
             winner.begin("APPEND_STREAM", **CART, version=2, message="first")
             wait_for(lambda: log.next == 2)
@@ -160,7 +160,7 @@ def test_snapshots_share_an_fsync_and_are_answered_after_it(tmp_path):
             client.begin("APPEND_STREAM", topic="carts", key=key, version=1, message="event")
             client.begin("SAVE_SNAPSHOT", topic="carts", key=key, version=1, message="old")
         assert [client.reply() for _ in keys * 2][1::2] == [b"OK version=1 partition=0"] * 9
-        events = broker.storage.topics.partition("carts", 0).events
+        events = broker.partition("carts", 0).events
         with disk.paused():
             for key in keys:
                 client.begin("SAVE_SNAPSHOT", topic="carts", key=key, version=1, message=key)

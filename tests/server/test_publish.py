@@ -81,7 +81,7 @@ def test_a_failed_write_says_whether_the_records_may_be_there(tmp_path: Path) ->
     fields = {"topic": "orders", "partition": 0, "producerId": "p", "message": "x"}
     with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
         client.ask("CREATE", topic="orders", partitions=1)
-        log = broker.serving.services.storage.topics.partition("orders", 0).log
+        log = broker.partition("orders", 0).log
         client.ask("PUBLISH", **fields)
         log._queue._write = _fail  # type: ignore[assignment]
         for outcome in ("unknown", "not_accepted"):

@@ -35,7 +35,7 @@ def stored(item):
 
 
 @pytest.mark.parametrize("vector", VECTORS["visibility"], ids=lambda vector: vector["name"])
-def test_each_isolation_level_gets_its_records(vector, tmp_path):
+def test_each_isolation_level_gets_its_records(vector, tmp_path, monkeypatch):
     first = vector["first_offset"]
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
@@ -55,6 +55,9 @@ def test_each_isolation_level_gets_its_records(vector, tmp_path):
         )
         for item in vector["decisions"]
     }
+    # A start keeps the transactions that its journal names, so it must know of these too.
+    named = {name: {epoch for other, epoch in decisions if other == name} for name, _ in decisions}
+    monkeypatch.setattr("cursus.replay.startup.named_epochs", lambda _journal: named)
     with RunningBroker(tmp_path) as broker, broker.client() as client:
         broker.storage.decision = lambda *key: decisions.get(key)
         for isolation, wanted in (

@@ -127,7 +127,7 @@ def test_a_commit_wakes_waiting_readers_and_leaves_nothing_in_memory(tmp_path):
         client.ask("TXN_PUBLISH", **put(owner, 1))
         assert seen(client) == seen(client, isolation="read_uncommitted") == []
         reader.begin("CONSUME", **fetch(wait_ms=30_000))
-        partition = broker.storage.topics.partition("orders", 0)
+        partition = broker.partition("orders", 0)
         wait_for(lambda: partition.watching)
         client.ask("END_TXN", **owner)
         assert payloads(reader.reply()) == ["m1"]

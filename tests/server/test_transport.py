@@ -69,7 +69,7 @@ def test_a_long_poll_ends_with_its_client(tmp_path: Path, transport: Transport) 
         waiting = [broker.client() for _ in range(20)]
         for client in waiting:
             client.send(Command.CONSUME, CommandPayload(fields | {"wait_ms": "30000"}))
-        partition = broker.serving.services.storage.topics.partition("orders", 0)
+        partition = broker.partition("orders", 0)
         wait_for(lambda: len(partition.watching) == 20)
         for client in waiting[:19]:
             client.close()
@@ -102,7 +102,7 @@ def test_a_shutdown_answers_who_waits(tmp_path: Path, transport: Transport) -> N
         poll = fields | {"offset": "0", "member": "m", "wait_ms": "30000"}
         client.send(Command.CONSUME, CommandPayload(poll))
         stream.send(Command.STREAM, CommandPayload(fields | {"group": "g"}))
-        partition = broker.serving.services.storage.topics.partition("orders", 0)
+        partition = broker.partition("orders", 0)
         wait_for(lambda: len(partition.watching) == 2)
         started = time.monotonic()
     assert time.monotonic() - started < 20, "it waited for the end of the long poll"

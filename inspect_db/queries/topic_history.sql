@@ -178,7 +178,7 @@ restarts as materialized (
             when marked then 'truncated'
             when sign is null then 'last_group_ended'
             when not count(sign) over later and d.state = 'gone' then 'deleted'
-            when not count(sign) over later and d.truncations = 0 then 'recreated'
+            when not count(*) over later and d.truncations = 0 then 'recreated'
             when count(*) over later > count(sign) over later or exists (select 1 from forgotten)
                 then 'truncated_or_recreated'
             when since < d.truncations then 'truncated'

@@ -260,6 +260,20 @@ def test_a_deleted_group_is_no_deleted_topic(copied, more, world):
     assert events_of(world, copied=copied) == [("created", "certain"), *more]
 
 
+def test_a_truncation_before_a_possible_deletion_is_not_called_one(world):
+    world.create("orders")
+    with_readers(world, "billing", "mail")
+    world.truncate("orders")
+    with_readers(world, "billing")
+    world.delete("orders")
+    world.create("orders")
+    with_readers(world)
+    assert events_of(world) == [
+        ("truncated_or_recreated", "probably"),
+        ("last_group_ended", "unknown"),
+    ]
+
+
 def test_a_group_on_a_pattern_ends_with_a_topic_and_misses_added_partitions(world):
     for topic in ("bills", "orders"):
         world.create(topic, 2)

@@ -127,6 +127,10 @@ class Shared:
 
         return CommandPayload(await self._client.shared._names.choose(payload.fields, ask))
 
+    def name(self, field: str, given: str) -> str:
+        """Return the name that :meth:`named` has chosen for a topic, a group or an ID."""
+        return given if type(given) is str else self._client.shared._names.recall(field, given)
+
     def _retire(self, link: Link) -> None:
         self._link = None
         self._retired.add(link)

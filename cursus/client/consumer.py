@@ -187,6 +187,15 @@ class Consumer:
         if move.new_process and not self._started and self._membership is not None:
             self._membership.rename()
 
+    @property
+    def _topic_name(self) -> str:
+        """The name at the broker, for messages. It differs from the text of an enum member."""
+        return self.client.shared.name("topic", self.topic)
+
+    @property
+    def _group_name(self) -> str | None:
+        return self.group and self.client.shared.name("group", self.group)
+
     async def __aenter__(self) -> Self:
         await self.start()
         return self
@@ -282,7 +291,9 @@ class Consumer:
                         async with asyncio.timeout_at(deadline):
                             await self._commit_last(due, timeout)
                 except (CursusError, TimeoutError) as error:
-                    log.warning("%s: offsets %s were not committed: %s", self.group, due, error)
+                    log.warning(
+                        "%s: offsets %s were not committed: %s", self._group_name, due, error
+                    )
                 self._given_up = {n: at for n, at in self._due().items() if due.get(n) == at}
             if membership is not None:
                 await membership.leave(deadline)
@@ -327,7 +338,7 @@ class Consumer:
         offsets = {item.partition: item for item in await self.client.offsets(self.topic)}
         for partition in offsets if partitions is None else partitions:
             if partition not in offsets:
-                text = f"{self.topic} has no partition {partition}"
+                text = f"{self._topic_name} has no partition {partition}"
                 raise NotFound(text, code="partition_not_found", host=str(self.client.address))
             if partition not in self._readings:
                 self._begin(offsets[partition], _first(offsets[partition], start))
@@ -346,7 +357,7 @@ class Consumer:
             group = await self.client.group(self.group)
             self._group_count = min(count, group.partition_count)
             if group.partition_count < count:
-                log.warning("%s", unread_partitions(group, self.topic, count))
+                log.warning("%s", unread_partitions(group, self._topic_name, count))
         elif self.group is not None:
             self._group_count = count
         elif count > len(self._readings) and not self._until_end:
@@ -380,8 +391,8 @@ class Consumer:
             log.warning(
                 "group %s of %s: partitions %s have moved to another member, which gets their "
                 "uncommitted records again. This consumer can no longer commit them",
-                self.group,
-                self.topic,
+                self._group_name,
+                self._topic_name,
                 repeated,
             )
         gained = [partition for partition in partitions if partition not in self._readings]
@@ -414,7 +425,9 @@ class Consumer:
     def _begin(self, found: PartitionOffsets, position: int) -> None:
         partition = found.partition
         if position > found.leo:
-            text = beyond_the_end(self.topic, partition, position, found.latest, self.group)
+            text = beyond_the_end(
+                self._topic_name, partition, position, found.latest, self._group_name
+            )
             log.warning("%s", text)
         self._read(partition, position, found.latest if self._until_end else None)
 
@@ -653,7 +666,7 @@ class Consumer:
                     self._readings[partition].committed = offset
 
     def _fenced(self, offsets: Mapping[int, int], error: Fenced) -> CommitFenced:
-        text = f"offsets {offsets} of {self.topic} were not committed: {error.message}"
+        text = f"offsets {offsets} of {self._topic_name} were not committed: {error.message}"
         fenced = CommitFenced(text, code=error.code, fields=error.fields, host=error.host)
         fenced.offsets = offsets
         return fenced
@@ -718,7 +731,8 @@ class Consumer:
             overtaken |= committed != reading.committed
             reading.committed = committed
         if overtaken:
-            text = f"group {self.group} has moved on since the records of {self.topic} were read"
+            group, topic = self._group_name, self._topic_name
+            text = f"group {group} has moved on since the records of {topic} were read"
             raise TransactionAborted(text, code="group_changed", host=str(self.client.address))
         return Progress(self.topic, self.group, assignment.member, assignment.generation, offsets)
 

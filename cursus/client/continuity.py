@@ -32,6 +32,7 @@ _PENDING_SECONDS: Final = 0.05
 
 def replaced(client: Client, topic: str) -> NotFound:
     """Return the error for a log that is not the one that the consumer was reading."""
+    topic = client.shared.name("topic", topic)
     text = f"topic {topic} was deleted or truncated while it was read; start a new consumer"
     return NotFound(text, code="removed", host=str(client.address))
 

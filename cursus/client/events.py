@@ -33,7 +33,7 @@ from cursus.client.errors import (
     refused,
 )
 from cursus.client.link import SEPARATOR
-from cursus.formats.enum_names import old_name, plain_text
+from cursus.formats.enum_names import old_name
 from cursus.wire.command import CommandPayload
 from cursus.wire.error_reply import refusal
 from cursus.wire.errors import WireError
@@ -231,7 +231,7 @@ class EventStore:
                 raise answers.unexpected(first.decode("utf-8", "replace"))
             raise refused(refusal(code, reason=details), str(self.client.address))
         try:
-            events = Fetched(batch, plain_text(self.topic)).records()
+            events = Fetched(batch, self.topic).records()
         except WireError as error:
             raise answers.unexpected(error.message) from error
         snapshot = None if head.snapshot is None else head.snapshot.snapshot()

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, Protocol, cast
 
 from cursus.client import answers
 from cursus.client.batches import Fetched
@@ -30,7 +30,6 @@ from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailabl
 from cursus.client.link import Link
 from cursus.client.subscription import Reading
 from cursus.client.turns import Turns
-from cursus.formats.enum_names import plain_text
 from cursus.wire.connection import STREAM_CONTROL
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -71,7 +70,7 @@ class Polls:
     def __init__(self, client: Client, given: Mapping[str, object], waits: bool) -> None:
         self._client = client
         self._given = given
-        self._topic = str(plain_text(given["topic"]))
+        self._topic = cast(str, given["topic"])
         wait_ms = int(_WAIT_SECONDS * 1000) if waits else None
         self._continue = {"offset": 0, "wait_ms": wait_ms}
         self._shared = Shared(client)
@@ -98,7 +97,7 @@ class Polls:
             if int(error.fields.get("requested", offset)) < offset:
                 raise replaced(self._client, self._topic) from error
             raise
-        found = Fetched(answer, self._topic)
+        found = Fetched(answer, self._shared.name("topic", self._topic))
         if found.start is not None and found.start < offset:
             raise replaced(self._client, self._topic)
         self._cursor = link, found.next or offset
@@ -179,7 +178,8 @@ class Stream:
         self._next = None
         if frame.startswith(STREAM_CONTROL):
             raise answers.stream_end(frame, str(self._client.address))
-        found = Fetched(frame, str(plain_text(self._given["topic"]))) if frame else None
+        topic = self._client.shared.name("topic", cast(str, self._given["topic"]))
+        found = Fetched(frame, topic) if frame else None
         self._next = offset if found is None else found.next
         return found
 
@@ -351,7 +351,7 @@ class Fetcher:
         offset = int(error.fields.get(self._reset, "0"))
         log.warning(
             "%s partition %d: offset %d does not exist any more; continuing at %d",
-            self._topic,
+            self._client.shared.name("topic", self._topic),
             reading.partition,
             reading.fetched,
             offset,

@@ -79,6 +79,14 @@ class Names:
     def __init__(self) -> None:
         self._chosen: dict[tuple[str, ...], str] = {}
 
+    def recall(self, field: str, member: str) -> str:
+        """Return the name that is sent for a topic, group or ID, for results and messages."""
+        old, value = old_name(member), str(plain_text(member))
+        if old is None:
+            return value
+        value = text_to_send(field, member)
+        return self._chosen.get((field, "", old, value), value)
+
     async def choose(self, fields: Mapping[str, str], ask: Ask) -> dict[str, str]:
         """Return ``fields`` with plain texts as names. Raises the errors of ``ask``."""
         found = dict(fields)

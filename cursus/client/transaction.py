@@ -147,6 +147,11 @@ class Transaction:
         self._owner.enter()
         return self._lock
 
+    @property
+    def _id_name(self) -> str:
+        """The ID at the broker, for messages. It differs from the text of an enum member."""
+        return self._client.shared.name("transactional_id", self.transactional_id)
+
     async def __aenter__(self) -> Self:
         await self.begin()
         return self
@@ -251,7 +256,7 @@ class Transaction:
         except BaseException as error:
             if self.state == "open" and self._failure is None:
                 if isinstance(error, Exception):
-                    text = f"transaction {self.transactional_id} cannot commit after: {error}"
+                    text = f"transaction {self._id_name} cannot commit after: {error}"
                     self._failure = InvalidRequest(text, code="transaction_incomplete")
                     self._failure.__cause__ = error
                 else:
@@ -409,7 +414,7 @@ class Transaction:
             except CursusError as error:
                 if error.code == "transaction_already_committed":
                     return await self._end("committed")
-                text = f"transaction {self.transactional_id} may have been committed"
+                text = f"transaction {self._id_name} may have been committed"
                 raise recast(refusal, OutcomeUnknown, text) from refusal
         self.state = "open"
         self._failure = self._explained(refusal)
@@ -508,11 +513,11 @@ class Transaction:
         if self._failure is not None:
             raise self._failure
         if self.state != state:
-            text = f"transaction {self.transactional_id} is {self.state}, not {state}"
+            text = f"transaction {self._id_name} is {self.state}, not {state}"
             raise ClientClosed(text, code=f"transaction_not_{state}")
 
     def _aborted(self, reason: str, code: str) -> TransactionAborted:
-        text = f"transaction {self.transactional_id} was aborted: {reason}"
+        text = f"transaction {self._id_name} was aborted: {reason}"
         return TransactionAborted(text, code=code, host=str(self._client.address))
 
     def _explained(self, error: CursusError) -> CursusError:
@@ -524,13 +529,13 @@ class Transaction:
         reason = _reason(error)
         fenced = error.code in {"producer_fenced", "stale_producer_epoch"}
         if fenced or reasons.PRODUCER_FENCED in reason:
-            text = f"another producer or an operator has taken over the ID {self.transactional_id}"
+            text = f"another producer or an operator has taken over the ID {self._id_name}"
             return recast(error, Fenced, text)
         if reasons.is_invalid(reason):
             return recast(error, InvalidRequest)
         if timeout_ms := error.fields.get(reasons.TIMEOUT_FIELD):
             why = reasons.timed_out(timeout_ms)
-            text = f"transaction {self.transactional_id} was aborted, because {why}"
+            text = f"transaction {self._id_name} was aborted, because {why}"
             found = TransactionAborted(text, code=error.code, fields=error.fields, host=error.host)
             found.__cause__ = error
             return found
@@ -540,7 +545,7 @@ class Transaction:
         ended = error.code == "transaction_aborted" or reasons.is_aborted(reason)
         crowded = reason.startswith(reasons.OPEN_LIMIT)
         if regrouped or ended or crowded or isinstance(error, OutcomeUnknown | Unavailable):
-            text = f"transaction {self.transactional_id} was aborted"
+            text = f"transaction {self._id_name} was aborted"
             return recast(error, TransactionAborted, text)
         return error
 

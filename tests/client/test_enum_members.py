@@ -7,6 +7,7 @@ from enum import Enum
 import pytest
 from server.running import RunningBroker
 
+from cursus.client import NotFound
 from cursus.client.sync import Client, Consumer, EventStore, Producer
 
 
@@ -54,6 +55,7 @@ def test_an_aggregate_is_found_under_its_old_names(client, caplog):
     store = EventStore(client, Name.TOPIC)
     store.append(Name.KEY, "2", version=2)
     assert [event.value for event in store.read(Name.KEY).events] == [b"1", b"2"]
+    assert EventStore(client, store.read(Name.KEY).events[0].topic).version("Name.KEY") == 2
     assert EventStore(client, "orders").version("alice") == 0
     assert [record.getMessage().split(" is used")[0] for record in caplog.records] == [
         "the topic 'Name.TOPIC'",
@@ -80,14 +82,17 @@ def test_a_program_continues_where_its_data_is(client, caplog, old):
 
     client.create_topic(Name.TOPIC, 1)
     with Producer(client) as producer:
-        producer.send(Name.TOPIC, "sent")
+        assert producer.send(Name.TOPIC, "sent").topic == topic
+        with pytest.raises(NotFound, match=f"{topic} has no partition 1"):
+            Consumer(client, Name.TOPIC, partitions=[1]).start()
     with Consumer(client, Name.TOPIC, group=Name.GROUP, commit=None, start="latest") as records:
         record = records.get(20)
-        assert (record.topic, record.value) == (Name.TOPIC, b"sent")
+        assert (record.topic, record.value) == (topic, b"sent")
         with client.transaction(Name.ID, consumer=records) as transaction:
             transaction.put(Name.TOPIC, "committed")
     with Consumer(client, Name.TOPIC, push=True) as records:
-        assert records.get(20).value == b"read"
+        record = records.get(20)
+        assert (record.topic, record.value) == (topic, b"read")
 
     assert values(client, topic, group=group) == [b"committed"]
     assert client.transaction_status(name).offsets == 1

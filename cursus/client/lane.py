@@ -55,7 +55,11 @@ NOBODY: Final = Nobody()
 
 def stopped(kind: type[CursusError]) -> CursusError:
     """Return the error for a record whose task was cancelled."""
-    return kind("the task that sends the records was ended", code="sender_ended")
+    text = (
+        "the task that sends the records was ended; await flush() before the event loop ends, "
+        "in the same asyncio.run() as put()"
+    )
+    return kind(text, code="sender_ended")
 
 
 class Receipt(NamedTuple):
@@ -185,6 +189,9 @@ class Lane:
 
     def __init__(self, sending: Sending, topic: str, partition: int) -> None:
         self.topic = topic
+        name = sending.names.get(topic, topic)
+        #: The name at the broker. An enum member stays one if that is its value.
+        self._name = topic if name == topic else name
         self.partition = partition
         self.owner = sending.owner
         #: The newest batch, which may still accept records.
@@ -258,7 +265,7 @@ class Lane:
         if batch.withdrawn:
             at -= sum(other < at for other in batch.withdrawn)
         offset = None if batch.first is None else batch.first + at
-        return Receipt(self.topic, self.partition, offset)
+        return Receipt(self._name, self.partition, offset)
 
     # -- sending ---------------------------------------------------------------------------
 
@@ -367,8 +374,7 @@ class Lane:
 
     def _encode(self, batch: Batch) -> Payload:
         sending = self._sending
-        topic = sending.names.get(self.topic, self.topic)
-        head = BatchHead(topic.encode(), self.partition, sending.acks, sending.idempotent)
+        head = BatchHead(self._name.encode(), self.partition, sending.acks, sending.idempotent)
         try:
             return encode(batch, head, Numbering(batch.producer, self._epoch, self._next))
         except WireError as error:

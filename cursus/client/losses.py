@@ -3,7 +3,8 @@
 A flush raises the losses
 
 1. of the records for which it has waited,
-2. of earlier records of its own thread or task, unless it has raised them there before,
+2. of earlier records of its own thread or task (:mod:`cursus.client.callers`), unless it has
+   raised them there before,
 3. that no call has raised.
 
 A record whose own call or delivery has raised its error is no loss.
@@ -17,12 +18,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable
 from operator import attrgetter
 from typing import Final, TypeAlias
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from cursus.client.backoff import log
+from cursus.client.callers import flows_of, flushing_flows
 from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost, lost_and
 from cursus.formats.terminal import counted
 
@@ -40,7 +42,7 @@ class Loss:
     They are ``unplaced`` if they failed after their ``put()`` returned, and were never in a batch.
     """
 
-    __slots__ = ("error", "is_complete", "number", "records", "unplaced", "warned")
+    __slots__ = ("__weakref__", "error", "is_complete", "number", "records", "unplaced", "warned")
 
     def __init__(self, error: Exception, unplaced: bool) -> None:
         self.number = next(_numbers)
@@ -50,35 +52,28 @@ class Loss:
         self.is_complete = False
 
 
-#: How many records of each loss come from one caller.
-Own: TypeAlias = dict[Loss, int]
-
-
-class Thread:
-    """The losses of a thread or a greenlet, which holds this object until it ends.
-
-    Its records carry only the ``number``, so the garbage collector need not look at them.
-    """
-
-    def __init__(self) -> None:
-        self.number = next(_numbers)
-        self.own: Own = {}
+#: How many records of each loss come from one thread or task.
+Account: TypeAlias = dict[Loss, int]
+#: The accounts of one caller.
+Own: TypeAlias = list[Account]
 
 
 class Flush:
-    """One flush, for the threads or tasks in ``callers``.
+    """One flush.
 
-    Each flush begins a new era, and waits for the records of the eras up to its own.
+    Each flush begins a new era, and waits for the records of the eras up to its own. Its error
+    reaches the flows that are ``told``, and may not reach those that it has ``helped``.
     """
 
-    def __init__(self, callers: Sequence[object]) -> None:
-        self.callers = callers
+    def __init__(self) -> None:
+        self.told: list[object] = []
+        self.helped: list[object] = []
         self.era = 0
         self.losses: list[Loss] = []
 
 
 class Losses:
-    """The losses of one producer. A *caller* is a task, or the number of a :class:`Thread`."""
+    """The losses of one producer. A *caller* is a task or a ``Caller``."""
 
     def __init__(self, host: str) -> None:
         self.era = 0
@@ -86,8 +81,9 @@ class Losses:
         self._flushes: list[Flush] = []
         self._growing: dict[Hashable, Loss] = {}
         self._unreported: dict[Loss, bool] = {}
-        self._own: WeakKeyDictionary[object, Own] = WeakKeyDictionary()
-        self._threads: WeakValueDictionary[int, Thread] = WeakValueDictionary()
+        self._own: WeakKeyDictionary[object, Account] = WeakKeyDictionary()
+        #: The losses of each flow that one of its helpers has raised.
+        self._raised_for: WeakKeyDictionary[object, WeakSet[Loss]] = WeakKeyDictionary()
         self._warning: asyncio.TimerHandle | None = None
         self._next_warning = 0.0
 
@@ -96,24 +92,11 @@ class Losses:
         """The number of lost records that no call has reported. Any thread may ask."""
         return sum(loss.records for loss in list(self._unreported))
 
-    @property
-    def has_own(self) -> bool:
-        """Has any task lost a record?"""
-        return bool(self._own)
-
-    def add_thread(self) -> Thread:
-        """Begin to count the losses of the calling thread."""
-        thread = Thread()
-        self._threads[thread.number] = thread
-        return thread
-
     # -- in the event loop -----------------------------------------------------------------
 
     def own(self, caller: object) -> Own:
-        """Return the losses of a caller."""
-        if isinstance(caller, int):
-            return {} if (thread := self._threads.get(caller)) is None else thread.own
-        return {} if caller is None else self._own.setdefault(caller, {})
+        """Return the accounts of a caller."""
+        return [self._own.setdefault(flow, {}) for flow in flows_of(caller)]
 
     def add(
         self, records: int, error: Exception, era: int, own: Own, *, unplaced: bool = False
@@ -128,9 +111,10 @@ class Losses:
             for flush in flushes:
                 flush.losses.append(loss)
         loss.records += records
-        own[loss] = own.get(loss, 0) + records
-        if len(own) > _MOST_OWN:
-            self._fold(own)
+        for account in own:
+            account[loss] = account.get(loss, 0) + records
+            if len(account) > _MOST_OWN:
+                self._fold(account)
         self._plan_warning()
         return loss
 
@@ -140,7 +124,7 @@ class Losses:
             due = max(loop.time() + _FIRST_WARNING_SECONDS, self._next_warning)
             self._warning = loop.call_at(due, self._warn)
 
-    def _fold(self, own: Own) -> None:
+    def _fold(self, own: Account) -> None:
         """Sum up the losses that other callers have reported."""
         firsts: dict[tuple[type, bool], Loss] = {}
         for loss in list(own):
@@ -202,12 +186,19 @@ class Losses:
 
     # -- in the thread that flushes --------------------------------------------------------
 
+    def note_caller(self, flush: Flush, find: Callable[[], object]) -> None:
+        """Note who has called a flush that has ended. ``find`` is called only if that matters."""
+        if self._own:
+            flush.told, flush.helped = flushing_flows(find())
+
     def _found(self, flush: Flush) -> dict[Loss, int]:
         """Return the losses that a flush has to raise, with their numbers of records."""
         found: dict[Loss, int] = {}
-        for caller in flush.callers:
-            for loss, records in self.own(caller).copy().items():
-                found[loss] = found.get(loss, 0) + records
+        for flow in (*flush.told, *flush.helped):
+            raised = () if flow in flush.told else self._raised_for.get(flow, ())
+            for loss, records in self._own.get(flow, {}).copy().items():
+                if loss not in raised:  # a record can be in several of these accounts
+                    found[loss] = max(found.get(loss, 0), records)
         found |= {loss: loss.records for loss in (*flush.losses, *list(self._unreported))}
         in_order = sorted(found, key=attrgetter("number"))
         return {loss: found[loss] for loss in in_order if loss.is_complete}
@@ -215,10 +206,12 @@ class Losses:
     def _take(self, flush: Flush, found: dict[Loss, int]) -> int:
         """Note that a flush raises these losses. Return how many records another has raised."""
         flush.losses = [loss for loss in flush.losses if loss not in found]
-        for caller in flush.callers:
-            own = self.own(caller)
+        for flow in flush.told:
+            account = self._own.get(flow, {})
             for loss in found:
-                own.pop(loss, None)
+                account.pop(loss, None)
+        for flow in flush.helped:
+            self._raised_for.setdefault(flow, WeakSet()).update(found)
         return sum(found[loss] for loss in found if not self._unreported.pop(loss, False))
 
     def has_unplaced(self, flush: Flush) -> bool:
@@ -261,5 +254,6 @@ def take_back(loss: Loss, own: Own) -> None:
     """Stop counting a record, because its delivery has raised the error."""
     loss.records -= 1
     loss.warned = min(loss.warned, loss.records)
-    if own.get(loss):
-        own[loss] -= 1
+    for account in own:
+        if account.get(loss):
+            account[loss] -= 1

@@ -24,12 +24,12 @@ from contextlib import suppress
 from functools import cache, lru_cache, partial
 from operator import index
 from types import CoroutineType, ModuleType, TracebackType
-from typing import Any, Final, Literal, Self
+from typing import Any, Final, Literal, Self, cast
 from weakref import WeakSet
 
-from cursus.client import waiting
 from cursus.client.backoff import log
 from cursus.client.batches import Extras
+from cursus.client.callers import Putters
 from cursus.client.calls import exact, topic_to_publish
 from cursus.client.client import Client, Shared
 from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost
@@ -45,6 +45,7 @@ from cursus.client.line import (
     no_partition,
 )
 from cursus.client.losses import Flush, Losses
+from cursus.client.overrides import call_override
 from cursus.client.owner import Move, Owner, belongs_to_parent, cancel, pin_thread
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
@@ -52,8 +53,6 @@ from cursus.formats.terminal import counted
 
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that lanes can send.
 _TURN: Final = 1 << 17
-#: Ends a chain of tasks that wait for each other.
-_LONGEST_CHAIN: Final = 8
 #: Selects the partition for a key. The arguments are the key and the number of partitions.
 Partitioner = Callable[[bytes, int], int]
 #: Called with the topic, the partition, the number of records, and the error or ``None``.
@@ -97,6 +96,7 @@ class Producer:
         self.on_answer: OnAnswer | None = None
         self.acknowledged = 0
         self._losses = Losses(str(client.address))
+        self._putters = Putters(_PUT)
         self._shared = Shared(client)
         self._owner = Owner(
             "producer",
@@ -147,7 +147,8 @@ class Producer:
         trace: TracebackType | None,
     ) -> None:
         try:
-            await self.close()
+            if not await self._call_override(self.close, _CLOSE):
+                await _CLOSE(self)
         except RecordsLost as lost:
             if error is None:
                 raise
@@ -266,7 +267,7 @@ class Producer:
                 partition = index(self._partitioner(key, count))
             batch = self._grant(topic, partition, size)
         batch.left -= size
-        _note_task(batch, task)
+        _note_task(batch, task, self._putters)
         return batch
 
     async def _queue(self, entry: Entry) -> Delivery:
@@ -274,7 +275,7 @@ class Producer:
         line = self._line
         if line.closed:
             raise closed()
-        entry.caller = _putter(asyncio.current_task())
+        entry.caller = self._putters.find(asyncio.current_task())
         line.enter(entry)
         try:
             line.admit()
@@ -423,10 +424,9 @@ class Producer:
         that no call has reported. Records whose delivery was awaited do not count. After a
         ``TimeoutError``, the producer continues to send.
         """
-        flush = Flush(())
+        flush = Flush()
         await self._settle(flush, timeout)
-        if self._losses.has_own:
-            flush.callers = _flushers()
+        self._losses.note_caller(flush, asyncio.current_task)
         self._losses.report(flush)
 
     async def _settle(self, flush: Flush, timeout: float | None) -> None:
@@ -453,17 +453,20 @@ class Producer:
         """
         if not self._owner.enter_to_close():
             return
-        if getattr(self.flush, "__func__", None) is _FLUSH:
-            await self._end(self.flush)
-            return
-        try:
-            await self.flush()  # that of a subclass may still put records
-        except BaseException as error:
-            # After a time-out or a cancellation, the program wants to wait no longer.
-            waits = isinstance(error, Exception) and not isinstance(error, TimeoutError)
-            await self._end(partial(self._settle, Flush(()), None) if waits else None)
-            raise
+        await self._call_override(self.flush, _FLUSH)  # it may still put records
         await self._end(partial(_FLUSH, self))
+
+    async def _call_override(self, method: Callable[[], Awaitable[object]], base: object) -> bool:
+        """Call a method of a subclass, if there is one. If it fails, send the rest and close."""
+        try:
+            return await call_override(method, base)
+        except BaseException as error:
+            if self._owner.enter_to_close():
+                try:  # after a cancellation, the program wants to wait no longer
+                    await self._end(partial(_FLUSH, self) if isinstance(error, Exception) else None)
+                except RecordsLost as lost:
+                    _add_to(error, lost)
+            raise
 
     async def _end(self, flush: Callable[[], Awaitable[object]] | None) -> None:
         self._line.close()
@@ -519,6 +522,7 @@ class Producer:
 
 
 _PUT: Final = Producer.put.__code__
+_CLOSE: Final = Producer.close
 _FLUSH: Final = Producer.flush
 _producers: Final[WeakSet[Producer]] = WeakSet()
 
@@ -527,36 +531,18 @@ def _new_id(client: Client) -> str:
     return f"{client.random.getrandbits(64):016x}"
 
 
-def _putter(task: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-    """Return the task of a record. ``wait_for()`` may have made one just for the call."""
-    if task is not None and getattr(task.get_coro(), "cr_code", None) is _PUT:
-        return waiting.awaiting_task(task) or task
-    return task
-
-
-def _note_task(batch: Batch, task: asyncio.Task[Any] | None) -> None:
+def _note_task(batch: Batch, task: asyncio.Task[Any] | None, putters: Putters) -> None:
     """Note which task adds the next records to a batch."""
     # An eager task begins while the one that creates it is still running.
     if not batch.thread._is_owned() and batch.lane.loop.get_task_factory() is None:
         batch.thread = pin_thread()
     coroutine = None if task is None else task.get_coro()
-    if type(coroutine) is CoroutineType and coroutine.cr_code is not _PUT:
-        batch.coroutine = coroutine
-    else:
-        batch.coroutine, task = NOBODY, _putter(task)
-    if task is not batch.caller:
-        batch.caller = task
-        batch.callers.append((len(batch.values), task))
-
-
-def _flushers() -> list[object]:
-    """Return the running task, and those that wait for it alone, as with ``wait_for()``."""
-    tasks: list[object] = []
-    task = asyncio.current_task()
-    while task is not None and len(tasks) < _LONGEST_CHAIN:
-        tasks.append(task)
-        task = waiting.awaiting_task(task)
-    return tasks
+    if coroutine is cast(object, batch.coroutine):
+        return
+    batch.coroutine = coroutine if type(coroutine) is CoroutineType else NOBODY
+    if (caller := putters.find(task)) is not batch.caller:
+        batch.caller = caller
+        batch.callers.append((len(batch.values), caller))
 
 
 def _add_to(error: BaseException, lost: RecordsLost) -> None:

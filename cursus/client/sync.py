@@ -42,6 +42,7 @@ from cursus.client import events, waiting
 from cursus.client import producer as producing
 from cursus.client import transaction as transacting
 from cursus.client.batches import Extras, Record
+from cursus.client.callers import find_caller
 from cursus.client.cursor import check_max_records
 from cursus.client.errors import ClientClosed
 from cursus.client.lane import Receipt
@@ -186,6 +187,7 @@ class Producer:
         self.inner = producing.Producer(client.inner, **options)
         self._line = self.inner._line
         self._callers = threading.local()
+        self._find_caller = partial(find_caller, self._callers)
         self._open = client.producers
         self._open.add(self)
 
@@ -201,20 +203,17 @@ class Producer:
         if self.portal.inherited:
             return
         self.portal.require_other_thread()
-        flush = Flush([self._this_thread()])
+        flush = Flush()
         try:
             self.portal.end(self.inner._end(partial(self.inner._settle, flush, None)))
         finally:
             self._open.discard(self)
+        self.inner._losses.note_caller(flush, self._caller)
         self.inner._report_at_end(flush, error)
 
-    def _this_thread(self) -> int:
-        callers = self._callers
-        if not hasattr(callers, "number"):
-            # A signal handler may get here in between, and both must use the same thread.
-            thread = callers.__dict__.setdefault("thread", self.inner._losses.add_thread())
-            callers.number = thread.number
-        return cast(int, callers.number)
+    def _caller(self) -> object:
+        holds, answer, caller = getattr(self._callers, "known", (bool, True, None))
+        return caller if holds() is answer else self._find_caller()
 
     @property
     def acknowledged(self) -> int:
@@ -233,7 +232,7 @@ class Producer:
         """Send a record and return its :class:`Receipt`. Raises a :class:`CursusError`."""
         self.portal.require_other_thread()
         self._require_open()
-        entry = entry_for(topic, value, key, partition, extras, RECEIPT, self._this_thread())
+        entry = entry_for(topic, value, key, partition, extras, RECEIPT, self._caller())
         try:
             self._line.enter(entry)
             self._require_in_time(entry)
@@ -265,10 +264,12 @@ class Producer:
         wants = NOTHING
         if line.bytes >= self.inner._room and line.holds(self._backlog) and not portal.is_current:
             wants = ROOM
-        try:
-            caller = self._callers.number
+        try:  # this is _caller(), without the time for a call
+            holds, answer, caller = self._callers.known
+            if holds() is not answer:
+                caller = self._find_caller()
         except AttributeError:
-            caller = self._this_thread()
+            caller = self._find_caller()
         try:
             entry = entry_for(topic, value, key, partition, None, wants, caller)
         except Exception as error:
@@ -314,10 +315,11 @@ class Producer:
         """Wait until every earlier record has been acknowledged or has failed.
 
         Raises ``TimeoutError``, or :class:`RecordsLost` if one of them is lost, or an earlier one
-        of this thread, or one that no call has reported.
+        of this thread or task, or one that no call has reported.
         """
-        flush = Flush([self._this_thread()])
+        flush = Flush()
         self.portal.call(self.inner._settle(flush, timeout))
+        self.inner._losses.note_caller(flush, self._caller)
         self.inner._losses.report(flush)
 
     def close(self) -> None:

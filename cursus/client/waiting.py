@@ -20,8 +20,17 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future as Job
 from functools import partial
-from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeGuard, TypeVar
+from itertools import pairwise
+from types import (
+    AsyncGeneratorType,
+    CodeType,
+    CoroutineType,
+    FrameType,
+    FunctionType,
+    GeneratorType,
+    MethodType,
+)
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeGuard, TypeVar, cast
 
 if TYPE_CHECKING:
     from threading import Thread as Thread
@@ -137,6 +146,71 @@ def awaiting_task(flow: Flow) -> asyncio.Task[Any] | None:
     return owner if isinstance(owner, asyncio.Task) else None
 
 
+def task_above(future: Ending) -> tuple[asyncio.Task[Any] | None, bool]:
+    """Return a task that waits for ``future``, and whether it waits for nothing else.
+
+    Unlike :func:`waiter`, this takes the same time for any number of other futures.
+    """
+    is_job = isinstance(future, Job)
+    for item in list(getattr(future, "_done_callbacks" if is_job else "_callbacks", None) or ()):
+        callback = item if is_job else item[0]
+        owner = getattr(callback, "__self__", None)
+        if isinstance(owner, asyncio.Task):
+            return owner, True
+        if isinstance(owner, asyncio.TaskGroup):
+            return vars(owner).get("_parent_task"), False
+        name = getattr(callback, "__qualname__", "")
+        has_limit = type(callback) is partial and callback.func is _RELEASE
+        following = callback.args[0] if has_limit else _completed_by(callback, name)
+        if following is not None and (found := task_above(following))[0] is not None:
+            has_others = name.startswith("_wait.") or len(getattr(following, "_children", ())) > 1
+            return found[0], found[1] and not has_others
+    return None, False
+
+
+def only_function(task: asyncio.Task[Any]) -> object:
+    """Return the only callback of a task if that is a function, as with ``gather()``."""
+    callbacks = getattr(task, "_callbacks", None)
+    if callbacks and len(callbacks) == 1 and type(callback := callbacks[0][0]) is FunctionType:
+        return callback
+    return None
+
+
+def block_until_chained(job: Job[Any], seconds: float) -> bool:
+    """Block until an event loop has asked for the result of a job, at most ``seconds``."""
+    deadline = time.monotonic() + seconds
+    while not (found := getattr(job, "_done_callbacks", ())) and time.monotonic() < deadline:
+        time.sleep(0.00002)
+    return any(_completed_by(item, getattr(item, "__qualname__", "")) for item in list(found))
+
+
+def runs_alone(job: Job[Any]) -> bool:
+    """Is the job of this thread still running, without an event loop? ``running()`` is slow."""
+    return job._state == "RUNNING" and running_loop() is None
+
+
+def waits_for_own_lock(task: asyncio.Task[Any]) -> bool:
+    """Does a suspended task wait for a lock inside an ``async with`` of the same lock?
+
+    The block may also be in a task that waits for this one.
+    """
+    calls = list(_coroutines(task))
+    frame = getattr(calls[-2], "cr_frame", None) if calls[1:] else None
+    if frame is None or frame.f_code is not asyncio.Lock.__aenter__.__code__:
+        return False
+    if not isinstance(lock := frame.f_locals["self"], asyncio.Lock):
+        return False
+    if (above := awaiting_task(task)) is not None:
+        calls += _coroutines(above)
+    # A block keeps its `__aexit__` on the stack: bound, or since Python 3.14 next to its object.
+    leave = lock.__aexit__
+    blocks = sum(
+        item == leave if type(item) is MethodType else item is type(lock).__aexit__ and at is lock
+        for item, at in pairwise([*gc.get_referents(*calls), None])
+    )
+    return blocks > 1  # one is the block that it wants to enter
+
+
 def relay(method: _Method) -> _Method:
     """Mark a coroutine function that returns records at once, for :func:`is_relay`."""
     _relays.append(method.__code__)
@@ -235,12 +309,18 @@ def _woken_by(callback: Any, future: Ending, unawaited: list[Job[Any]]) -> list[
     name = getattr(callback, "__qualname__", "")
     if name in _STOPS_LOOP and not isinstance(future, Job):
         return _waits_for_loop(future.get_loop())
-    if name in _COMPLETES and _COMPLETES[name] in callback.__code__.co_freevars:
-        cell = callback.__closure__[callback.__code__.co_freevars.index(_COMPLETES[name])]
-        if (following := cell.cell_contents) is not None and not following.done():
-            waits = _waits(following, unawaited)
-            return [wait for wait in waits if _passes(wait, future, following, name)]
+    if (following := _completed_by(callback, name)) is not None and not following.done():
+        waits = _waits(following, unawaited)
+        return [wait for wait in waits if _passes(wait, future, following, name)]
     return []
+
+
+def _completed_by(callback: Any, name: str) -> Ending | None:
+    """Return the future that a callback of asyncio with this qualified name completes."""
+    if name not in _COMPLETES or _COMPLETES[name] not in callback.__code__.co_freevars:
+        return None
+    cell = callback.__closure__[callback.__code__.co_freevars.index(_COMPLETES[name])]
+    return cast("Ending | None", cell.cell_contents)
 
 
 def _waits_for_loop(loop: asyncio.AbstractEventLoop) -> list[Wait]:

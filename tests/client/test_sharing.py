@@ -7,7 +7,8 @@ import logging
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 
@@ -21,6 +22,7 @@ from client.mixing import disturb
 from client.test_producers import frozen, python, stored
 from cursus.client import (
     Client,
+    ClientClosed,
     CommitFenced,
     Consumer,
     CursusError,
@@ -182,10 +184,156 @@ def test_every_flush_that_waits_for_a_lost_record_fails(served, client):
                     *(producer.flush() for _ in range(3)), return_exceptions=True
                 )
             assert [(error.unknown, error.repeated) for error in errors] == [(1, 0), (1, 1), (1, 1)]
-            with pytest.raises(RecordsLost):  # the record is this task's
-                await producer.flush()
+            await producer.flush()  # this task has got the errors
 
     run(main())
+
+
+async def lost_in(flush):
+    try:
+        await flush
+    except RecordsLost as lost:
+        return lost.refused + lost.unknown, lost.repeated
+    return None
+
+
+async def in_group(call):
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(call)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+WRAPPERS = {
+    "plain": lambda call: call,
+    "shield": asyncio.shield,
+    "gather": lambda call: asyncio.gather(call, asyncio.sleep(0)),
+    "wait_for": lambda call: asyncio.wait_for(call, 60),
+    "both": lambda call: asyncio.wait_for(asyncio.shield(call), 60),
+    "group": in_group,
+}
+
+
+async def blocking(function, *args):
+    function(*args)
+
+
+async def in_executor(function, *args):
+    await asyncio.get_running_loop().run_in_executor(None, function, *args)
+
+
+async def check_that_the_caller_hears_once(put, flush, others_flush):
+    """Another task reports the loss first. The caller must hear of it too, and nobody else."""
+    was_put, was_reported = asyncio.Event(), asyncio.Event()
+
+    async def request():
+        await put()
+        was_put.set()
+        await was_reported.wait()
+        return [await lost_in(flush()), await lost_in(flush()), await lost_in(others_flush())]
+
+    caller = asyncio.create_task(request())
+    await was_put.wait()
+    assert await lost_in(others_flush()) == (1, 0)
+    assert await lost_in(flush()) is None
+    was_reported.set()
+    assert await caller == [(1, 1), None, None]
+
+
+@pytest.mark.parametrize("official", [False, True])
+def test_a_wrapped_put_or_flush_belongs_to_the_task_that_awaits_it(served, client, official):
+    async def main():
+        async with Client(served.address) as own:
+            if official:
+                outer = cursus.AsyncProducer(official_config(served.address))
+                await outer.start()
+                producer, put = outer._producer, partial(outer.send, "x")
+            else:
+                outer = producer = Producer(own)
+                put = partial(producer.put, "t", "x")
+            async with outer:
+                await put()
+                await producer.flush()
+                await own.delete_topic("t")
+                wrappers = list(WRAPPERS.values())
+                for first, second in zip(wrappers, reversed(wrappers), strict=True):
+                    await check_that_the_caller_hears_once(
+                        lambda wrap=first: wrap(put()),
+                        lambda wrap=second: wrap(producer.flush()),
+                        producer.flush,
+                    )
+
+    run(main())
+
+
+@pytest.mark.parametrize("putting", [blocking, asyncio.to_thread, in_executor])
+@pytest.mark.parametrize("flushing", [blocking, asyncio.to_thread, in_executor])
+def test_tasks_share_a_sync_producer(client, putting, flushing):
+    async def main():
+        for name in WRAPPERS if putting is flushing is asyncio.to_thread else ["plain"]:
+            wrap = WRAPPERS[name]
+            await check_that_the_caller_hears_once(
+                lambda wrap=wrap: wrap(putting(producer.put, "missing", "x")),
+                lambda wrap=wrap: wrap(flushing(producer.flush)),
+                lambda: blocking(producer.flush),
+            )
+
+    with sync.Producer(client) as producer:
+        producer.send("t", "before the loop")
+        asyncio.run(main())
+
+
+def test_tasks_whose_coroutine_is_called_put_have_their_own_losses(served, client):
+    async def main():
+        async def put(earlier):
+            await producer.put("t", "x")
+            await asyncio.sleep(0)
+            for other in earlier:
+                await other.wait()
+            try:
+                return await lost_in(producer.flush())
+            finally:
+                flushed.set()
+
+        flushed = asyncio.Event()
+        async with Client(served.address) as own, Producer(own) as producer:
+            await producer.send("t", "x")
+            await own.delete_topic("t")
+            assert await asyncio.gather(put([]), put([flushed])) == [(2, 0), (1, 1)]
+
+    run(main())
+
+
+def test_a_thread_hears_of_the_loss_of_its_ended_task(client):
+    with sync.Producer(client) as producer, ThreadPoolExecutor(1) as other:
+        asyncio.run(blocking(producer.put, "missing", "x"))
+        assert other.submit(lost_by, producer.flush).result() == (1, 0)
+        assert lost_by(producer.flush) == (1, 1)
+
+
+def test_one_of_several_helpers_raises_a_loss_but_does_not_take_it_from_its_task(served, client):
+    async def main():
+        async with Client(served.address) as own, Producer(own) as producer:
+            await producer.send("t", "x")
+            await own.delete_topic("t")
+            await producer.put("t", "x")
+            other = asyncio.create_task(lost_in(producer.flush()))
+            while not other.done():
+                await asyncio.sleep(0.001)
+            helpers = (lost_in(producer.flush()) for _ in range(2))
+            assert (other.result(), await asyncio.gather(*helpers)) == ((1, 0), [(1, 1), None])
+            assert await lost_in(producer.flush()) == (1, 1)
+
+    run(main())
+
+
+def test_the_end_of_a_loop_says_when_to_flush(served, client):
+    own = Client(served.address)
+    producer = Producer(own, linger=20)
+    asyncio.run(producer.put("t", "x"))
+    with pytest.raises(RecordsLost, match=r"await flush\(\) before the event loop ends"):
+        asyncio.run(own.close())
 
 
 def test_an_error_of_a_delivery_is_not_raised_again(served, client):
@@ -295,6 +443,105 @@ def test_the_end_calls_close_and_flush_of_a_subclass(served, client, ending):
 
     run(main())
     assert values(client) == ["from close", "from flush"]
+
+
+class Locked(Producer):
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        self.guard = asyncio.Lock()
+
+    async def flush(self):
+        async with self.guard:
+            await super().flush()
+
+    async def close(self):
+        async with self.guard:
+            await super().close()
+
+
+class LockedWithLimit(Locked):
+    async def close(self):
+        async with self.guard:
+            await asyncio.wait_for(Producer.close(self), 60)
+
+
+class LockedBlock(Locked):
+    async def __aexit__(self, *exception):
+        async with self.guard:
+            await super().__aexit__(*exception)
+
+
+class WithReason(Producer):
+    async def flush(self, reason):
+        await super().flush()
+
+
+class Circular(Producer):
+    async def flush(self):
+        await self.close()
+
+    async def close(self):
+        await self.__aexit__(None, None, None)
+
+
+def raising(name, kind):
+    async def method(self):
+        raise kind("from the subclass")
+
+    return type("Raising", (Producer,), {name: method}), kind
+
+
+@pytest.mark.parametrize(
+    ("subclass", "error"),
+    [
+        *((kind, None) for kind in (Locked, LockedWithLimit, LockedBlock, WithReason, Circular)),
+        raising("flush", RuntimeError),
+        raising("flush", TimeoutError),
+        raising("close", RuntimeError),
+    ],
+)
+def test_no_override_keeps_the_end_from_sending_and_closing(served, client, subclass, error):
+    async def main():
+        async with Client(served.address) as own:
+            with pytest.raises(error, match="from the subclass") if error else nullcontext():
+                async with subclass(own, linger=20) as producer:
+                    await producer.put("t", "x")
+            assert values(client) == ["x"]
+            with pytest.raises(ClientClosed):
+                await producer.put("t", "late")
+
+    run(main())
+
+
+def test_a_close_waits_for_a_lock_of_another_task(served, client):
+    class Collecting(Locked):
+        close = Producer.close
+
+        async def flush(self):
+            async with self.guard:
+                await self.put("t", "from flush")
+
+    async def main():
+        async with Client(served.address) as own, Collecting(own) as producer:
+            await producer.guard.acquire()
+            asyncio.get_running_loop().call_later(0.25, producer.guard.release)
+
+    run(main())
+    assert values(client) == ["from flush"]
+
+
+def test_the_error_of_an_override_names_the_lost_records(served, client):
+    async def main():
+        async with Client(served.address) as own:
+            producer = raising("flush", RuntimeError)[0](own)
+            await producer.send("t", "x")
+            await own.delete_topic("t")
+            await producer.put("t", "x")
+            with pytest.raises(RuntimeError) as caught:
+                await producer.close()
+            assert "1 records were lost" in caught.value.__notes__[0]
+
+    run(main())
 
 
 POOL = """

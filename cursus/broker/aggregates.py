@@ -209,18 +209,18 @@ class PartitionAggregates:
         """Update the table with a batch that was added to the log."""
         self._catch_up(offsets.start)
         self._next, first = offsets.stop, offsets.start
-        if not batch.events:
+        if not batch.has_events:
             return
         self._unsynced.append((offsets, batch))
-        if self._early is not None and self._loading is None and batch.reached is not None:
-            self._early.add_new(batch.events, first, batch.reached)
+        if self._early is not None and self._loading is None and batch.is_all_new:
+            self._early.add_records(batch.records, first, batch.reached or {})
             return
         events = [(key, version, first + at) for key, version, at in batch.events]
         if self._loading is not None:
             self._since += events
         try:
             if self._table is not None and batch.reached is not None:
-                self._table.add_new(events, 0, batch.reached)
+                self._table.add_new(events, batch.reached)
                 self._unwritten += events
             elif self._table is not None:
                 self._unwritten += self._table.add_all(events)
@@ -258,7 +258,7 @@ class PartitionAggregates:
         A log with a gap accepts any batch. Without ``fetched``, this reads what it needs at once.
         Otherwise it makes no system call, and raises :class:`NotReadyError` instead.
         """
-        if not batch.events or self.gap is not None:
+        if not batch.has_events or self.gap is not None:
             return
         self._catch_up(self._log.next)
         stale = self._stale and any(key in self._stale for key, _, _ in batch.events)

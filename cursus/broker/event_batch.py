@@ -15,7 +15,6 @@ Source: docs/spec/journal.md, section 7.4.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cached_property
 from hashlib import blake2b
 from typing import Final
 
@@ -31,30 +30,53 @@ _RESTORE: Final = RESTORE_PRODUCER.encode()
 
 
 class EventBatch:
-    """The records of one request. ``events`` has their places in the batch instead of offsets."""
+    """The records of one request."""
 
     def __init__(self, batch: Sequence[Record] | PublishedBatch) -> None:
         # A caller may use its list again while these records wait for the disk.
         self._batch = batch if isinstance(batch, PublishedBatch) else tuple(batch)
         #: The last version of each key, if :meth:`check` has found only new versions.
         self.reached: dict[bytes, int] | None = None
-        self.events: list[Event]
-        if isinstance(batch, PublishedBatch):
-            self.events = batch.events
-        else:
-            self.events = [
-                (record.key, record.aggregate_version, place)
-                for place, record in enumerate(batch)
-                if record.aggregate_version and record.key
-            ]
+        #: Has :meth:`check` found a new version in every one of the :attr:`records`?
+        self.is_all_new = False
+        self._records: Sequence[Record] | None = None
 
-    @cached_property
+    @property
+    def has_events(self) -> bool:
+        """Are there any :attr:`events`? This does not list them."""
+        if isinstance(self._batch, PublishedBatch):
+            return bool(self._batch.events)
+        for record in self._batch:  # noqa: SIM110 - any() is slower
+            if record.aggregate_version and record.key:
+                return True
+        return False
+
+    @property
+    def events(self) -> list[Event]:
+        """The key, the version and the place in the batch of each event."""
+        if isinstance(self._batch, PublishedBatch):
+            return self._batch.events
+        return [
+            (record.key, record.aggregate_version, place)
+            for place, record in enumerate(self._batch)
+            if record.aggregate_version and record.key
+        ]
+
+    @property
     def records(self) -> Sequence[Record]:
-        """All records. Frames are decoded only if a version is taken."""
-        return self._batch.records() if isinstance(self._batch, PublishedBatch) else self._batch
+        """All records. This decodes frames, which is needed only if a version is taken."""
+        if self._records is None:
+            batch = self._batch
+            self._records = batch.records() if isinstance(batch, PublishedBatch) else batch
+        return self._records
 
     def check(self, table: EventTable, contents: Contents) -> None:
         """Raise ``version_conflict`` if the batch breaks the rule."""
+        if not isinstance(self._batch, PublishedBatch):
+            self.reached = _reached_by(self._batch, table)
+            self.is_all_new = self.reached is not None
+            if self.is_all_new:
+                return
         reached: dict[bytes, int] = {}
         taken: dict[bytes, list[Event]] = {}
         followed: list[Event] = []
@@ -88,6 +110,18 @@ class EventBatch:
             winner = content_of(records[first[key, version]]) if offset is None else stored[offset]
             if content_of(records[place]) != winner:
                 raise table.conflict(max(table.version(key), version), version)
+
+
+def _reached_by(records: Sequence[Record], table: EventTable) -> dict[bytes, int] | None:
+    """Return the last version of each key if all records have new ones, which is the usual case."""
+    reached: dict[bytes, int] = {}
+    versions = table.versions
+    for record in records:
+        key, version = record.key, record.aggregate_version
+        if version - 1 != (reached[key] if key in reached else versions.get(key, 0)):
+            return None
+        reached[key] = version
+    return None if b"" in reached else reached
 
 
 def content_of(record: Record) -> bytes:

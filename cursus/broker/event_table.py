@@ -14,6 +14,7 @@ from itertools import pairwise
 
 import numpy as np
 
+from cursus.formats.record import Record
 from cursus.replay.checks.aggregates import FoundEvents
 from cursus.storage.aggregate_files import Event, IndexColumns
 from cursus.storage.errors import StoreError
@@ -52,11 +53,20 @@ class EventTable:
         self._offsets.update(zip(found.keys, map(groups.__getitem__, by_age.tolist()), strict=True))
         return IndexColumns(found.keys, lasts[:, 0], rows)
 
-    def add_new(self, events: Iterable[Event], first: int, reached: Mapping[bytes, int]) -> None:
-        """Add events that all have the next version. Their offsets count from ``first``."""
+    def add_new(self, events: Iterable[Event], reached: Mapping[bytes, int]) -> None:
+        """Add events that all have the next version."""
         offsets = self._offsets
-        for key, _, place in events:
-            offsets[key].append(first + place)
+        for key, _, offset in events:
+            offsets[key].append(offset)
+        self.versions.update(reached)
+
+    def add_records(
+        self, records: Iterable[Record], first: int, reached: Mapping[bytes, int]
+    ) -> None:
+        """Like :meth:`add_new`, for records whose offsets count from ``first``."""
+        offsets = self._offsets
+        for offset, record in enumerate(records, first):
+            offsets[record.key].append(offset)
         self.versions.update(reached)
 
     def add_all(self, events: Iterable[Event]) -> list[Event]:

@@ -45,7 +45,7 @@ def test_a_reused_sequence_number_is_found(monkeypatch):
         try:
             return await deliver(self, batch)
         except asyncio.CancelledError:
-            self._loop.call_soon(vars(self).update, {"_epoch": numbers[0], "_next": numbers[1]})
+            self.loop.call_soon(vars(self).update, {"_epoch": numbers[0], "_next": numbers[1]})
             raise
 
     monkeypatch.setattr(lane.Lane, "_deliver", forgetful)

@@ -370,6 +370,7 @@ def test_a_flush_does_not_wait_for_a_later_record(served, client):
 
 
 def test_the_losses_of_ended_threads_and_of_one_that_never_flushes_do_not_pile_up(client):
+    first = losses.Loss(KeyError(), False).number  # other tests may have left some
     producer = sync.Producer(client)
     with ThreadPoolExecutor(1) as silent:
         for _ in range(150):
@@ -380,7 +381,8 @@ def test_the_losses_of_ended_threads_and_of_one_that_never_flushes_do_not_pile_u
             with pytest.raises(TypeError):
                 producer.flush()
         gc.collect()
-        assert sum(isinstance(item, losses.Loss) for item in gc.get_objects()) < 100
+        kept = [item for item in gc.get_objects() if type(item) is losses.Loss]
+        assert sum(loss.number > first for loss in kept) < 100
 
 
 def test_a_service_that_only_puts_is_warned_at_intervals(client, caplog, monkeypatch):

@@ -14,13 +14,13 @@ import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from cursus import layout
 from cursus.evidence import folder, ownership
+from cursus.evidence.identity import is_inside
 from cursus.evidence.ownership import Ownership
 from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
@@ -154,7 +154,7 @@ def obstacles(
     yield from _dangers(evidence, owners)
     yield from _other_directory(resolved, settings or {})
     for copy in (item.copy for item in salvage.named):
-        if Path(copy.name).resolve().is_relative_to(resolved):
+        if is_inside(copy.name, resolved):
             yield f"the copy {copy.name} is inside the log directory, so it would be deleted"
     if (later := ownership.later_formats(salvage.plan, owners)) and not delete_later_release:
         yield ownership.later_danger(later)
@@ -232,7 +232,7 @@ def _contradictions(access: Sequence[Risk]) -> Iterator[str]:
 def _outside(log_dir: str, path: str) -> str:
     """Resolve a path that is going to be written."""
     resolved = os.path.realpath(path)
-    if Path(resolved).is_relative_to(log_dir):
+    if is_inside(resolved, log_dir):
         raise Failure(f"{path} is inside the log directory, and nothing may be written there")
     return resolved
 
@@ -240,7 +240,7 @@ def _outside(log_dir: str, path: str) -> str:
 def _backup_dir(log_dir: str, given: str | None) -> str:
     if given is None:
         # A backup inside the log directory would be deleted with it.
-        return os.path.dirname(log_dir) if Path.cwd().is_relative_to(log_dir) else os.getcwd()
+        return os.path.dirname(log_dir) if is_inside(os.getcwd(), log_dir) else os.getcwd()
     if not os.path.isdir(given):
         raise Failure(f"{given}: no such directory")
     return _outside(log_dir, given)

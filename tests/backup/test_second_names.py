@@ -20,6 +20,8 @@ COMMANDS = [
     "inspect-db recover log -o {}/new",
     "inspect-db recover backup --fill-from log -o {}/new",
     "inspect-db export log -o {}/rows",
+    "inspect-db salvage backup --fill-from log -o {}/saved",
+    "inspect-db bootstrap-plan log --expect {}/expected.json",
     "cursus backup --log-dir log -o {}/copy",
     "cursus replace --log-dir log --with backup --archive {}/old --execute",
 ]

@@ -315,7 +315,8 @@ class PartitionLog:
             more = f" and {counted(len(new) - 1, 'later segment')}" * (len(new) > 1)
             _logger.error(
                 "another program has deleted %s%s, so consumers that need these records fail. "
-                "Stop the broker, and run `inspect-db verdict` with --fill-from for each backup",
+                "Stop the broker, and run `inspect-db verdict` with --config, and with "
+                "--fill-from for each backup",
                 new[0],
                 more,
             )

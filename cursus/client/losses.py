@@ -82,6 +82,8 @@ class Losses:
         self._growing: dict[Hashable, Loss] = {}
         self._unreported: dict[Loss, bool] = {}
         self._own: WeakKeyDictionary[object, Account] = WeakKeyDictionary()
+        #: The other accounts that have the records of a flow, such as that of a task's thread.
+        self._also_in: WeakKeyDictionary[object, Own] = WeakKeyDictionary()
         #: The losses of each flow that one of its helpers has raised.
         self._raised_for: WeakKeyDictionary[object, WeakSet[Loss]] = WeakKeyDictionary()
         self._warning: asyncio.TimerHandle | None = None
@@ -96,7 +98,11 @@ class Losses:
 
     def own(self, caller: object) -> Own:
         """Return the accounts of a caller."""
-        return [self._own.setdefault(flow, {}) for flow in flows_of(caller)]
+        flows = flows_of(caller)
+        own = [self._own.setdefault(flow, {}) for flow in flows]
+        if len(own) > 1:
+            self._also_in[flows[0]] = own[1:]
+        return own
 
     def add(
         self, records: int, error: Exception, era: int, own: Own, *, unplaced: bool = False
@@ -207,9 +213,9 @@ class Losses:
         """Note that a flush raises these losses. Return how many records another has raised."""
         flush.losses = [loss for loss in flush.losses if loss not in found]
         for flow in flush.told:
-            account = self._own.get(flow, {})
-            for loss in found:
-                account.pop(loss, None)
+            for account in (self._own.get(flow, {}), *self._also_in.get(flow, ())):
+                for loss in found:
+                    account.pop(loss, None)
         for flow in flush.helped:
             self._raised_for.setdefault(flow, WeakSet()).update(found)
         return sum(found[loss] for loss in found if not self._unreported.pop(loss, False))

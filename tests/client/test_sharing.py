@@ -305,6 +305,15 @@ def test_tasks_whose_coroutine_is_called_put_have_their_own_losses(served, clien
     run(main())
 
 
+def test_a_loss_that_a_task_has_got_from_another_thread_is_not_raised_in_its_own(client):
+    async def main():
+        producer.put("missing", "x")
+        assert await lost_in(asyncio.to_thread(producer.flush)) == (1, 0)
+
+    with sync.Producer(client) as producer:
+        asyncio.run(main())
+
+
 def test_a_thread_hears_of_the_loss_of_its_ended_task(client):
     with sync.Producer(client) as producer, ThreadPoolExecutor(1) as other:
         asyncio.run(blocking(producer.put, "missing", "x"))

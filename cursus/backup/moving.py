@@ -142,7 +142,8 @@ def same_bytes(path: str, listed: os.stat_result, other: str) -> bool:
         return False
     with _naming(path), _reading(path, listed) as one, _reading(other, status) as two:
         at = 0
-        while (at := min(one.copied_from(at), two.copied_from(at))) < one.size:
+        # The name of the original decides about holes, because a copy has a temporary one.
+        while (at := min(one.copied_from(at), two.reported_from(at))) < one.size:
             data = one.pread(_PIECE, at)
             if not data or data != two.pread(_PIECE, at):
                 return False

@@ -107,7 +107,7 @@ class EvidenceFile:
         Outside an offset index, a hole counts only if it is too long to read, and if reading finds
         zeros at both of its ends. So use this to search, and :meth:`copied_from` to copy.
         """
-        end = self._seek_data(position)
+        end = self.reported_from(position)
         if end <= position or layout.may_skip_holes(self._path):
             return end
         with suppress(OSError):
@@ -118,9 +118,10 @@ class EvidenceFile:
 
     def copied_from(self, position: int) -> int:
         """Like :meth:`data_from`, but it skips only what ``layout.may_skip_holes`` permits."""
-        return self._seek_data(position) if layout.may_skip_holes(self._path) else position
+        return self.reported_from(position) if layout.may_skip_holes(self._path) else position
 
-    def _seek_data(self, position: int) -> int:
+    def reported_from(self, position: int) -> int:
+        """Like :meth:`data_from`, but it believes whatever the file system says."""
         try:
             return min(os.lseek(self._fd, position, os.SEEK_DATA), self.size)
         except OSError as error:

@@ -41,7 +41,7 @@ class Target:
 
 
 class Step(msgspec.Struct, frozen=True):
-    """One shell line. ``owner`` marks the step that is outside the supported bootstrap."""
+    """One shell line. ``owner`` marks the step of the application's owner."""
 
     text: str
     command: str
@@ -108,7 +108,7 @@ def route(target: Target) -> tuple[Step, ...]:
 def owner_step(target: Target) -> Step | None:
     """The step that applies the positions of all groups, or ``None`` if no group has any."""
     command = _lines(target).positions
-    text = "Outside the supported bootstrap: the application's owner lets the groups continue."
+    text = "So that the groups repeat nothing, the application's owner restores their offsets."
     text += about_owner_access(target.settings)
     return None if command is None else Step(text, command, owner=True)
 

@@ -277,7 +277,7 @@ def test_a_backup_from_before_a_recovery_does_not_open_a_topic(recover, source, 
 def test_the_offsets_of_a_backup_get_a_step(recover, source, original, out):
     shutil.rmtree(source / layout.INTERNAL_TOPIC)
     said = recover("--fill-from", original)[1]
-    assert "1 group can continue only from the older offsets of a backup" in said
+    assert "1 group may repeat records" in said
     steps = json.loads((out / "new-report.json").read_bytes())["steps"]
     (words,) = (shlex.split(step["command"]) for step in steps if step["owner"])
     saved = json.loads(Path(words[words.index("--from") + 1]).read_bytes())["positions"]

@@ -38,7 +38,7 @@ _TOTALS: Final = {
     "recoverable": "recovered",
 }
 _FIRST: Final = {
-    "space": "free space",
+    "space": "gain room on the full disk",
     "permissions": "correct the permissions",
     "unfinished_replace": "finish the interrupted `cursus replace`",
 }

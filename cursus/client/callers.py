@@ -74,6 +74,8 @@ class Putters:
 
     def __init__(self, put: CodeType) -> None:
         self._put = put
+        #: The code of the last task that was no relay, which keeps ``send()`` fast.
+        self._plain: CodeType | None = None
         #: The last ``gather()`` of such calls. They have one caller, and cannot flush.
         self._site: Callable[[], object] = object
         self._caller: Caller | None = None
@@ -83,11 +85,16 @@ class Putters:
         coroutine = None if task is None else task.get_coro()
         if task is None or type(coroutine) is not CoroutineType:
             return task
-        if coroutine.cr_code is self._put and (site := waiting.only_function(task)) is not None:
+        if (code := coroutine.cr_code) is self._plain:
+            return task
+        if code is self._put and (site := waiting.only_function(task)) is not None:
             if site is not self._site():
                 self._site, self._caller = ref(site), _caller_of(_with_tasks_above(task)[1:])
             return self._caller
-        return _caller_of(_with_tasks_above(task)) if is_relay(coroutine) else task
+        if is_relay(coroutine):
+            return _caller_of(_with_tasks_above(task))
+        self._plain = code
+        return task
 
 
 def _caller_of(flows: list[object]) -> Caller:

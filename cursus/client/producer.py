@@ -24,7 +24,7 @@ from contextlib import suppress
 from functools import cache, lru_cache, partial
 from operator import index
 from types import CoroutineType, ModuleType, TracebackType
-from typing import Any, Final, Literal, Self, cast
+from typing import Any, Final, Literal, Self
 from weakref import WeakSet
 
 from cursus.client.backoff import log
@@ -536,8 +536,8 @@ def _note_task(batch: Batch, task: asyncio.Task[Any] | None, putters: Putters) -
     # An eager task begins while the one that creates it is still running.
     if not batch.thread._is_owned() and batch.lane.loop.get_task_factory() is None:
         batch.thread = pin_thread()
-    coroutine = None if task is None else task.get_coro()
-    if coroutine is cast(object, batch.coroutine):
+    coroutine: object = None if task is None else task.get_coro()
+    if coroutine is batch.coroutine:
         return
     batch.coroutine = coroutine if type(coroutine) is CoroutineType else NOBODY
     if (caller := putters.find(task)) is not batch.caller:

@@ -11,7 +11,9 @@ from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import SIGNED_MAX, SqlName
 
 #: A user who may not view these tables gets the page without this part.
-TABLES: Final = ("damage", "files", "initial_offsets", "offset_history", "segments", "topics")
+TABLES: Final = (
+    *("damage", "files", "group_lives", "initial_offsets", "offset_history", "segments", "topics"),
+)
 #: Number of steps on the page.
 STEPS: Final = 5
 #: A history with at most this many offsets is searched whole.
@@ -35,8 +37,8 @@ cross join offset_history as o
 def missed(rows: Rows, group: SqlName) -> Object:
     """The answers of ``never_received`` and ``forward_steps``.
 
-    ``undecided`` has the ranges whose certainty is unknown. If ``min_step`` is above 1, smaller
-    steps were not searched.
+    ``undecided`` has the ranges whose certainty is unknown, and ``ended_epochs`` the earlier lives
+    of the group. If ``min_step`` is above 1, smaller steps were not searched.
     """
     query, values = named_queries()["never_received"], {"group": group}
     if checks.lack(rows, query):
@@ -44,13 +46,17 @@ def missed(rows: Rows, group: SqlName) -> Object:
         return unknown | {"min_step": 1, "notes": []}
     found = objects(rows, query.sql, values)
     never = [item for item in found if item["certainty"] != "unknown"]
-    undecided = [item for item in found if item["certainty"] == "unknown"]
+    doubtful = [item for item in found if item["certainty"] == "unknown"]
+    ended = [item for item in doubtful if item["reason"] == "ended_epoch"]
+    undecided = [item for item in doubtful if item["reason"] != "ended_epoch"]
     records = [item["records"] or 0 for item in never if item["reason"] == "not_assigned"]
     return {
         "never_received": never[:LINES],
         "never_received_total": len(never),
         "undecided": undecided[:LINES],
         "undecided_total": len(undecided),
+        "ended_epochs": ended[-LINES:],
+        "ended_epochs_total": len(ended),
         "unassigned": {"partitions": len(records), "records": sum(records)} if records else None,
         "notes": list(cuts.on_gaps(rows, query, values)),
         **_steps(rows, group),

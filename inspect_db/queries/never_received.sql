@@ -5,13 +5,14 @@
 -- how to read: Each row is a range of offsets, which can include transaction markers. The `reason` is
 --   `not_assigned` (the group does not read this partition), `retention` (the log now starts later),
 --   `beyond_end` (the group will skip new records), `no_log`, or a kind of the table `damage`.
---   `records` counts those that can still be read. The answer covers the current epoch of the group,
---   and goes by its commits: a consumer can have fetched records without committing them. If a group
---   has passed offsets that are gone now, the files do not show which came first, so the
---   `certainty` is `unknown` or `probably`. Records that compaction replaced are not listed. For
---   records that a reset skipped, see `forward_steps`.
+--   `records` counts those that can still be read. Each `ended_epoch` of the group has a row without
+--   offsets, because no file shows how many records a truncation or deletion of the topic removed.
+--   The answer goes by the commits of the group: a consumer can have fetched records without
+--   committing them. If a group has passed offsets that are gone now, the files do not show which
+--   came first, so the `certainty` is `unknown` or `probably`. Records that compaction replaced are
+--   not listed. For records that a reset skipped, see `forward_steps`.
 -- if commits are missing: What the group got between two distant commits is unknown
--- parameter group: Name of the group; all groups if omitted.
+-- parameter group: Name of the group; all groups that are not deleted if omitted.
 with recursive readers as materialized (
     select group_name, topic, partition_count, epoch, state,
         case
@@ -85,6 +86,13 @@ crossings as materialized (
         )) as leap
     from search as b
     where high - low = 1
+),
+lives as materialized (
+    select l.group_name, l.epoch, l.topic, l.state, l.ended,
+        lag(l.epoch, 1, -1) over (partition by l.group_name order by l.epoch) as previous
+    from group_lives as l
+    where l.group_name in (select group_name from readers)
+      and (l.group_name = :group or :group is null)
 ),
 -- `past` is 1 if the range ends before its `bound`.
 ranges (group_name, topic, partition, first_offset, bound, past, records, reason, certainty, why) as (
@@ -162,6 +170,20 @@ ranges (group_name, topic, partition, first_offset, bound, past, records, reason
         'The group has no current offsets. The query topic_history shows where it stood.'
     from readers
     where state <> 'live'
+    union all
+    select group_name, topic, null, null, null, null, null, 'ended_epoch', 'unknown',
+        'Epoch ' || epoch || ' ended' || coalesce(' at ' || substr(ended, 1, 19) || 'Z', '')
+        || '. If the topic was truncated or deleted then, the records that the group had not read '
+        || 'are gone. The history of the topic shows where the group stood.'
+    from lives
+    where state = 'over'
+    union all
+    -- A deletion takes an epoch of its own, so the lives of a group are at most two epochs apart.
+    select group_name, null, null, null, null, null, null, 'ended_epoch', 'unknown',
+        'The life of the group before epoch ' || epoch || ' is no longer on disk. A truncation or '
+        || 'deletion of its topic can have ended it, and removed records that it had not read.'
+    from lives
+    where epoch > 1 and epoch - 2 > previous
 )
 select group_name, topic, partition, first_offset, @minus(bound, past) as last_offset,
     iif(past, distance, distance + 1) as offsets, records, reason, certainty, why

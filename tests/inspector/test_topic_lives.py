@@ -95,7 +95,9 @@ def check_endings(world, topic, rows, compacted):
 
 
 def check_missed(world, life, rows, lost):
-    said = {}
+    said, rows = {}, list(rows)
+    earlier = [it for it in world.lives if it.group == life.group and it.ended]
+    assert bool(earlier) == any(row["reason"] == "ended_epoch" for row in rows)
     for row in rows:
         offsets = range(row["first_offset"], row["last_offset"] + 1) if row["offsets"] else ()
         assert len(offsets) == (row["offsets"] or 0)
@@ -330,6 +332,30 @@ def test_the_pages_answer_both_questions(world):
     closed = Site(paths, metadata={"databases": {"a": {"tables": {"damage": {"allow": False}}}}})
     assert "never got" not in closed.page("/-/cursus/a/group/billing")
     assert "What happened" not in closed.page("/-/cursus/a/topic/orders")
+
+
+def truncated_twice(world):
+    world.create("orders")
+    for _ in range(2):
+        with_readers(world, "billing")
+        world.truncate("orders")
+    with_readers(world, "billing")
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+def test_each_ended_life_of_a_group_can_have_lost_records(deleted, world):
+    truncated_twice(world)
+    if deleted:
+        world.delete("orders")
+    with built(world.close()) as database:
+        rows = database.query("never_received", group="billing").dicts()
+    ended = [row for row in rows if row["reason"] == "ended_epoch"]
+    assert [(it["topic"], it["offsets"], it["certainty"], it["why"][:7]) for it in ended] == [
+        ("orders", None, "unknown", f"Epoch {epoch}") for epoch in (1, 3, 5)[: 2 + deleted]
+    ]
+    page = text_of(Site({"a": world.directory.with_name("a.db")}).page("/-/cursus/a/group/billing"))
+    assert page.count("the records that the group had not read are gone") == 2 + deleted
+    assert "The files show none." not in page
 
 
 def test_the_page_of_a_long_history_says_which_steps_it_has_searched(world, monkeypatch):

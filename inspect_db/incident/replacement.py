@@ -72,6 +72,7 @@ def fill_empty(directory: Directory, at: CommandContext) -> tuple[Copy, Assessme
     ]
     text = (
         f"Something is missing. The directory is empty, but {copy.label} has {_count(found)}. "
+        "Whatever was written after that backup is gone. "
         "If a volume is only not mounted, mount it instead of taking this way out."
     )
     rows: list[Impact] = []

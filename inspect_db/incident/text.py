@@ -26,7 +26,7 @@ NOT_STORED: Final = (
 ROWS: Final = 8
 OFFERS: Final = 4
 _EVERY: Final = {
-    "read_again": "any other group",
+    "read_again": "any unlisted group",
     "never_read": "any group",
     "missing_versions": "any aggregate",
 }

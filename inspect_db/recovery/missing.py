@@ -73,7 +73,10 @@ def _groups(report: Report, sent: restore.Plan) -> Iterator[Missing]:
     exact = {item.group for item in report.with_positions}
     inexact = [item for item in report.groups if item.group not in exact]
     if inexact:
-        text = _about_offsets(len(inexact), len({item.group for item in sent.dated}))
+        earlier = {item.group for item in sent.dated}
+        text = _about_offsets(len(inexact), len(earlier))
+        if earlier and (rest := [item.group for item in inexact if item.group not in earlier]):
+            text += f" ({listed(rest)})"
         if sent.unproven:
             text += f" ({UNPROVEN_NAME} repeats less, but {UNPROVEN_RISK})"
         yield Missing("positions", len(inexact), text, tuple(_reasons(inexact)))

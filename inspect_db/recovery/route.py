@@ -25,7 +25,9 @@ START: Final = Step("Start the broker, for example:", "systemctl start cursus")
 START_APPLICATIONS: Final = Step("Start the applications.")
 _BUILT: Final = Step("Already done.")
 NEW_BACKUP: Final = Step("Take a new backup: older ones cannot repair this directory.")
-UNKNOWN_DELETION: Final = " A later deletion of a group would be unknown."
+UNKNOWN_DELETION: Final = (
+    " A later deletion of a group would be unknown, so remove deleted groups from the file."
+)
 #: Lines of JSON with binary values need a third more than the log, and so does a new log for the
 #: short records of older releases.
 _GROWTH: Final = 1.35

@@ -80,9 +80,9 @@ def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, limits:
     first = theirs.log_start if limits.off else max(theirs.log_start, limits.kept)
     if first >= min(ours.log.log_start, theirs.log_end):
         return False
-    if limits.off:
-        return comparison.relation(key[0]) in {"same", "unproven"}
-    return comparison.relation(key[0]) == "same" and comparison.has_kept_times
+    # If all records of the copy are gone, no shared one is left to prove that the log is the same.
+    related = comparison.relation(key[0]) in {"same", "unproven"}
+    return related and (limits.off or comparison.has_kept_times)
 
 
 def may_add(theirs: CheckedLog, limits: Expiry, start: int, end: int) -> bool:

@@ -232,6 +232,16 @@ def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, ti
         assert "Retention may have removed them" in offer.text
 
 
+def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, backup):
+    week = {"log_retention_hours": 168}
+    remove(logs, FIRST, SECOND)
+    with sources.opened(str(logs)) as source:
+        judged = verdict.assessed(source, settings=week, fill_from=[str(backup)])
+    assert (judged.data_may_be_missing, bool(judged.assessment.way_out)) == (True, True)
+    assert [item.records for item in judged.offers] == [20]
+    assert not save(logs, backup, settings=week)[0].complete
+
+
 @pytest.mark.parametrize("command", ["verdict", "recover -o new", "salvage -o new"])
 def test_a_pattern_after_fill_from_gets_the_right_form(logs, backup, command, capsys):
     assert run([*command.split(), str(logs), "--fill-from", str(backup), str(backup)]) in {1, 2}

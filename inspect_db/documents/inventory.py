@@ -41,6 +41,11 @@ _IN_DIRECTORY: Final = (
 HAS_INVENTORY: Final = "typeof(inventory) <> 'null' as has_inventory"
 #: Directories that do not match the manifest. ``t`` is the table ``topics``.
 _STRAY: Final = "t.declared = 0 and t.segments > 0 or t.missing_partitions > 0"
+#: A declared topic has no row, and so comes first.
+_URGENCY: Final = (
+    "(select case when only_here then 1 when answer in ('keep', 'unknown') then 2 else 3 end "
+    "from orphan_contents as o where o.topic = t.topic)"
+)
 _FILES: Final = Listing(
     "f.file_id, f.path, f.kind, f.type, f.size, iif(f.mtime_ns > 0, f.modified_at, null) "
     "as modified_at, f.partition",
@@ -96,15 +101,22 @@ def _parts(rows: Rows, topic: SqlName) -> Object:
 
 
 def strays(rows: Rows, limit: int = LINES) -> Object:
-    """The orphaned directories, and the declared topics that lack partitions."""
+    """The orphaned directories, and the declared topics that lack partitions.
+
+    Folders that may be deleted come last, so that a short list hides none that must be kept.
+    """
     stray = "false" if lacks_manifest(rows) else _STRAY
     source = f"from topics as t join _topic_totals as s using (topic) where {stray}"
-    found = objects(
-        rows,
-        "select t.topic, t.declared, t.declared_partitions, t.partitions_on_disk, "
-        f"t.missing_partitions, t.segments, s.bytes {source} "
-        f"order by s.bytes desc, t.topic limit {limit}",
-    )
+
+    def ordered(*by: str) -> list[Object]:
+        return objects(
+            rows,
+            "select t.topic, t.declared, t.declared_partitions, t.partitions_on_disk, "
+            f"t.missing_partitions, t.segments, s.bytes {source} "
+            f"order by {', '.join((*by, 's.bytes desc', 't.topic'))} limit {limit}",
+        )
+
+    found = if_known(lambda: ordered(_URGENCY)) or ordered()
     for item in found:
         item["contents"] = _contents(rows, name(item["topic"]))
     return {"strays": found, "strays_total": total(rows, f"select count(*) {source}")}

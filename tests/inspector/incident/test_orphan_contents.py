@@ -242,3 +242,23 @@ def test_the_pages_do_not_read_the_inventory_of_a_large_copy(logs, monkeypatch):
     site = Site({"case": path})
     for page in ("", "/inventory", "/directory/spare"):
         assert "It is only a copy." in site.page(f"/-/cursus/case{page}")
+
+
+def test_the_overview_lists_first_what_must_be_kept(logs):
+    for number in range(5):
+        copy(logs / "rides", logs / f"rides.{number}")
+    (copy(logs / "carts", logs / "noted") / "notes.txt").write_text("the only note")
+    (logs / "payments").rename(logs / "unique")
+    site = Site({"case": built(logs)})
+    listed = [item["topic"] for item in site.json("/-/cursus/case/overview.json")["strays"]]
+    assert listed == ["payments", "unique", "noted", "rides.0", "rides.1"]
+    page = site.page("/-/cursus/case")
+    assert "The query <code>orphan_contents</code>" in page
+    assert "`" not in page
+
+
+def test_the_page_of_a_damaged_copy_does_not_deny_the_damage(logs):
+    zero(copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2], 2, 3)
+    page = Site({"case": built(logs)}).page("/-/cursus/case/directory/spare")
+    assert "cannot be read or compared.</p>" in page
+    assert "no damage" not in page

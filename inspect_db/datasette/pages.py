@@ -214,8 +214,11 @@ def _group(page: Page) -> Any:
     if axis and "axis" in page.query:
         axis = one_of("axis", page.query["axis"], {"time": "time", "commits": "commits"})
     image = chart.offsets(found["timeline"], page.addresses, by_time=axis == "time")
-    found |= missed.missed(page.rows, name) if page.shows_optional else {}
-    return page.answer("group.html", found, image=image, axis=axis)
+    causes = None
+    if page.shows_optional:
+        found |= missed.missed(page.rows, name)
+        causes = topic_history.causes(page.rows, name, found["losses"] or [])
+    return page.answer("group.html", found, image=image, axis=axis, causes=causes)
 
 
 def _transactions(page: Page) -> Any:
@@ -408,7 +411,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _page(r"findings/(?P<code>[^/.]+)", _code, optional=_WAY_OUT),
     _page(r"finding/(?P<finding>[0-9]+)", _finding, optional=_WAY_OUT),
     _page("groups", _groups, optional=["topics"]),
-    _page(r"group/(?P<group>[^/.]+)", _group, optional=missed.TABLES),
+    _page(r"group/(?P<group>[^/.]+)", _group, optional=(*missed.TABLES, *topic_history.TABLES)),
     _page("transactions", _transactions),
     _page(
         r"transaction/(?P<transaction>[^/.]+)",

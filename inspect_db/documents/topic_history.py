@@ -9,7 +9,7 @@ from inspect_db.documents.groups import ITEMS
 from inspect_db.reading import Rows
 from inspect_db.sql import checks, cuts
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.values import SqlName
+from inspect_db.values import SqlName, from_name, name
 
 #: A user who may not view these tables gets the page without the history.
 TABLES: Final = (
@@ -17,6 +17,10 @@ TABLES: Final = (
     *("_base_offsets", "_consumer_records", "_histories"),
 )
 _OF_EVENT: Final = ("at", "event", "certainty", "not_before", "not_after", "why")
+_DELIBERATE: Final = ("group_deleted", "topic_truncated", "topic_recreated")
+_ALONE: Final = "only the group was deleted"
+#: The page of a group reads the histories of at most this many topics.
+_TOPICS: Final = 3
 
 
 def history(rows: Rows, topic: SqlName) -> Object:
@@ -34,6 +38,30 @@ def history(rows: Rows, topic: SqlName) -> Object:
         "ended_groups_total": len(ended),
         "notes": list(cuts.on_gaps(rows, query, values)),
     }
+
+
+def causes(rows: Rows, group: SqlName, losses: list[Object]) -> list[str]:
+    """Why a group went back. If it was deleted, the history of the topic decides with what.
+
+    ``offset_losses`` knows less, and the pages of a group and its topic must not disagree.
+    """
+    query = named_queries()["topic_history"]
+    topics = dict.fromkeys(item["topic"] for item in losses if item["cause"] in _DELIBERATE)
+    told = {}
+    for topic in [] if not topics or checks.lack(rows, query) else list(topics)[:_TOPICS]:
+        found = objects(rows, query.sql, {"topic": name(topic)})
+        events = {item["at"]: item["event"] for item in found if item["group_name"] is None}
+        for item in found:
+            if item["group_name"] == from_name(group) and item["at"]:
+                unclear = "group_deleted" if _ALONE in item["why"] else "last_group_ended"
+                event = item["ended_with"] and events.get(item["ended_with"])
+                told[topic, item["epoch"]] = f"topic_{event}" if event else unclear
+    return [
+        told.get((item["topic"], item["epoch_before"]), item["cause"])
+        if item["cause"] in _DELIBERATE
+        else item["cause"]
+        for item in losses
+    ]
 
 
 def _offsets(stood_at: str) -> Object:

@@ -161,6 +161,9 @@ signs as (
             when d.state = 'gone' and s.batch = max(s.batch) over () then 'its last group ended'
             when misfit and not d.truncations and s.batch = max(s.batch) over ()
                 then 'its last group ended, and its offsets or partitions do not fit the present log'
+            when (m.at is not null or max(marked) over ()) and not exists (select 1 from forgotten)
+                and count(*) over () + (not max(marked) over ()) <= d.truncations
+                then 'its last group ended'
         end as sign,
         -- The truncations and deletions since then, if each of them has left a trace.
         count(*) over later - 1 + (m.at is not null and not max(marked) over ()) as since
@@ -213,9 +216,14 @@ present as materialized (
 ),
 history (place, batch, at, event, certainty, group_name, epoch, stood_at, came_back, ended_with,
     not_before, not_after, why) as (
-    select '', null, null, 'created', 'certain', null, null, null, null, null, null, p.since,
-        'The files do not show when, nor whether an earlier topic had this name.'
-    from definition as d, present as p
+    select '', null, null, 'created', 'certain', null, null, null, null, null, null,
+        (
+            select min(at) from (
+                select coalesce(seen, ended) as at from lives union all select at from marker
+            )
+        ),
+        'The files do not show when a topic first had this name.'
+    from definition as d
     where d.state = 'declared'
     union all
     select r.at, batch, r.at, event, iif(marked, 'certain', iif(sign is null, 'unknown', 'probably')),

@@ -358,6 +358,31 @@ def test_each_ended_life_of_a_group_can_have_lost_records(deleted, world):
     assert "The files show none." not in page
 
 
+def test_a_lone_group_dates_each_truncation_that_the_manifest_counts(world):
+    truncated_twice(world)
+    with built(world.close()) as database:
+        rows = database.query("topic_history", topic="orders").dicts()
+    created, first, second = (row for row in rows if row["group_name"] is None)
+    assert [(it["event"], it["certainty"]) for it in (created, first, second)] == [
+        *[("created", "certain"), ("truncated", "probably"), CERTAINLY_CUT]
+    ]
+    assert created["not_after"] < first["at"]
+
+
+def test_the_page_of_a_group_gives_the_cause_that_the_page_of_its_topic_gives(world):
+    world.create("orders", 2)
+    with_readers(world, "billing")
+    world.delete("orders")
+    world.create("orders")
+    world.register("billing", "orders")
+    world.send("orders", 0, 6)
+    world.read("billing", 0, 2)
+    built(world.close()).close()
+    site = Site({"a": world.directory.with_name("a.db")})
+    assert "Deleted, and created again" in site.page("/-/cursus/a/topic/orders")
+    assert "probably with the topic, which was" in site.page("/-/cursus/a/group/billing")
+
+
 def test_the_page_of_a_long_history_says_which_steps_it_has_searched(world, monkeypatch):
     monkeypatch.setattr(missed, "_SHORT", 5)
     world.create("orders")

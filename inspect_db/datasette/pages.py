@@ -255,7 +255,9 @@ def _topic(page: Page) -> Any:
     found = topics.topic(page.rows, name, page.choice.page)
     if found is None:
         raise page.unknown("topic", name, page.addresses.topic)
-    found |= topic_history.history(page.rows, name) if page.shows_optional else {}
+    if page.shows_optional:
+        found |= topic_history.history(page.rows, name)
+        found["contents"] = inventory.orphan_contents(page.rows, name)
     return page.answer("topic.html", found, unreachable=topics.unreachable(page.rows))
 
 
@@ -420,7 +422,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
         optional=["staged_records"],
     ),
     _page("topics", _topics),
-    _page(_TOPIC, _topic, optional=topic_history.TABLES),
+    _page(_TOPIC, _topic, optional=(*topic_history.TABLES, "orphan_contents")),
     _page(f"{_TOPIC}/aggregates", _aggregates),
     _page(_PARTITION, _partition),
     _page(f"{_PARTITION}/records", _records, evidence=True, optional=["damage"]),

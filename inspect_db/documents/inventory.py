@@ -118,11 +118,11 @@ def strays(rows: Rows, limit: int = LINES) -> Object:
 
     found = if_known(lambda: ordered(_URGENCY)) or ordered()
     for item in found:
-        item["contents"] = _contents(rows, name(item["topic"]))
+        item["contents"] = orphan_contents(rows, name(item["topic"]))
     return {"strays": found, "strays_total": total(rows, f"select count(*) {source}")}
 
 
-def _contents(rows: Rows, topic: SqlName) -> Object | None:
+def orphan_contents(rows: Rows, topic: SqlName) -> Object | None:
     """The row of ``orphan_contents``, if the topic is an orphan and the evidence had its files."""
     sql = "select * from orphan_contents where topic = ?"
     return next(iter(if_known(lambda: objects(rows, sql, (topic,))) or ()), None)
@@ -152,7 +152,7 @@ def directory(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
         **found,
         **_FILES.read(rows, choice, (topic, inside)),
         "only_segments": (known := coverage_of(rows)) is not None and "damage" not in known.tables,
-        "contents": _contents(rows, topic),
+        "contents": orphan_contents(rows, topic),
         "missing": _missing(rows, topic) if found["missing_partitions"] else [],
         "groups": if_known(lambda: objects(rows, readers, (topic, LINES))),
         **findings_where(rows, _IN_DIRECTORY, (topic, inside)),

@@ -21,22 +21,32 @@ _BLOCK_BYTES: Final = 512
 
 def load_orphans(writer: Writer, evidence: LogDirectory, plan: Plan) -> bool:
     """Fill ``orphan_contents`` from ``topics``. Return whether all could be compared."""
-    sql = "select topic from topics where declared = 0 and segments > 0"
+    sql = (
+        "select topic, sum(s.records - s.control_records) from topics as t "
+        "join segments as s using (topic) where t.declared = 0 group by topic"
+    )
     # Without a manifest, no topic can be called an orphan.
-    folders = [str(it) for (it,) in writer.connection.execute(sql) if plan.manifest.present]
+    folders = {str(it): n for it, n in writer.connection.execute(sql) if plan.manifest.present}
     copies = {it.folder: it for it in copied_folders(evidence, plan)} if folders else {}
-    rows = [_row(evidence, plan, folder, copies.get(folder)) for folder in folders]
+    rows = [_row(evidence, plan, it, copies.get(it), listed) for it, listed in folders.items()]
     writer.insert("orphan_contents", rows)
     return all("records" in row for row in rows)
 
 
-def _row(evidence: LogDirectory, plan: Plan, folder: str, copy: Copy | None) -> Row:
+def _row(evidence: LogDirectory, plan: Plan, folder: str, copy: Copy | None, listed: int) -> Row:
+    """``listed`` is the number of records that the table ``segments`` has for the folder."""
     row = {"topic": folder, "disk_bytes": _disk_bytes(evidence, folder)}
     try:
         found = compare_orphan(evidence, plan, folder, copy)
     except (Failure, OSError):
         reason = "A file changed, or could not be read. Stop the broker, and build again."
         return {**row, "answer": "unknown", "reason": reason}
+    said = [found.reason, found.whereabouts]
+    if found.records > listed:
+        said.append(
+            f"The inventory and orphan_directories miss {found.records - listed:,} of its records, "
+            "because in this folder they do not read past damage in a file."
+        )
     return {
         **row,
         "answer": found.answer,
@@ -44,7 +54,7 @@ def _row(evidence: LogDirectory, plan: Plan, folder: str, copy: Copy | None) -> 
         "records": found.records,
         "in_live_log": found.records - found.only_here,
         "only_here": None if found.answer == "unknown" else found.only_here,
-        "reason": found.reason,
+        "reason": " ".join(filter(None, said)),
     }
 
 

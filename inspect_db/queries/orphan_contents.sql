@@ -3,6 +3,8 @@
 -- occasion: will it start
 -- how to read: `only a copy` is proven: the live log of `named_topic` is intact, and has every
 --   record with the same offset and contents. Delete nothing with the answer `keep` or `unknown`.
+--   `reason` names the first offsets that exist only here. `records` can differ from the count of
+--   `orphan_directories`: it leaves out markers, and includes the records after damage in a file.
 --   `disk_bytes` is the space that deleting the directory frees. `inspect-db verdict` prints the
 --   command that moves the directory out of the log directory.
 -- answer: topic answer only_here disk_bytes

@@ -8,10 +8,13 @@ records, an equal record at the same offset.
 from __future__ import annotations
 
 import os
+from array import array
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Final, Literal
 
 import numpy as np
@@ -31,6 +34,10 @@ from inspect_db.salvage.log import Log
 from inspect_db.salvage.stretches import Stretches
 
 Answer = Literal["only a copy", "empty", "keep", "unknown"]
+#: A partition, and a first and last offset in it.
+Place = tuple[int, int, int]
+#: A reason names at most this many places.
+_PLACES: Final = 4
 _CHUNK: Final = 1 << 20
 #: No broker can rebuild these files from a log.
 _PRECIOUS: Final = frozenset({FileClass.CLIENT_DATA, FileClass.FOREIGN})
@@ -44,6 +51,7 @@ class Orphan:
     ``unshared`` has, for each partition, the records that the live log lacks. ``markers``, the
     ``unread_bytes`` outside sound records, and ``other_files`` than logs also count only what the
     live folder lacks. ``caveat`` says why no live log can be relied on for the records.
+    ``places`` has the first ranges of offsets with records that the live log lacks.
     """
 
     folder: str
@@ -54,6 +62,7 @@ class Orphan:
     unread_bytes: int
     other_files: int
     caveat: str | None
+    places: tuple[Place, ...]
 
     @property
     def only_here(self) -> int:
@@ -73,6 +82,17 @@ class Orphan:
         if self.unread_bytes:
             return "unknown"
         return "only a copy" if self.records else "empty"
+
+    @property
+    def whereabouts(self) -> str:
+        """A sentence with the offsets that exist only here, or nothing."""
+        said = [
+            (f"{first:,}" if first == last else f"{first:,} to {last:,}")
+            + f" of partition {partition}"
+            for partition, first, last in self.places[:_PLACES]
+        ]
+        more = ", and more" * (len(self.places) > _PLACES)
+        return f"Offsets only here: {', '.join(said)}{more}." if said else ""
 
     @property
     def reason(self) -> str:
@@ -123,18 +143,25 @@ def compare_orphan(
         return is_served and _has_same_bytes(evidence, theirs.evidence, path, start, length)
 
     records, markers, unread, unshared, scanned = 0, 0, 0, {}, set()
-    for key in (key for key in theirs.plan.partitions if key[0] == topic):
+    places: list[Place] = []
+    for key in sorted(key for key in theirs.plan.partitions if key[0] == topic):
         log = theirs.log(key)
         paths = [segment.ref.path for segment in log.own]
         scanned.update(paths)
-        places = log.good[["segment", "position", "length"]].tolist()
-        rest = log.good[np.array([not is_there(paths[n], *span) for n, *span in places], np.bool_)]
+        spans = log.good[["segment", "position", "length"]].tolist()
+        rest = log.good[np.array([not is_there(paths[n], *span) for n, *span in spans], np.bool_)]
         equal: Counter[bool] = Counter()
+        shared = array("Q")
         if len(rest) and is_served:
             live = live_log(key) if live_log else Log(evidence, plan, key, definition)
-            equal.update(bool(it.transaction_marker) for it in _equal_records(log, rest, live))
+            for record in _equal_records(log, rest, live):
+                equal[bool(record.transaction_marker)] += 1
+                shared.append(record.offset)
         records += int((log.good["size"] - log.good["markers"]).sum())
         unshared[key[1]] = int((rest["size"] - rest["markers"]).sum()) - equal[False]
+        if unshared[key[1]]:
+            ranges = islice(_ranges_without(rest, shared), _PLACES + 1 - len(places))
+            places += [(key[1], *it) for it in ranges]
         markers += int(rest["markers"].sum()) - equal[True]
         holes = ((it.ref.path, hole) for it in log.own for hole in it.holes())
         unread += sum(it.length for path, it in holes if not is_there(path, it.position, it.length))
@@ -147,7 +174,23 @@ def compare_orphan(
     hidden = (it.path for it in evidence.walk_findings if it.code == "file_unreadable")
     other += sum(path.partition("/")[0] == folder for path in hidden)
     caveat = _caveat(plan, folder, topic)
-    return Orphan(folder, topic, records, unshared, markers, unread, other, caveat)
+    return Orphan(folder, topic, records, unshared, markers, unread, other, caveat, tuple(places))
+
+
+def _ranges_without(rows: Stretches, shared: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """The offsets of ``rows`` that are not in ``shared``, as ranges. Both are ordered by offset."""
+    joined: list[list[int]] = []
+    for first, size in rows[["offset", "size"]].tolist():
+        if joined and first <= joined[-1][1]:
+            joined[-1][1] = max(joined[-1][1], first + size)
+        else:
+            joined.append([first, first + size])
+    for start, end in joined:
+        first = start
+        for offset in chain(shared[bisect_left(shared, start) : bisect_left(shared, end)], [end]):
+            if first < offset:
+                yield first, offset - 1
+            first = offset + 1
 
 
 def _caveat(plan: Plan, folder: str, topic: str) -> str | None:

@@ -260,5 +260,24 @@ def test_the_overview_lists_first_what_must_be_kept(logs):
 def test_the_page_of_a_damaged_copy_does_not_deny_the_damage(logs):
     zero(copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2], 2, 3)
     page = Site({"case": built(logs)}).page("/-/cursus/case/directory/spare")
-    assert "cannot be read or compared.</p>" in page
+    assert "cannot be read or compared." in page
     assert "no damage" not in page
+
+
+def test_the_answer_says_why_the_inventory_counts_fewer_records(logs):
+    zero(copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2], 2, 3)
+    path = built(logs)
+    (row,), (listed,) = asked(path), asked(path, "orphan_directories")
+    assert (row["records"], listed["records"]) == (28, 22)
+    assert "orphan_directories miss 6 of its records" in row["reason"]
+
+
+def test_the_page_of_the_topic_says_which_offsets_exist_only_here(logs):
+    log = copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2]
+    log.write_bytes(log.read_bytes().replace(b"ride-7", b"ride-x"))
+    zero(logs / FIRST, 2, 3)
+    page = Site({"case": built(logs)}).page("/-/cursus/case/topic/spare")
+    assert "Do not delete it." in page
+    assert "Offsets only here: 2 to 3 of partition 0, 7 of partition 0." in page
+    assert "findings, by kind" in page
+    assert "/finding/" not in page

@@ -47,7 +47,7 @@ def causes(rows: Rows, group: SqlName, losses: list[Object]) -> list[str]:
     """
     query = named_queries()["topic_history"]
     topics = dict.fromkeys(item["topic"] for item in losses if item["cause"] in _DELIBERATE)
-    told = {}
+    told: dict[tuple[str, int], str] = {}
     for topic in [] if not topics or checks.lack(rows, query) else list(topics)[:_TOPICS]:
         found = objects(rows, query.sql, {"topic": name(topic)})
         events = {item["at"]: item["event"] for item in found if item["group_name"] is None}
@@ -57,7 +57,7 @@ def causes(rows: Rows, group: SqlName, losses: list[Object]) -> list[str]:
                 event = item["ended_with"] and events.get(item["ended_with"])
                 told[topic, item["epoch"]] = f"topic_{event}" if event else unclear
     return [
-        told.get((item["topic"], item["epoch_before"]), item["cause"])
+        told.get((item["topic"], item["epoch_before"]), str(item["cause"]))
         if item["cause"] in _DELIBERATE
         else item["cause"]
         for item in losses

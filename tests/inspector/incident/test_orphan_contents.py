@@ -252,8 +252,9 @@ def test_the_overview_lists_first_what_must_be_kept(logs):
     site = Site({"case": built(logs)})
     listed = [item["topic"] for item in site.json("/-/cursus/case/overview.json")["strays"]]
     assert listed == ["payments", "unique", "noted", "rides.0", "rides.1"]
+    # The renamed folder is an incident of its own.
     page = site.page("/-/cursus/case")
-    assert "The query <code>orphan_contents</code>" in page
+    assert "The query <code>orphan_contents</code> has the answer for 5 more folders." in page
     assert "`" not in page
 
 

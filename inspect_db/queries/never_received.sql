@@ -188,4 +188,4 @@ ranges (group_name, topic, partition, first_offset, bound, past, records, reason
 select group_name, topic, partition, first_offset, @minus(bound, past) as last_offset,
     iif(past, distance, distance + 1) as offsets, records, reason, certainty, why
 from (select *, @minus(bound, first_offset) as distance from ranges)
-order by certainty = 'unknown', group_name, topic, partition, first_offset
+order by certainty = 'unknown', reason = 'ended_epoch', group_name, topic, partition, first_offset

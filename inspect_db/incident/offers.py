@@ -83,7 +83,7 @@ def _unproven_positions(directory: Directory, at: CommandContext) -> Iterator[Of
     except places.NoPlace:
         return  # the way out says what is needed, and the next verdict makes this offer
     yield Offer(
-        "positions",
+        "unproven_positions",  # scripts may run the kind "positions", which skips nothing
         f"Before consumers start, the application's owner can give "
         f"{listed([group.group for group in groups])} the last readable commit. That saves up to "
         f"{counted(records, 'repeated record')}, but {positions.UNPROVEN_RISK}."

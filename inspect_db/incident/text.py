@@ -176,7 +176,7 @@ def reminder(offers: Sequence[Offer]) -> str:
     said = [f"Before a broker runs here, {' and '.join(due)}."] * bool(due)
     if "overdue_segment" in kinds:
         said.append(f'A broker will delete old records: see "{_OVERDUE}".')
-    if "positions" in kinds:
+    if "unproven_positions" in kinds:
         said.append('Groups can repeat less: see "For you to decide" before consumers start.')
     elif any(item.copy for item in offers):
         said.append('A copy differs: see "For you to decide".')

@@ -42,6 +42,12 @@ class _Idle:
         """Do nothing."""
 
 
+def _ignore_destroyed_tasks(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Newer Pythons do not list the tasks from before a fork, so they cannot be silenced singly."""
+    if "exception" in context or "task" not in context:
+        loop.default_exception_handler(context)
+
+
 class CallersLoop(asyncio.BaseEventLoop):
     """An event loop that runs only during :meth:`run`.
 
@@ -111,10 +117,10 @@ class CallersLoop(asyncio.BaseEventLoop):
     def discard_work(self) -> None:
         """Forget all callbacks and timers, because they belong to another process."""
         for task in asyncio.all_tasks(self):
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
             work = task.get_coro()
             if inspect.iscoroutine(work) and inspect.getcoroutinestate(work) == "CORO_CREATED":
                 work.close()  # or Python warns that it was never awaited
+        self.set_exception_handler(_ignore_destroyed_tasks)
         self._ready.clear()  # type: ignore[attr-defined]
         self._scheduled.clear()  # type: ignore[attr-defined]
         self._thread_id: int | None = None

@@ -137,7 +137,15 @@ async def main():
         print(status, group.generation, group.member_count, await client.committed("g", "t", 0))
         await producer.flush()
 
-asyncio.run(main())
+async def until_left(parent):
+    try:
+        await main()
+    except SystemExit:
+        if os.getpid() != parent and sys.version_info >= (3, 14):
+            os._exit(0)  # asyncio itself hangs if a task ends in a forked child
+        raise
+
+asyncio.run(until_left(os.getpid()))
 """
 
 

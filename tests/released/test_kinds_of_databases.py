@@ -68,6 +68,13 @@ def is_replaced(kind, name, then, now):
     return bool(re.match(other, name)) or name in CORRECTED.get(kind, ())
 
 
+def with_live_file_first(row):
+    """Releases before 0.6.0 could call the live file the copy of the orphan's."""
+    if row["path"].startswith("forgotten/") and row["copy"].startswith("parcels/"):
+        return row | {"path": row["copy"], "copy": row["path"]}
+    return row
+
+
 def values(said, columns):
     if "refusal" in said:
         return "refused"
@@ -91,6 +98,8 @@ def test_it_gives_the_recorded_answers_and_refusals(release, kind, capsys):
                 # The groups that only the older release knew were missing.
                 groups = {row["group_name"] for row in then["rows"]}
                 now = {"rows": [row for row in now["rows"] if row["group_name"] in groups]}
+            if (kind, name) == ("orphan", "query copies"):
+                then = {"rows": list(map(with_live_file_first, then["rows"]))}
             assert values(now, sorted(columns)) == values(then, sorted(columns)), name
 
 

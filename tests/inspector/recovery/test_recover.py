@@ -202,7 +202,7 @@ def test_an_archive_is_filled_from_a_copy(recover, source, original, out, tmp_pa
         assert "offsets 10 to 12 came from" in (out / "new-report.json").read_text()
         assert "For example:\n   cursus replace --log-dir BROKERS_LOG_DIR --with" in said
     steps = json.loads((out / "new-report.json").read_bytes())["steps"]
-    assert [step["command"] for step in steps] == [None] * 6
+    assert [step["command"] for step in steps] == [None] * 7
     with client_of(out / "new") as client:
         assert read(client, "orders") == ORDERS
 

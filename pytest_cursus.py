@@ -107,7 +107,7 @@ class CaseItem(pytest.Item):
 
     def runtest(self) -> None:
         """Fail with the differences, and without a traceback."""
-        from cursus.formats.display import safe_text
+        from cursus.console.display import safe_text
         from inspect_db.fixtures.checking import check
 
         outcome = check(self.path)

@@ -15,7 +15,7 @@ def main() -> None:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     try:
         require_own_files()
-        from cursus.cli.progress import show_on_terminal
+        from cursus.console.progress_line import show_on_terminal
 
         show_on_terminal()
         from inspect_db.cli.program import main as command

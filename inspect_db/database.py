@@ -16,9 +16,9 @@ from urllib.parse import quote
 
 import apsw
 
+from cursus.console import shell
+from cursus.console.display import safe_text
 from cursus.evidence.files import open_file
-from cursus.formats import shell
-from cursus.formats.display import safe_text
 from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
 from inspect_db.failure import Failure

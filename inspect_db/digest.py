@@ -23,7 +23,7 @@ from typing import Final
 import apsw
 
 from cursus.catalogue import Trait, codes_with
-from cursus.evidence.progress import tick
+from cursus.console.progress import tick
 from inspect_db.database import as_stored
 from inspect_db.schema import PACKED_TABLES, described, schema_objects
 from inspect_db.schema.columns import NOT_IN_DIGEST

@@ -23,6 +23,8 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.console.display import safe_bytes, safe_text
+from cursus.console.terminal import counted
 from cursus.evidence.files import EvidenceFile, names_in, open_file
 from cursus.evidence.in_use import is_path_in_use
 from cursus.evidence.segment_scan import scan_segment
@@ -41,10 +43,8 @@ from cursus.formats import (
     timestamps,
     topic_manifest,
 )
-from cursus.formats.display import safe_bytes, safe_text
 from cursus.formats.json_members import written
 from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
-from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal

@@ -10,8 +10,8 @@ from html import escape
 from types import TracebackType
 from typing import Any, Final, Self
 
-from cursus.formats.display import safe_bytes, safe_text
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_bytes, safe_text
+from cursus.console.terminal import counted
 from inspect_db.judging import Judgement, stored_judgement
 from inspect_db.sql.catalogue import query_or_table
 from inspect_db.sql.plain import for_query, for_statement

@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from cursus.console.display import safe_text
 from cursus.evidence.files import EvidenceFile
 from cursus.evidence.folder import require_log_directory
 from cursus.evidence.location import Location
@@ -31,7 +32,6 @@ from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats import record as codec
 from cursus.formats import record_older
-from cursus.formats.display import safe_text
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.failure import Failure
 from inspect_db.schema import Rows as Rows

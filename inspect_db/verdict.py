@@ -28,12 +28,12 @@ from typing import Any, Final
 
 import msgspec
 
-from cursus.evidence.progress import stage
+from cursus.console.display import safe_text
+from cursus.console.progress import stage
+from cursus.console.terminal import fits_one_screen
 from cursus.evidence.walk import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import fits_one_screen
 from cursus.replay import verdict_text
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.partial import is_incremental

@@ -17,10 +17,10 @@ from typing import Any, Final, cast
 import apsw
 
 from cursus.catalogue import Trait, codes_with
+from cursus.console.display import safe_text
 from cursus.evidence.folder import require_log_directory
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
-from cursus.formats.display import safe_text
 from inspect_db.database import DatabaseFileError, open_database
 from inspect_db.load import BuildError, BuildOptions, build
 from inspect_db.load.files import stamp

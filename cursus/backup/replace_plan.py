@@ -11,11 +11,11 @@ from typing import Final
 from cursus import layout
 from cursus.backup import forecast, moving
 from cursus.backup.replacing import Replacement
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
 from cursus.evidence import recovered
 from cursus.formats.access import Risk, policies, risks, warnings
 from cursus.formats.salvage_report import RESTORE_PRODUCER
-from cursus.formats.shell import quote
-from cursus.formats.terminal import counted
 from cursus.host import access, mounts
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.limited import listed

@@ -31,13 +31,14 @@ from cursus.backup import moving
 from cursus.backup.archiving import Archive, ArchiveTakenError
 from cursus.backup.guarding import Guard
 from cursus.backup.moving import Listing, ReplaceError
-from cursus.evidence import forked_scan, ownership, progress, recovered
+from cursus.console import progress
+from cursus.console.shell import quote
+from cursus.evidence import forked_scan, ownership, recovered
 from cursus.evidence.checksums import changed_backup, first_mismatch
 from cursus.evidence.folder import recognise
 from cursus.evidence.identity import is_inside
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.replace_record import ReplaceRecord
-from cursus.formats.shell import quote
 from cursus.host import access, room
 from cursus.host.attributes import Attributes
 from cursus.host.threads import for_each_file

@@ -30,11 +30,11 @@ from cursus import layout
 from cursus.broker.groups import Groups
 from cursus.broker.topics import Topics
 from cursus.broker.transactions import Transactions
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
 from cursus.formats import control_marker
 from cursus.formats import transaction_journal as tj
-from cursus.formats.display import safe_text
 from cursus.formats.record import MAX_TEXT
-from cursus.formats.terminal import counted
 from cursus.formats.timestamps import MomentClock
 from cursus.formats.transaction_journal import Message, StagedOffset, StagedRecord, Transaction
 from cursus.replay.changes.storage_state import raised

@@ -29,8 +29,8 @@ from cursus import layout
 from cursus.broker.partition import Key
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
 from cursus.replay.lifetime import ActiveLog, describe_overdue, has_to_close, roll_check_ms
 from cursus.storage.errors import StoreError
 

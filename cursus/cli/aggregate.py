@@ -163,7 +163,7 @@ def _document(history: History) -> dict[str, object]:
 
 def _rows(history: History) -> list[list[object]]:
     """Return one row for each line. Values are escaped, because they can contain line breaks."""
-    from cursus.formats.display import safe_text
+    from cursus.console.display import safe_text
 
     def text(value: bytes) -> str:
         if sys.stdout.isatty():

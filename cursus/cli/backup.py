@@ -15,9 +15,9 @@ from cursus.backup.aside import back_up
 from cursus.backup.copying import BackupError, Progress
 from cursus.cli.output import say
 from cursus.cli.signals import exit_code
-from cursus.formats.display import safe_text
-from cursus.formats.shell import quote
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_text
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
 
 _FAILED: Final = 1
 _LEFT_OUT: Final = 3

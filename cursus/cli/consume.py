@@ -15,7 +15,7 @@ from cursus.cli.records import last_records
 from cursus.cli.signals import blocking, cancelled_by_signals
 from cursus.cli.target import Target, partitions_option, run, target_options
 from cursus.cli.typed import unescaped
-from cursus.formats.shell import quote
+from cursus.console.shell import quote
 
 if TYPE_CHECKING:
     from cursus.client import Client, Consumer, Record

@@ -12,7 +12,7 @@ from cursus.cli.files import read_file
 from cursus.cli.group import lags, matching, show_lags
 from cursus.cli.output import json_option, say, show, without_effect
 from cursus.cli.target import REFUSED, Target, partitions_option, run, target_options
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ def json_option(command: Any) -> Any:
 
 def say(text: str) -> None:
     """Print a one-line message for the user on stderr."""
-    from cursus.formats.display import safe_text
+    from cursus.console.display import safe_text
 
     click.echo(safe_text(text), err=True)
 
@@ -69,7 +69,7 @@ def shortened(value: bytes) -> str:
 
 def for_terminal(value: bytes) -> bytes:
     """Shorten a value, and escape everything in it that could control a terminal."""
-    from cursus.formats.display import safe_text
+    from cursus.console.display import safe_text
 
     return safe_text(shortened(value)).encode()
 
@@ -121,8 +121,8 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         return
     import shutil
 
-    from cursus.formats.display import safe_text
-    from cursus.formats.terminal import display_width, padded
+    from cursus.console.display import safe_text
+    from cursus.console.terminal import display_width, padded
 
     lines = [[safe_text(cell) for cell in line] for line in lines]
     widths = [max(map(display_width, column)) for column in zip(*lines, strict=True)]

@@ -14,8 +14,8 @@ from cursus.backup import replace_plan
 from cursus.backup.moving import ReplaceError
 from cursus.backup.replacing import Replacement, replacement
 from cursus.cli.output import say, silence
-from cursus.cli.progress import show_on_terminal
-from cursus.formats.display import safe_line
+from cursus.console.display import safe_line
+from cursus.console.progress_line import show_on_terminal
 from cursus.settings.load import load_to_predict
 from cursus.settings.table import Config, ConfigError
 

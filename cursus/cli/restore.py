@@ -15,8 +15,8 @@ from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show
 from cursus.cli.signals import cancelled_by_signals
 from cursus.cli.target import REFUSED, Target, run, target_options
-from cursus.formats.shell import quote
-from cursus.formats.terminal import counted
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -123,7 +123,7 @@ def restore(
 
 
 def _shown(error: Exception) -> str:
-    from cursus.formats.display import safe_text
+    from cursus.console.display import safe_text
 
     return safe_text("; ".join(error.args))
 
@@ -197,7 +197,7 @@ def _rows(plan: Plan) -> list[dict[str, Any]]:
 
 
 def _document(plan: Plan) -> dict[str, Any]:
-    from cursus.formats.display import safe_text
+    from cursus.console.display import safe_text
 
     return {
         "topics": _rows(plan),

@@ -20,7 +20,8 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from cursus import __version__
-from cursus.cli.progress import show_on_terminal
+from cursus.console.display import safe_text
+from cursus.console.progress_line import show_on_terminal
 from cursus.evidence.backup import BackupReport, backup_document, validate_backup
 from cursus.evidence.collector import collect_rarely
 from cursus.evidence.folder import require_log_directory
@@ -35,7 +36,6 @@ from cursus.evidence.looking import Concern, reported
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
 from cursus.formats.canonical_json import Writable, pretty
-from cursus.formats.display import safe_text
 from cursus.host.mounts import archive_warning
 from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError

@@ -24,7 +24,7 @@ import click
 
 from cursus.cli import typed
 from cursus.cli.output import client_warnings, say, without_effect
-from cursus.formats.shell import quote
+from cursus.console.shell import quote
 from cursus.formats.typed_text import decode_typed
 from cursus.user_files import SETTINGS_BYTES, read_limited
 

@@ -26,7 +26,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from cursus.client.backoff import log
 from cursus.client.callers import flows_of, flushing_flows
 from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost, lost_and
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 
 #: A warning waits this long for a flush or a delivery to raise the loss.
 _FIRST_WARNING_SECONDS: Final = 0.1

@@ -47,9 +47,9 @@ from cursus.client.line import (
 from cursus.client.losses import Flush, Losses
 from cursus.client.overrides import call_override
 from cursus.client.owner import Move, Owner, belongs_to_parent, cancel, pin_thread
+from cursus.console.terminal import counted
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
-from cursus.formats.terminal import counted
 
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that lanes can send.
 _TURN: Final = 1 << 17

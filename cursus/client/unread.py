@@ -6,7 +6,7 @@ Source: docs/groups-and-offsets.md.
 from __future__ import annotations
 
 from cursus.client.answers import GroupStatus
-from cursus.formats.shell import quote
+from cursus.console.shell import quote
 
 
 def unread_partitions(group: GroupStatus, topic: str, partitions: int) -> str:

@@ -32,6 +32,12 @@ MOVED: Final = {
         for folder, names in _REPLAY_FOLDERS.items()
         for name in names.split()
     },
+    **{
+        f"cursus.formats.{name}": f"cursus.console.{name}"
+        for name in ("display", "name_lists", "shell", "terminal")
+    },
+    "cursus.evidence.progress": "cursus.console.progress",
+    "cursus.cli.progress": "cursus.console.progress_line",
     "cursus.replay.group_findings": "cursus.replay.checks.consumer_groups",
     "cursus.replay.start": "cursus.replay.changes.planner",
     "cursus.replay.survey": "cursus.replay.survey.survey",

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus.catalogue import FINDINGS
+from cursus.console.terminal import counted, spanned
 from cursus.findings import FormatError, Lost
 from cursus.formats import text_mode
 from cursus.formats.later_records import decode
-from cursus.formats.terminal import counted, spanned
 from cursus.replay.interfaces import SegmentRef, UnreachableRun
 
 #: Maximum number of bytes that are examined in a damaged part. A longer run of zeros is reported

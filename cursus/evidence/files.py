@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from cursus import layout
-from cursus.evidence import progress
+from cursus.console import progress
 
 if TYPE_CHECKING:
     from cursus.replay.interfaces import EntryType

@@ -12,7 +12,7 @@ from threading import Event, Lock
 from typing import Final
 
 from cursus import layout
-from cursus.evidence import progress
+from cursus.console import progress
 from cursus.replay.interfaces import ByteSource, Evidence, OpenSource
 
 _PIECE: Final = 1 << 20

@@ -24,10 +24,10 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
 from cursus import layout
+from cursus.console.progress import stage
 from cursus.evidence.forked_scan import plan
 from cursus.evidence.inventory import InventoryError
 from cursus.evidence.location import Archived, Location
-from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import CLAIMS_A_FAULT, Finding, finding
 from cursus.layout import FileClass, FileKind

@@ -32,6 +32,7 @@ from typing import Final, Literal
 
 import numpy as np
 
+from cursus.console.terminal import counted
 from cursus.evidence.after_damage import BATCH_BYTES, BATCH_RECORDS, FramesAfterDamage
 from cursus.evidence.damage import LOOKED_AT, SECTOR, Place, explain, unreadable_record
 from cursus.evidence.index_comparison import IndexComparison
@@ -45,7 +46,6 @@ from cursus.formats.record import MAX_RECORD_BYTES, Record, decode
 from cursus.formats.record_columns import record_prefix
 from cursus.formats.record_generations import decode_any
 from cursus.formats.record_older import A, OlderLayout
-from cursus.formats.terminal import counted
 from cursus.formats.text_column import UInt64s
 from cursus.layout import MAX_OFFSET
 from cursus.replay.batches import Batch

@@ -2,3 +2,5 @@
 
 No codec reads files or uses a clock.
 """
+
+import cursus.compatibility  # noqa: F401  # finds the modules that this package once had

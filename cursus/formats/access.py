@@ -15,7 +15,7 @@ from typing import Final, Literal
 import msgspec
 
 from cursus import layout
-from cursus.formats.name_lists import listed
+from cursus.console.name_lists import listed
 from cursus.formats.topic_manifest import Policy, TopicDefinition
 
 Kind = Literal["wider_access", "unknown_settings", "open_by_expectations", "lost_compaction"]

@@ -26,6 +26,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats.json_syntax import mistake
 
@@ -113,11 +114,6 @@ class _DuplicateKeyError(Exception):
 
 class _ConstantError(Exception):
     pass
-
-
-def shorten(text: str, limit: int = 40) -> str:
-    """Shorten ``text`` to ``limit`` characters for a message, and add its full length."""
-    return text if len(text) <= limit else f"{text[:limit]}… ({len(text)} characters)"
 
 
 def parse(data: bytes, *, max_depth: int = MAX_DEPTH) -> JsonValue:

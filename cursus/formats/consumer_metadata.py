@@ -36,6 +36,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, consumer_evidence, consumer_written, timestamps
 from cursus.formats.canonical_json import INT64, JsonError, JsonValue, Number
@@ -140,7 +141,7 @@ def quoted(name: str) -> str:
 def _unknown(name: str, _: Table) -> FormatError:
     if name.lower() == "version":
         return FormatError("version_mismatch", "consumer metadata version mismatch")
-    text = f"json: unknown field {quoted(canonical_json.shorten(name))}"
+    text = f"json: unknown field {quoted(shorten(name))}"
     return FormatError("unknown_field", text, field=name)
 
 

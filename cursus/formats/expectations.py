@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
+from cursus.console.name_lists import listed
 from cursus.formats import typed_json
-from cursus.formats.name_lists import listed
 from cursus.formats.topic_manifest import Policy
 
 

@@ -23,6 +23,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, consumer_keys, consumer_metadata, timestamps
 from cursus.formats.canonical_json import INT64, UINT64
@@ -224,7 +225,7 @@ def decode(payload: bytes) -> GroupRecord:
         record = _DECODER.decode(payload)
         _ = record.written_at
     except (canonical_json.JsonError, msgspec.MsgspecError, ValueError) as error:
-        raise FormatError("invalid_json", canonical_json.shorten(str(error))) from None
+        raise FormatError("invalid_json", shorten(str(error))) from None
     if record.version not in TYPES:
         raise FormatError("unsupported_record_version", f"version {record.version} is unknown")
     numbers = [item.offset or 0 for item in record.items()]

@@ -12,7 +12,7 @@ import os
 from dataclasses import asdict, dataclass
 from typing import Final, Literal
 
-from cursus.formats.shell import quote
+from cursus.console.shell import quote
 
 MAX_BYTES: Final = 1 << 17
 #: Where the guard is. ``copy`` is an archive of which every file is still in the log directory.

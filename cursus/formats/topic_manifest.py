@@ -44,6 +44,7 @@ from itertools import islice
 from typing import Any, Final, TypeVar
 
 from cursus import layout
+from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats import canonical_json
 from cursus.formats.canonical_json import INT64, UINT64, JsonError, JsonValue, Number
@@ -150,7 +151,7 @@ def normalize_cleanup_policy(value: str) -> str:
     if not parts <= {"delete", "compact"}:
         raise FormatError(
             "cleanup_policy_invalid",
-            f'cleanup policy "{canonical_json.shorten(value)}" is not delete, compact or both',
+            f'cleanup policy "{shorten(value)}" is not delete, compact or both',
         )
     return ",".join(name for name in ("delete", "compact") if name in parts)
 
@@ -160,7 +161,7 @@ def _choice(value: str, allowed: tuple[str, ...], code: str) -> str:
         return allowed[0]
     found = trim(value).lower()
     if found not in allowed:
-        raise FormatError(code, f'"{canonical_json.shorten(value)}" is not one of {allowed}')
+        raise FormatError(code, f'"{shorten(value)}" is not one of {allowed}')
     return found
 
 
@@ -252,7 +253,7 @@ def check_compaction(definition: TopicDefinition) -> None:
 
 def unknown_field(name: str, table: Table) -> FormatError:
     """Return the error for a member that ``table`` does not have."""
-    shown = f'unknown field "{canonical_json.shorten(name)}" in {table.what}'
+    shown = f'unknown field "{shorten(name)}" in {table.what}'
     return FormatError("manifest_unknown_field", shown, field=name)
 
 
@@ -359,7 +360,7 @@ def _check_required(definition: TopicDefinition) -> None:
     ):
         if value == 0:
             problem = code.removeprefix("topic_").replace("_", " ")
-            raise FormatError(code, f'topic "{canonical_json.shorten(definition.name)}": {problem}')
+            raise FormatError(code, f'topic "{shorten(definition.name)}": {problem}')
 
 
 def take(definition: TopicDefinition, seen: dict[str, TopicDefinition], whole: bool) -> None:

@@ -40,6 +40,7 @@ import msgspec
 from msgspec import field, structs
 
 from cursus import layout
+from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, json_members, timestamps
 from cursus.formats.canonical_json import JsonError, Writable
@@ -261,7 +262,7 @@ def _misspelt(name: str, table: Table) -> FormatError | None:
     spelled = next((known for known in table.members if known.lower() == name.lower()), None)
     if spelled is None:
         return None
-    text = f'member "{canonical_json.shorten(name)}" should be spelled "{spelled}"'
+    text = f'member "{shorten(name)}" should be spelled "{spelled}"'
     return FormatError("journal_payload_unknown_field", text, field=name)
 
 
@@ -550,7 +551,7 @@ def copy_frame(state: Transaction, stored: bytes) -> bytes:
             messages = [item for item in old.messages if item.topic in topics]
             if len(messages) == len(state.messages):
                 return encode_frame(structs.replace(state, messages=messages))
-    text = f'the frame of transaction "{canonical_json.shorten(state.id)}" has changed on disk'
+    text = f'the frame of transaction "{shorten(state.id)}" has changed on disk'
     raise FormatError("file_changed_while_reading", text)
 
 

@@ -15,7 +15,7 @@ from itertools import chain
 from typing import Final
 
 from cursus import layout
-from cursus.formats.shell import quote
+from cursus.console.shell import quote
 
 #: What a broker needs of a file that it appends to, and of a folder, as flags of ``os.access``.
 WRITE: Final = os.R_OK | os.W_OK

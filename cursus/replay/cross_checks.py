@@ -13,10 +13,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from cursus import layout
+from cursus.console.display import shorten
+from cursus.console.terminal import counted
 from cursus.findings import Finding, Lost, finding
 from cursus.formats import timestamps
-from cursus.formats.canonical_json import shorten
-from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.transaction_journal import Transaction
 from cursus.layout import FileKind

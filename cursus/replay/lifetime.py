@@ -16,8 +16,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.formats import timestamps
-from cursus.formats.terminal import counted
 from cursus.settings.logs import COMPACT, DELETE, LogSettings
 
 _MS: Final = 1_000_000

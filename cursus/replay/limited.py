@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from cursus.formats.name_lists import listed as listed
+from cursus.console.name_lists import listed as listed
 
 #: Maximum number of findings with the same code and place. One additional finding contains the
 #: number of findings that were not reported.

@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.findings import STEP_NAMES, Finding, Step, finding
-from cursus.formats.terminal import counted
 from cursus.replay.plan import Plan
 from cursus.replay.verdicts import StepOutcome
 

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 from cursus.catalogue import FINDINGS
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted, spanned
 from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted, spanned
 from cursus.replay import partial
 from cursus.replay.losses import SIGN_CODES, signs_of_loss
 from cursus.replay.openings import Action

@@ -8,8 +8,8 @@ from typing import Final
 
 from cursus.client import BrokerFailed, Client, InvalidRequest, NotFound
 from cursus.client.calls import Shared, overlapped
+from cursus.console.terminal import counted
 from cursus.formats.salvage_report import SavedGroup
-from cursus.formats.terminal import counted
 from cursus.formats.topic_pattern import is_pattern
 from cursus.restore import records
 from cursus.restore.planning import PartitionPlan, Plan, TopicPlan

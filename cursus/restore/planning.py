@@ -11,13 +11,13 @@ from typing import Any, Final
 from cursus import layout
 from cursus.client import Client, Description, InvalidRequest
 from cursus.client.client import sendable
+from cursus.console.terminal import counted
 from cursus.findings import FormatError
 from cursus.formats import access, topic_manifest
 from cursus.formats.consumer_keys import DEFAULT_GROUP
 from cursus.formats.expectations import Expectations
 from cursus.formats.positions import LastRecord, Position, dated_name
 from cursus.formats.salvage_report import Report, SavedGroup
-from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 from cursus.restore import records

@@ -25,8 +25,8 @@ from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record,
 from cursus.client.batches import Numbering, encode_columns
 from cursus.client.client import Shared
 from cursus.client.errors import unsendable
+from cursus.console.terminal import counted
 from cursus.formats.salvage_report import RESTORE_PRODUCER
-from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.restore import columns
 from cursus.restore.columns import Digests, Fields

@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.formats import record_lines, salvage_report
 from cursus.formats.event_order import EventOrder
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 from cursus.formats.record_lines import RecordLine, raw
 from cursus.formats.salvage_report import Report, Salvaged
-from cursus.formats.terminal import counted
 from cursus.user_files import read_limited
 
 #: Called with the name of a stage, and the number of records that it has just finished.

@@ -21,7 +21,7 @@ from cursus.backup import channel
 from cursus.backup.channel import Ask, Begun, Intact, Listed, OpenFile, Refused
 from cursus.backup.copying import log_bytes
 from cursus.broker.storage import Storage
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 from cursus.storage.cut import Cut, CutLostError
 from cursus.storage.durable import FILE_MODE
 from cursus.storage.errors import StoreError, reason

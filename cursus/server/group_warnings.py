@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable, Iterator
 
 from cursus.broker.storage import Storage
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
 from cursus.server.logs import Rarely
 
 log = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Final
 
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 
 #: Bytes that may wait for the reader.
 _BACKLOG: Final = 1 << 20

@@ -15,7 +15,7 @@ from collections.abc import Callable, Hashable
 from datetime import UTC, datetime
 from typing import Final
 
-from cursus.formats.display import safe_line
+from cursus.console.display import safe_line
 from cursus.server import log_writer
 
 _LEVELS: Final = {

@@ -31,8 +31,8 @@ from starlette.types import ASGIApp
 
 from cursus import __version__
 from cursus.broker.runtime import Progress, Runtime
+from cursus.console.terminal import counted
 from cursus.evidence.walk import LogDirectoryError
-from cursus.formats.terminal import counted
 from cursus.host.access import Account, directory_warning
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.verdict_text import headline, page

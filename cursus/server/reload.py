@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 from cursus.server import logs
 from cursus.server.clients import Clients
 from cursus.server.tls import Certificate

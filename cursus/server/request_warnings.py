@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 from cursus.server.logs import Rarely
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.frame import Command

@@ -14,9 +14,9 @@ from typing import Final, Self
 
 from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
 from cursus.findings import FormatError
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted
 from cursus.server import listener
 from cursus.server.clients import Clients
 from cursus.server.connection import Connection

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Final
 
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 from cursus.settings.document import Node
 from cursus.settings.table import ALIASES, GUARDED, SETTINGS, WITHOUT_EFFECT, ConfigError
 

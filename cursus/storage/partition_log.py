@@ -26,10 +26,10 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.formats.offset_index import ENTRY_BYTES
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.record_frames import RecordFrames
-from cursus.formats.terminal import counted
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.lifetime import has_to_close

@@ -19,10 +19,10 @@ from typing import Any, Final
 import msgspec
 
 from cursus import layout
+from cursus.console.progress import stage
 from cursus.evidence import folder, ownership
 from cursus.evidence.identity import is_inside
 from cursus.evidence.ownership import Ownership
-from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats.access import Risk, risks
 from cursus.formats.expectations import Expectations

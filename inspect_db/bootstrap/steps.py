@@ -15,9 +15,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from cursus.console.display import safe_text
+from cursus.console.shell import quote as quote
 from cursus.formats import positions
-from cursus.formats.display import safe_text
-from cursus.formats.shell import quote as quote
 
 _ENDINGS: Final = ("saved", "archive", "expected.json")
 Steps = tuple[tuple[str, tuple[str, ...]], ...]

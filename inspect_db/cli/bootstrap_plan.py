@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 from inspect_db.cli.options import PATH, settings_of
 from inspect_db.cli.output import say, show, write_json, write_rows
 from inspect_db.failure import Failure

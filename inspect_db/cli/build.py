@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 from inspect_db.cli.options import (
     as_of_option,
     config_option,

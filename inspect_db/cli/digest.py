@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cursus.evidence.progress import stage
+from cursus.console.progress import stage
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import write_rows
 

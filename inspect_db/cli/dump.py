@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cursus.formats.display import safe_text, strict_json
+from cursus.console.display import safe_text, strict_json
 from cursus.layout import DECODED_KINDS, FileKind
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import say, show

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from cursus.evidence.progress import stage
-from cursus.formats.terminal import counted
+from cursus.console.progress import stage
+from cursus.console.terminal import counted
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import say
 from inspect_db.failure import Failure

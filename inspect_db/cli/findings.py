@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
 from inspect_db.cli.options import as_of_option, config_option, evidence_argument, judgement_of
 from inspect_db.cli.output import Format, format_options, say, show, terminal_width, write_rows
 

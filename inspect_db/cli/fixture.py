@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from cursus.evidence.progress import stage
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_text
+from cursus.console.progress import stage
+from cursus.console.terminal import counted
 from inspect_db.cli.options import PATH, as_of_option, config_option
 from inspect_db.cli.output import say, write_json
 

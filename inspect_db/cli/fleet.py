@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
 from inspect_db.cli.export import folder_option, force_option, given_flags, payload_option
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import Format, format_options, say, write_json, write_rows

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import click
 
+from cursus.console.display import safe_text
 from cursus.findings import Finding
 from cursus.formats import timestamps
-from cursus.formats.display import safe_text
 from cursus.layout import FileKind
 from cursus.replay.index_check import load_index
 from inspect_db import judging, verdict

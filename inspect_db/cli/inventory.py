@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 from inspect_db.cli.options import evidence_argument
 from inspect_db.cli.output import Format, format_options, say, write_rows
 

@@ -19,9 +19,9 @@ from typing import IO, TYPE_CHECKING, Any, Final, Literal
 
 import click
 
-from cursus.cli.progress import make_room
-from cursus.formats.display import cell_text, safe_bytes, safe_text, strict_json
-from cursus.formats.terminal import display_width, padded, shortened, wrapped
+from cursus.console.display import cell_text, safe_bytes, safe_text, strict_json
+from cursus.console.progress_line import make_room
+from cursus.console.terminal import display_width, padded, shortened, wrapped
 
 if TYPE_CHECKING:
     from inspect_db.sql.session import Reply

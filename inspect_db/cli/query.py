@@ -7,7 +7,7 @@ import os
 import click
 from click.shell_completion import CompletionItem
 
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
 from inspect_db.cli.output import Format, format_options, say, write_reply
 from inspect_db.cli.queries import query_names

@@ -62,8 +62,8 @@ def command(
     """
     import msgspec
 
+    from cursus.console.terminal import Command
     from cursus.formats import expectations
-    from cursus.formats.terminal import Command
     from cursus.user_files import read_limited
     from inspect_db.recovery.request import Request
     from inspect_db.recovery.route import Beside

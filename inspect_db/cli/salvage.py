@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cursus.evidence.progress import stage
-from cursus.formats.terminal import counted, spanned
+from cursus.console.progress import stage
+from cursus.console.terminal import counted, spanned
 from inspect_db.cli.options import PATH, settings_of
 from inspect_db.cli.output import Row, say, write_json, write_rows
 

@@ -59,7 +59,7 @@ def command(
       inspect-db verdict /var/lib/cursus
       inspect-db verdict /var/lib/cursus --fill-from /backups/monday.tar.gz
     """
-    from cursus.formats.terminal import Command
+    from cursus.console.terminal import Command
     from inspect_db import sources, verdict
 
     if fill_from and len(log_dir) > 1:

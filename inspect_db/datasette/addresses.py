@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from cursus.formats.display import safe_text, unescaped
+from cursus.console.display import safe_text, unescaped
 from inspect_db.documents import if_known
 from inspect_db.reading import Rows
 from inspect_db.values import SqlName, from_name, name

@@ -26,7 +26,7 @@ from datasette.utils.asgi import Response
 from jinja2 import Environment, PackageLoader, StrictUndefined, UndefinedError
 
 from cursus import __version__
-from cursus.formats.display import safe_text, strict_json
+from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.addresses import Addresses, addresses_in, decode, typed_name
 from inspect_db.datasette.connections import EvidenceDatabase

@@ -14,7 +14,7 @@ from difflib import get_close_matches
 from functools import partial
 from typing import Any, Final
 
-from cursus.formats.display import safe_text, strict_json
+from cursus.console.display import safe_text, strict_json
 from inspect_db.database import reading
 from inspect_db.datasette import metadata
 from inspect_db.datasette.addresses import QUERY

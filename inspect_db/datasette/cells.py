@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from markupsafe import Markup, escape
 
-from cursus.formats.display import safe_bytes, safe_text
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_bytes, safe_text
+from cursus.console.terminal import counted
 from inspect_db.datasette.addresses import Addresses
 
 #: Maximum length of a name in a table, in characters. The linked page shows the whole name.

@@ -17,7 +17,7 @@ from typing import Final
 
 from markupsafe import Markup
 
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 from inspect_db.datasette.addresses import Addresses
 from inspect_db.datasette.show import parsed, short
 from inspect_db.documents import Object

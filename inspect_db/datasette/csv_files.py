@@ -14,7 +14,7 @@ from contextlib import suppress
 from tempfile import SpooledTemporaryFile
 from typing import Any, Final
 
-from cursus.formats.display import cell_text
+from cursus.console.display import cell_text
 
 Send = Callable[[Any], Awaitable[None]]
 #: More bytes than these wait in a temporary file, because a client can read slowly.

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from markupsafe import Markup
 
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 
 WIDTH: Final = 1000
 _ROW: Final = 22

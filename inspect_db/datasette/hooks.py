@@ -9,7 +9,7 @@ from typing import Any
 
 from datasette import hookimpl
 
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 from inspect_db.datasette import (
     cells,
     csv_files,

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 from inspect_db.failure import Failure
 
 App = Callable[[Any, Any, Any], Awaitable[None]]

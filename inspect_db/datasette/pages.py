@@ -11,7 +11,7 @@ from typing import Any, Final
 from datasette import Forbidden
 from datasette.utils.asgi import Response
 
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 from inspect_db import verdict
 from inspect_db.datasette import chart, databases, drawing, permissions
 from inspect_db.datasette.addresses import addresses_in, typed_name

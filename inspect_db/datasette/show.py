@@ -12,9 +12,9 @@ from typing import Any, Final
 import msgspec
 from markupsafe import Markup, escape
 
+from cursus.console.display import safe_line, safe_text
+from cursus.console.terminal import counted
 from cursus.findings import Lost
-from cursus.formats.display import safe_line, safe_text
-from cursus.formats.terminal import counted
 from cursus.replay import verdict_text
 from inspect_db.datasette.addresses import as_typed
 from inspect_db.datasette.cells import moment

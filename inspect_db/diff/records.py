@@ -16,7 +16,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from cursus.formats.terminal import counted, spanned
+from cursus.console.terminal import counted, spanned
 from cursus.layout import INTERNAL_TOPIC, numbered_segment
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
 from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare

@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass
 from itertools import groupby
 from typing import Any, Final, Literal
 
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
 
 #: The heading of each subject, in the order of the output.
 _HEADINGS: Final = {

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from cursus.console.terminal import counted
 from cursus.evidence.checksums import changed_backup
 from cursus.formats import timestamps
-from cursus.formats.terminal import counted
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.release import Release
 from inspect_db import sources

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import duckdb
 
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 from inspect_db.failure import Failure
 from inspect_db.fleet.exports import published
 from inspect_db.sources.unpacking import private_folder

@@ -18,8 +18,8 @@ import apsw
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from cursus.evidence.progress import tick
-from cursus.formats.terminal import counted
+from cursus.console.progress import tick
+from cursus.console.terminal import counted
 from inspect_db.schema import SchemaObject, empty_database, schema_objects
 from inspect_db.schema.columns import TEXTS, kind
 from inspect_db.schema.coverage import coverage_of, lacking

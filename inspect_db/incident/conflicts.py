@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from cursus import layout
-from cursus.formats.shell import quote
-from cursus.formats.terminal import counted
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Evidence
 from inspect_db.incident.result import Impact, Incident, Step

@@ -13,10 +13,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from cursus import layout
+from cursus.console.name_lists import listed
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
 from cursus.formats import replace_record
-from cursus.formats.name_lists import listed
-from cursus.formats.shell import quote
-from cursus.formats.terminal import counted
 from cursus.host import access
 from cursus.host.access import WRITE, WRITE_IN, Account
 from cursus.host.room import Room, mib

@@ -6,10 +6,10 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
 from cursus.evidence.checksums import has_changed
 from cursus.formats import positions
-from cursus.formats.shell import quote
-from cursus.formats.terminal import counted
 from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap.steps import addresses

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from cursus import layout
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
 from cursus.evidence.checksums import changed_backup
-from cursus.formats.shell import quote
-from cursus.formats.terminal import counted
 from cursus.replay.limited import listed
 from cursus.replay.losses import select_faults
 from cursus.replay.partial import is_incremental

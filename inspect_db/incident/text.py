@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import Command, counted, display_width, padded
+from cursus.console.display import safe_text
+from cursus.console.terminal import Command, counted, display_width, padded
 from inspect_db.incident.result import Assessment, Impact, Offer
 
 MEASURES: Final[Mapping[str, str]] = {

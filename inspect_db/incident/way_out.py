@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from cursus.console.terminal import counted
 from cursus.evidence.files import names_in
 from cursus.findings import Finding
 from cursus.formats import positions
 from cursus.formats.replace_record import ReplaceRecord
-from cursus.formats.terminal import counted
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.limited import listed

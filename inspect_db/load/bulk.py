@@ -14,7 +14,7 @@ import apsw
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.evidence.progress import tick
+from cursus.console.progress import tick
 from cursus.formats.text_column import Int64s, UInt64s
 from inspect_db.values import SIGNED_MAX, name, number
 

@@ -19,9 +19,9 @@ from typing import Final
 import apsw
 from msgspec import structs
 
+from cursus.console.progress import stage, tick
 from cursus.evidence.location import Location
 from cursus.evidence.looking import Looks, settled
-from cursus.evidence.progress import stage, tick
 from cursus.evidence.segment_scan import DEFAULT
 from cursus.evidence.walk import LogDirectory
 from cursus.replay.checks.consumer_state import ConsumerResult

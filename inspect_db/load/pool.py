@@ -20,8 +20,8 @@ from typing import Any, Final, NoReturn
 
 import apsw
 
+from cursus.console.display import safe_text
 from cursus.evidence.walk import LogDirectoryError
-from cursus.formats.display import safe_text
 from inspect_db import children
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildError, BuildOptions

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.progress import tick
+from cursus.console.progress import tick
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, timestamps, transaction_journal
 from cursus.formats.canonical_json import JsonError

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cursus import restore
+from cursus.console.terminal import counted, spanned
 from cursus.formats.positions import UNPROVEN_NAME, UNPROVEN_RISK
 from cursus.formats.salvage_report import Report, Salvaged, SavedGroup
-from cursus.formats.terminal import counted, spanned
 from cursus.replay.limited import listed
 from inspect_db.recovery.result import Missing, Topic
 

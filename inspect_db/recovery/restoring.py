@@ -11,7 +11,7 @@ import msgspec
 
 from cursus import restore
 from cursus.client import Client, CursusError
-from cursus.evidence.progress import stage, tick
+from cursus.console.progress import stage, tick
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.restore.topics import accessible, admitting, settings_of

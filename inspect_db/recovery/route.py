@@ -9,10 +9,10 @@ from itertools import count
 from typing import Any, Final
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.evidence import recovered
 from cursus.formats import positions
 from cursus.formats.salvage_report import DatedPositions
-from cursus.formats.terminal import counted
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
 from cursus.replay.limited import listed

@@ -10,14 +10,14 @@ from contextlib import suppress
 from msgspec import structs
 
 from cursus import restore
+from cursus.console.display import safe_text
+from cursus.console.progress import stage
+from cursus.console.terminal import counted, spanned
 from cursus.evidence import recovered
 from cursus.evidence.in_use import is_path_in_use
-from cursus.evidence.progress import stage
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.formats import access, expectations, positions
-from cursus.formats.display import safe_text
 from cursus.formats.salvage_report import Report
-from cursus.formats.terminal import counted, spanned
 from cursus.host import mounts
 from cursus.user_files import read_limited
 from inspect_db import sources

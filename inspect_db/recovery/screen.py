@@ -6,9 +6,9 @@ import os
 from collections.abc import Iterator
 from typing import Final
 
+from cursus.console.display import safe_text
+from cursus.console.terminal import Command, counted, fits_one_screen
 from cursus.formats import access
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import Command, counted, fits_one_screen
 from inspect_db.recovery.result import Missing, Result
 from inspect_db.recovery.route import Beside
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from cursus import layout
+from cursus.console.shell import quote
 from cursus.evidence.identity import is_inside
 from cursus.formats import salvage_report
 from cursus.formats.salvage_report import (
@@ -21,7 +22,6 @@ from cursus.formats.salvage_report import (
     SavedGroup,
     SavedTopic,
 )
-from cursus.formats.shell import quote
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.formats.topic_pattern import group_reads
 from cursus.layout import FileKind

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.formats.salvage_report import SavedGroup
-from cursus.formats.terminal import counted
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.readable import readable_records
 from inspect_db.salvage.comparison import Comparison

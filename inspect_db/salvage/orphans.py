@@ -20,8 +20,8 @@ from typing import Final, Literal
 import numpy as np
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.formats.record import Record
-from cursus.formats.terminal import counted
 from cursus.layout import FileClass, FileKind
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Entry, Evidence

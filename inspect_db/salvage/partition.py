@@ -17,12 +17,12 @@ import numpy as np
 from msgspec import structs
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.formats import later_snapshots, record_lines
 from cursus.formats.later_records import ExtendedRecord, checksum_matches
 from cursus.formats.record import Record
 from cursus.formats.record_columns import RecordColumns
 from cursus.formats.salvage_report import Salvaged
-from cursus.formats.terminal import counted
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
 from cursus.replay.limited import listed

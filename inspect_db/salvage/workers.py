@@ -15,9 +15,9 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from cursus.console.progress import stage, tick
 from cursus.evidence.collector import return_freed_memory
 from cursus.evidence.forked_scan import end_child, usable_processes
-from cursus.evidence.progress import stage, tick
 from cursus.formats.salvage_report import Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.failure import Failure

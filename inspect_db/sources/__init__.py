@@ -27,9 +27,9 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
+from cursus.console.display import safe_text
 from cursus.evidence.files import names_in
 from cursus.evidence.location import Location
-from cursus.formats.display import safe_text
 from inspect_db.failure import Failure
 from inspect_db.sources import folders, split_parts
 from inspect_db.sources.file_types import ARCHIVES, file_type

@@ -13,12 +13,12 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
+from cursus.console.display import safe_text
 from cursus.evidence import folder
 from cursus.evidence.files import entries_at, names_in, open_file
 from cursus.evidence.location import Location
 from cursus.findings import FormatError
 from cursus.formats import later_records, record, record_older
-from cursus.formats.display import safe_text
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import ARCHIVES, file_type
 from inspect_db.sources.source import Place, Source

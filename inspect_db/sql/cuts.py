@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from cursus.formats.terminal import counted
+from cursus.console.terminal import counted
 from cursus.replay.limited import listed
 from inspect_db.schema import Rows
 from inspect_db.schema.coverage import coverage_of

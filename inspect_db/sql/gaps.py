@@ -15,10 +15,10 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
 from cursus.evidence.checksums import changed_backup
 from cursus.findings import Finding
-from cursus.formats.display import safe_text
-from cursus.formats.terminal import counted
 from cursus.replay.losses import SIGN_CODES, signs_of_loss
 from inspect_db.reading import Rows
 from inspect_db.schema import schema_objects

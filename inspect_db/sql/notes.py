@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from typing import Final
 
+from cursus.console.terminal import counted
 from cursus.formats.record import MAX_RECORD_BYTES
-from cursus.formats.terminal import counted
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.limited import listed
 from inspect_db.reading import DEFAULT_LIMIT

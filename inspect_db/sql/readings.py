@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from cursus.formats.display import cell_text, unescaped
+from cursus.console.display import cell_text, unescaped
 from inspect_db.schema import Rows, schema_objects
 from inspect_db.schema.columns import kind
 from inspect_db.schema.coverage import lacking

@@ -23,8 +23,8 @@ from typing import Final
 import apsw
 import apsw.ext
 
-from cursus.formats.shell import quote
-from cursus.formats.terminal import counted
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
 from inspect_db.database import NO_TEMPORARY_SPACE
 from inspect_db.reading import EvidenceReader, Rows
 from inspect_db.schema import schema_objects

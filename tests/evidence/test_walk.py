@@ -15,13 +15,13 @@ import pytest
 from support.sources import Positioned
 
 from cursus import layout
+from cursus.console.display import safe_bytes, safe_text
 from cursus.evidence import in_use as use
 from cursus.evidence import listing
 from cursus.evidence.entry_findings import unreadable
 from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.evidence.window import ShortReadError, Window, read_exactly
 from cursus.findings import Finding
-from cursus.formats.display import safe_bytes, safe_text
 from cursus.layout import FileKind
 from cursus.replay.interfaces import SegmentRef, UnreadableError
 from cursus.replay.limited import MAX_FINDINGS

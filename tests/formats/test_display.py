@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cursus.formats.display import safe_line, safe_text
+from cursus.console.display import safe_line, safe_text
 from inspect_db.datasette import show
 
 

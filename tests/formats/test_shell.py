@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 
-from cursus.formats.display import safe_text, unescaped
-from cursus.formats.shell import quote, unbroken_words
+from cursus.console.display import safe_text, unescaped
+from cursus.console.shell import quote, unbroken_words
 
 PIECES = [*"a7n -'\"\\\\\\$`!%\n\t*é\u00a0\u202e\u3164\ufe0f\udcff", "\"$(printf 'a\\134')\""]
 _random = random.Random(1)

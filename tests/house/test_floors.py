@@ -71,7 +71,8 @@ for _part in ("evidence", "storage", "broker", "backup", "server", "cli"):
     ALLOWED[f"cursus.{_part}"] = ALLOWED[f"cursus.{_part}"] | {"cursus.host"}
 ALLOWED["inspect_db"] |= {"cursus.host"}
 for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
-    ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue"}
+    ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue", "cursus.console"}
+ALLOWED["cursus.console"] = set()
 #: Old names. These two modules import by name, and only when a program uses an old name. So their
 #: imports do not count, and every part may import them.
 FORWARDING = {"cursus.compatibility", "cursus.compatibility.starting"}

@@ -15,7 +15,7 @@ from house.syntax import is_name, nodes
 ROOT = Path(__file__).resolve().parents[2]
 EXEMPT = {
     "cursus/storage/locks.py": "locks of files, against other processes",
-    "cursus/evidence/progress.py": "only asks whether it runs in the main thread",
+    "cursus/console/progress.py": "only asks whether it runs in the main thread",
     "cursus/evidence/hashing.py": "hashes the files of a backup, which a broker never does",
     "cursus/storage/turns.py": "threads take turns on the blocking engine",
     "cursus/storage/owner.py": "only asks which thread is calling",

@@ -1,4 +1,4 @@
-"""All printed commands quote their words with ``cursus.formats.shell.quote``."""
+"""All printed commands quote their words with ``cursus.console.shell.quote``."""
 
 from __future__ import annotations
 
@@ -22,4 +22,4 @@ def quotes_by_itself(source: str) -> bool:
 def test_one_module_quotes_for_the_shell() -> None:
     paths = [*ROOT.glob("cursus/**/*.py"), *ROOT.glob("inspect_db/**/*.py")]
     found = [str(it.relative_to(ROOT)) for it in paths if quotes_by_itself(it.read_text("utf-8"))]
-    assert found == ["cursus/formats/shell.py"]
+    assert found == ["cursus/console/shell.py"]

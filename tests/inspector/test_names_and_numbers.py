@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from support import database_help as help_
 
 from cursus import layout
-from cursus.formats.display import cell_text, safe_bytes
+from cursus.console.display import cell_text, safe_bytes
 from inspect_db.cli import output
 from inspect_db.cli.program import run
 from inspect_db.database import open_database

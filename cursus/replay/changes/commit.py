@@ -18,15 +18,15 @@ from dataclasses import dataclass, replace
 from msgspec import structs
 
 from cursus import layout
+from cursus.console.display import shorten
+from cursus.console.terminal import counted
 from cursus.findings import FormatError
 from cursus.formats import control_marker
 from cursus.formats import record as record_format
-from cursus.formats.canonical_json import shorten
 from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.consumer_keys import SNAPSHOT, OffsetItem
 from cursus.formats.consumer_metadata import ConsumerRecord
 from cursus.formats.record import Record
-from cursus.formats.terminal import counted
 from cursus.formats.topic_pattern import topic_matches
 from cursus.formats.transaction_journal import StagedRecord, Transaction
 from cursus.replay.changes.storage_state import LogAppend, PartitionKey, StorageState, raised

@@ -25,11 +25,11 @@ from typing import Final, cast
 import numpy as np
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats import aggregate_files as af
 from cursus.formats import later_snapshots
 from cursus.formats.fnv1a import fnv1a64
-from cursus.formats.terminal import counted
 from cursus.layout import FileKind
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import (

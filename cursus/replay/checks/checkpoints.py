@@ -22,9 +22,9 @@ from dataclasses import dataclass, replace
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats import checkpoints
-from cursus.formats.terminal import counted
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.limited import not_a_file

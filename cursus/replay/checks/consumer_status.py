@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from cursus.console.display import shorten
 from cursus.findings import Finding, finding
-from cursus.formats.canonical_json import shorten
 from cursus.replay.checks.consumer_state import Failure, RecoveryStatus
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.limited import Limit

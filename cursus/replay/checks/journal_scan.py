@@ -16,10 +16,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
+from cursus.console.display import shorten
+from cursus.console.terminal import counted
 from cursus.findings import FormatError
 from cursus.formats import canonical_json, text_mode, timestamps
 from cursus.formats import transaction_journal as tj
-from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
 from cursus.replay.checks.journal_commits import GroupCommits, add_commit
 from cursus.replay.interfaces import ByteSource
@@ -408,7 +409,7 @@ def import_problem(state: Transaction, profile: Profile = "A") -> tuple[str, str
     if state.state not in STATES[profile]:
         return (
             "txn_state_invalid",
-            f'its state "{canonical_json.shorten(state.state)}" is not known',
+            f'its state "{shorten(state.state)}" is not known',
         )
     problem = _times_problem(state.created_at, state.updated_at)
     return ("txn_timestamps_invalid", problem) if problem else None

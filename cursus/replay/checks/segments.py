@@ -16,10 +16,10 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from cursus import layout
+from cursus.console.terminal import spanned
 from cursus.findings import Finding, Lost, Step, finding
 from cursus.formats.compaction_marker import follows
 from cursus.formats.record_older import OlderLayout
-from cursus.formats.terminal import spanned
 from cursus.replay.checks.older_offsets import is_older, judge_offsets
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.scan import SegmentReport

@@ -19,10 +19,10 @@ from typing import Final
 
 import numpy as np
 
+from cursus.console.display import shorten
+from cursus.console.terminal import counted
 from cursus.findings import Finding, Severity, finding
-from cursus.formats import canonical_json
 from cursus.formats.record import Record
-from cursus.formats.terminal import counted
 from cursus.formats.text_column import UInt64s
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import RowBatch
@@ -244,7 +244,7 @@ class TransactionIndex:
                     effect="data_missing" if lost else None,
                     position=marker.position,
                     message=f"offset {marker.offset} has a {marker.kind} marker for transaction "
-                    f'"{canonical_json.shorten(text)}" epoch {epoch}, but the journal says '
+                    f'"{shorten(text)}" epoch {epoch}, but the journal says '
                     f"{decision}",
                     step=4,
                     transactional_id=text,
@@ -276,7 +276,7 @@ class TransactionIndex:
                 position=position,
                 length=length,
                 message=f"the record at offset {offset} belongs to transaction "
-                f'"{canonical_json.shorten(text)}" epoch {epoch}. No marker decides it, {known}',
+                f'"{shorten(text)}" epoch {epoch}. No marker decides it, {known}',
                 severity=severity,
                 step=4,
                 topic=self.topic,

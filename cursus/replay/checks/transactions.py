@@ -12,11 +12,11 @@ from typing import Any, Final
 from msgspec import structs
 
 from cursus import layout
+from cursus.console.display import shorten
+from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
-from cursus.formats import canonical_json
 from cursus.formats import transaction_journal as tj
 from cursus.formats.canonical_json import UINT64
-from cursus.formats.terminal import counted
 from cursus.formats.transaction_journal import Transaction
 from cursus.replay.checks.journal_commits import GroupCommits
 from cursus.replay.checks.journal_scan import (
@@ -201,7 +201,7 @@ def _in_progress(scan: JournalScan) -> Finding:
 def _unknown_members(frames: Sequence[JournalFrame]) -> Iterable[Finding]:
     for frame in frames:
         if frame.version == 2 and frame.unknown_members:
-            names = ", ".join(canonical_json.shorten(n) for n in frame.unknown_members[:5])
+            names = ", ".join(shorten(n) for n in frame.unknown_members[:5])
             yield finding(
                 "journal_envelope_unknown_member",
                 layout.JOURNAL,
@@ -272,7 +272,7 @@ def _import(scan: JournalScan) -> Iterable[Finding]:
                 code,
                 layout.JOURNAL,
                 position=scan.positions[name],
-                message=f'transaction "{canonical_json.shorten(name)}": {text}',
+                message=f'transaction "{shorten(name)}": {text}',
                 step=4,
                 transactional_id=name,
             )

@@ -8,11 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats import later_manifest, topic_manifest
 from cursus.formats.canonical_json import INT64
 from cursus.formats.later_manifest import LaterManifest
-from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.limited import not_a_file

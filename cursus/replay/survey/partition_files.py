@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from cursus import layout
+from cursus.console.terminal import counted
 from cursus.findings import Finding, Step, finding
 from cursus.formats import compaction_marker, text_mode
-from cursus.formats.terminal import counted
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, SegmentRef, UnreadableError
 from cursus.replay.limited import not_a_file

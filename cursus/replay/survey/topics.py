@@ -19,9 +19,9 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
+from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats import checkpoints
-from cursus.formats.terminal import counted
 from cursus.formats.topic_manifest import TopicDefinition
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError

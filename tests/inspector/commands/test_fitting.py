@@ -10,7 +10,7 @@ import pytest
 from screen import shown
 from support import database_help
 
-from cursus.formats.terminal import display_width
+from cursus.console.terminal import display_width
 from inspect_db.cli.program import run
 from inspect_db.sql.catalogue import named_queries
 

@@ -164,8 +164,8 @@ def test_the_commands_of_the_shell() -> None:
 SLOW_DISK = """
 import os, signal
 os.environ["OPENBLAS_NUM_THREADS"] = "1"
-from cursus.cli import progress as line
-from cursus.evidence import progress
+from cursus.console import progress_line as line
+from cursus.console import progress
 from inspect_db.cli.program import main
 
 def count(size, count=progress.count):
@@ -210,7 +210,8 @@ def test_a_pipe_gets_the_headline_of_a_build_and_no_progress(tmp_path: Path) -> 
 def test_the_reads_of_a_forked_child_count() -> None:
     program = """
 import os
-from cursus.evidence import files, progress
+from cursus.console import progress
+from cursus.evidence import files
 stages = []
 progress.watch(stages.append)
 progress.count(1000)

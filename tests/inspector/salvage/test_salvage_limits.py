@@ -10,7 +10,8 @@ from inspect_db.salvage import salvage_with_report
 
 LIMITED = """
 import errno, mmap, os, sys, threading
-from cursus.evidence import forked_scan, progress
+from cursus.console import progress
+from cursus.evidence import forked_scan
 from inspect_db.__main__ import main
 from inspect_db.salvage import workers
 

@@ -15,7 +15,7 @@ import re
 import shlex
 from typing import Final
 
-from cursus.formats.display import safe_text
+from cursus.console.display import safe_text
 
 #: Double quotes keep such a word, as long as no backslash precedes another one or the end.
 _IN_DOUBLE_QUOTES: Final = re.compile(r'(?:\\?[^\\"$`!])+')

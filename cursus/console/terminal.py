@@ -6,7 +6,7 @@ import unicodedata
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from cursus.formats.shell import unbroken_words
+from cursus.console.shell import unbroken_words
 
 #: The columns and rows of a small terminal.
 _COLUMNS: Final = 80

@@ -1,4 +1,4 @@
-"""Show the stages of ``cursus.evidence.progress`` in one line of a terminal.
+"""Show the stages of ``cursus.console.progress`` in one line of a terminal.
 
 The line is drawn when the work reports. A thread would forbid the fork of a scan, and a timer
 signal would interrupt file calls on a FUSE mount. The line is removed when the last stage ends, so
@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from cursus.evidence import progress
+from cursus.console import progress
 
 #: Seconds before the line appears, so that a quick command does not flicker.
 DELAY: Final = 0.5

@@ -103,3 +103,8 @@ def strict_json(value: object, indent: int | None = None) -> str:
     if "NaN" in text or "Infinity" in text:
         return json.dumps(json.loads(text, parse_constant=lambda _: None), indent=indent)
     return text
+
+
+def shorten(text: str, limit: int = 40) -> str:
+    """Shorten ``text`` to ``limit`` characters for a message, and add its full length."""
+    return text if len(text) <= limit else f"{text[:limit]}… ({len(text)} characters)"

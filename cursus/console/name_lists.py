@@ -7,7 +7,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Final
 
-from cursus.formats.canonical_json import shorten
+from cursus.console.display import shorten
 
 #: Maximum number of names in a message.
 MAX_NAMES: Final = 5

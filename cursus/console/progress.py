@@ -3,7 +3,7 @@
 Code that can take long opens a :func:`stage`. Every read of an ``EvidenceFile`` counts for the open
 stages, also in a forked child, so nobody passes a callback. The work itself reports, because no
 timer runs beside it: a long loop that reads no evidence calls :func:`tick`. Nothing is counted or
-shown unless the program has called :func:`watch`; see ``cursus/cli/progress.py``.
+shown unless the program has called :func:`watch`; see ``cursus/console/progress_line.py``.
 """
 
 from __future__ import annotations

@@ -48,10 +48,11 @@ test: setup
 test-full:
 	@$(MAKE) --no-print-directory test SIZE=--full-size
 
-# The tests that are not marked as slow; about a minute. TESTS="tests/wire tests/cli" selects files
-# instead, here and for `make test`.
+# All tests but the campaigns and those with other programs. TESTS="tests/wire tests/cli" selects
+# files instead, here and for `make test`.
 quick: setup
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(or $(TESTS),-m 'not slow')
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal \
+		$(or $(TESTS),--ignore tests/campaigns --ignore tests/system)
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
 # Chromium walks through the pages, nginx is their proxy, promtool checks the alert rules, and
@@ -99,35 +100,35 @@ $(VENV)/site/.ready: constraints.txt
 # A million mutations of log directories, and a hundred thousand directories whose parts
 # contradict each other; hours. CONTRADICTIONS=N starts another number of them.
 fuzz: setup
-	@$(BIN)/python -m pytest tests/contradictions/test_contradictions.py -n $(JOBS) \
+	@$(BIN)/python -m pytest tests/campaigns/contradictions/test_contradictions.py -n $(JOBS) \
 		--contradictions $(or $(CONTRADICTIONS),100000)
 	@$(BIN)/python -m pytest tests/evidence/test_hostile.py -n $(JOBS) --full-size \
 		--fuzz-mutations 1000000
-	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspector/test_questions.py \
+	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspector/sql/test_questions.py \
 		tests/inspector/diff tests/inspector/fleet -n $(JOBS) --full-size --accidents 500
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500; half an hour.
 incidents: setup
-	@$(CAMPAIGN) -m incidents.campaign
-	@$(CAMPAIGN) -m incidents.advice
-	@$(CAMPAIGN) -m incidents.pairs
+	@$(CAMPAIGN) -m campaigns.incidents.campaign
+	@$(CAMPAIGN) -m campaigns.incidents.advice
+	@$(CAMPAIGN) -m campaigns.incidents.pairs
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup
 	@$(BIN)/python -m bench $(BENCH)
 
 # A hundred thousand disk states that a crash could leave, each started and held
-# to the laws of tests/crash/harness.py; half an hour. With FAULTS=8 the disk fails
+# to the laws of tests/campaigns/crash/harness.py; half an hour. With FAULTS=8 the disk fails
 # instead, at every operation of the named workloads and of eight random ones.
 crash: setup
-	@$(CAMPAIGN) -m crash.campaign --jobs $(JOBS) \
+	@$(CAMPAIGN) -m campaigns.crash.campaign --jobs $(JOBS) \
 		$(if $(FAULTS),--faults $(FAULTS),--states 100000)
 
 # A broker and its clients on virtual time, with power cuts and failing disks. MINUTES=60 runs for
 # an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats one seed. ENGINE=1 runs only the
 # storage engine, and BANK=1 transactions and event streams.
 simulate: setup
-	@$(CAMPAIGN) -m simulation.campaign --jobs $(JOBS) $(if $(ENGINE),--engine) \
+	@$(CAMPAIGN) -m campaigns.simulation.campaign --jobs $(JOBS) $(if $(ENGINE),--engine) \
 		$(if $(BANK),--bank) $(if $(BACKUPS),--backups) $(if $(MINUTES),--minutes $(MINUTES)) \
 		$(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000) --from $(or $(FROM),1000))
 
@@ -143,8 +144,8 @@ programs: setup
 soak: setup
 	@$(BIN)/python -m pytest -s $(if $(MINUTES),tests/evidence/test_beside_a_broker.py \
 		--minutes $(MINUTES),tests/broker/test_kill.py --kill-rounds 200 \
-		tests/server/test_kill.py tests/simulation/test_bank_processes.py --server-kill-rounds 20)
-	$(if $(MINUTES),,@$(CAMPAIGN) -m soak.campaign)
+		tests/server/test_kill.py tests/campaigns/simulation/test_bank_processes.py --server-kill-rounds 20)
+	$(if $(MINUTES),,@$(CAMPAIGN) -m campaigns.soak.campaign)
 
 # Producers and groups beside a broker that restarts twenty times, with fifty members that come
 # and go, and a handler that takes a minute; minutes.

@@ -28,21 +28,6 @@ os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy's idle threads would add a ten
 #: A test that needs one of these programs names it in the reason for skipping.
 TOOLS = ("strace", "chromium", "datasette", "playwright", "promtool", "nginx", "test-deps")
 
-#: ``make quick`` runs these folders and files. All others start processes or run campaigns, and
-#: get the marker ``slow``.
-QUICK = (
-    *("formats/", "replay/", "settings/", "storage/", "wire/", "official/test_names"),
-    *("house/test_citations", "house/test_docs", "house/test_doors", "house/test_floors"),
-    *("broker/test_groups.py", "cli/test_options", "cli/test_restore.py", "client/test_use"),
-    *("client/test_transactions", "evidence/test_segment_scan", "evidence/test_walk"),
-    *("incidents/test_examples", "released/test_interface", "released/test_older_sql"),
-    *("inspector/test_named_queries", "inspector/test_questions", "inspector/incident/"),
-    *("inspector/salvage/test_salvage.py", "inspector/salvage/test_salvage_filling"),
-    *("client/test_cursor", "backup/test_cut"),
-    *("server/test_authorisation", "server/test_config.py", "server/test_publish"),
-    *("server/test_transactions", "server/test_typed_settings"),
-)
-
 # The same examples in every run, however busy the machine is.
 settings.register_profile(
     "seeded",
@@ -71,7 +56,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--accidents",
         type=int,
         default=20,
-        help="damaged directories in tests/inspector/test_questions.py (make fuzz: 500)",
+        help="damaged directories in tests/inspector/sql/test_questions.py (make fuzz: 500)",
     )
     parser.addoption(
         "--minutes",
@@ -113,11 +98,6 @@ def pytest_collection_finish() -> None:
 
 def pytest_runtest_setup() -> None:
     gc.set_threshold(20_000, 10, 10)  # again for each test, because the programs set their own
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    if not item.nodeid.removeprefix("tests/").startswith(QUICK):
-        item.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(wrapper=True)

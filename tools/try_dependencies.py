@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 #: Together, these tests use every dependency.
 SMOKE = (
     "tests/released",
-    "tests/inspector/commands/test_terminal.py",
+    "tests/inspector/cli/test_terminal.py",
     "tests/inspector/test_opened.py",
     "tests/server/test_health.py",
     "tests/server/test_metrics.py",

@@ -5,7 +5,7 @@ This loop runs on the caller's thread during each call. It has no sockets and no
 only system call is a sleep, when it has nothing to do except wait for a timer. With
 ``inline_door``, a request costs a few microseconds more than its file operations.
 
-Simulations supply a clock that jumps to the next timer (``tests/simulation``).
+Simulations supply a clock that jumps to the next timer (``tests/campaigns/simulation``).
 """
 
 from __future__ import annotations

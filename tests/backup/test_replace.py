@@ -1,6 +1,6 @@
 """``cursus replace`` and ``orphan archive --copy`` with real files, mounts and accounts.
 
-``tests/crash/test_replace.py`` interrupts them at every point.
+``tests/campaigns/crash/test_replace.py`` interrupts them at every point.
 """
 
 import errno

@@ -1,7 +1,7 @@
 """A real process under load, killed at random moments, again and again on one directory.
 
 A killed process loses nothing that the kernel holds, so this does not show what a
-power failure takes (``tests/crash`` does). It shows the real thing: threads, real
+power failure takes (``tests/campaigns/crash`` does). It shows the real thing: threads, real
 files, real fsyncs, starts on what a start before has repaired, and an inspector
 that says the same as the broker each time.
 """
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from crash.load import SETTINGS, TOPICS
+from campaigns.crash.load import SETTINGS, TOPICS
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
@@ -182,7 +182,7 @@ def remedy(log_dir: Path, found: Plan, archive: Path) -> None:
 def round_of_load(log_dir: Path, number: int, ledger: Ledger, rng: random.Random) -> list[str]:
     """Start the process, kill it at a random moment, take what it said; its failures."""
     process = subprocess.Popen(
-        [sys.executable, "-m", "crash.load", str(log_dir), str(number)],
+        [sys.executable, "-m", "campaigns.crash.load", str(log_dir), str(number)],
         stdout=subprocess.PIPE,
         cwd=TESTS,
         text=True,
@@ -202,7 +202,7 @@ def round_of_load(log_dir: Path, number: int, ledger: Ledger, rng: random.Random
     reader = threading.Thread(target=read)
     reader.start()
     ready.wait()
-    # A kill inside the first topics of a fresh directory is a matter of tests/crash.
+    # A kill inside the first topics of a fresh directory is a matter of tests/campaigns/crash.
     threading.Event().wait(rng.uniform(0, LONGEST))
     process.send_signal(signal.SIGKILL)
     process.wait()

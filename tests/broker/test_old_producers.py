@@ -5,9 +5,9 @@ import random
 from dataclasses import replace
 
 import pytest
-from crash import recording
-from crash.memory import ROOT, MemoryFileSystem
-from crash.model import Disk
+from campaigns.crash import recording
+from campaigns.crash.memory import ROOT, MemoryFileSystem
+from campaigns.crash.model import Disk
 from support.upkeep_help import MINUTE, SETTINGS, World, ends_clean, producers_of, store
 
 from cursus import layout

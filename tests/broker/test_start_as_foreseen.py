@@ -19,10 +19,10 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from crash.harness import write_tree
-from crash.memory import Tree, replayed
-from crash.recording import NOON, SETTINGS, record
-from crash.workloads import WORKLOADS
+from campaigns.crash.harness import write_tree
+from campaigns.crash.memory import Tree, replayed
+from campaigns.crash.recording import NOON, SETTINGS, record
+from campaigns.crash.workloads import WORKLOADS
 from support.directory_entries import entries
 
 from cursus import layout

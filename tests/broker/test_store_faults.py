@@ -1,6 +1,6 @@
 """What a running broker answers behind an error of the disk, so that a restart takes nothing back.
 
-``tests/crash/faults.py`` looks for such cases at every operation of the durable
+``tests/campaigns/crash/faults.py`` looks for such cases at every operation of the durable
 door; the ones that it has found stand here, each by itself.
 """
 
@@ -13,10 +13,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import pytest
-from crash.memory import ROOT, MemoryFileSystem
-from crash.operations import events
-from crash.recording import NOON, machine
-from crash.workloads import state_of
+from campaigns.crash.memory import ROOT, MemoryFileSystem
+from campaigns.crash.operations import events
+from campaigns.crash.recording import NOON, machine
+from campaigns.crash.workloads import state_of
 
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.broker.settings import Settings

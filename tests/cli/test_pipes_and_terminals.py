@@ -137,7 +137,6 @@ NASTY = "\x1b]0;title\x07\x1b[2J\x9b\u202e\n".encode() + b"\xff"
 ESCAPED = r"\x1b]0;title\x07\x1b[2J\u009b\u202e\n\xff"
 
 
-@pytest.mark.slow
 def test_a_huge_value_is_shortened_on_a_terminal_and_exact_in_a_pipe(client):
     value = NASTY + b"x" * (60 << 20)
     with sync.Producer(client) as producer:

@@ -20,10 +20,10 @@ from contextlib import suppress
 from functools import partial, wraps
 from unittest.mock import patch
 
+from campaigns.simulation.ledger import law
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
-from simulation.ledger import law
 
 from client.runners import Simulated, call
 from cursus import client as core

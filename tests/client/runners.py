@@ -15,10 +15,10 @@ import types
 from concurrent.futures import Future, ThreadPoolExecutor
 from unittest.mock import patch
 
-from simulation import bank
-from simulation.run import Report
-from simulation.universe import Accidents, Universe
-from simulation.visitors import SETTINGS
+from campaigns.simulation import bank
+from campaigns.simulation.run import Report
+from campaigns.simulation.universe import Accidents, Universe
+from campaigns.simulation.visitors import SETTINGS
 
 from client.help import unasked
 from cursus import client as core

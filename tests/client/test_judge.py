@@ -4,8 +4,8 @@ import asyncio
 from functools import partial
 
 import pytest
+from campaigns.simulation.ledger import BrokenLawError
 from server.running import RunningBroker
-from simulation.ledger import BrokenLawError
 
 from client.judge import judge
 from client.runners import Blocking

@@ -24,7 +24,7 @@ from cursus.cli import storage
 from inspect_db.cli import program
 
 TESTS = Path(__file__).resolve().parents[1]
-#: Loads of ``crash.load``, and what share of the time is theirs.
+#: Loads of ``campaigns.crash.load``, and what share of the time is theirs.
 LOADS = {"appending": 0.3, "steady": 0.3, "": 0.4}
 UNDETERMINED = "undetermined"
 
@@ -32,7 +32,14 @@ UNDETERMINED = "undetermined"
 @contextlib.contextmanager
 def broker(log_dir: Path, pace: str) -> Iterator[subprocess.Popen[str]]:
     """A broker under load in a process of its own."""
-    words = [sys.executable, "-m", "crash.load", str(log_dir), "1", *([pace] if pace else [])]
+    words = [
+        sys.executable,
+        "-m",
+        "campaigns.crash.load",
+        str(log_dir),
+        "1",
+        *([pace] if pace else []),
+    ]
     said = log_dir.with_name("said")
     with said.open("w+") as out:
         process = subprocess.Popen(words, stdout=out, cwd=TESTS, text=True)

@@ -12,12 +12,9 @@ import sys
 from pathlib import Path
 from random import Random
 
-import pytest
 from support.mutated import damage
 
 from bench import index_data
-
-pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import os, pickle, sys

@@ -25,7 +25,7 @@ class Running:
 
     def __init__(self, log_dir: Path) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "crash.load", str(log_dir), "1", "steady"],
+            [sys.executable, "-m", "campaigns.crash.load", str(log_dir), "1", "steady"],
             stdout=subprocess.PIPE,
             cwd=TESTS,
             text=True,

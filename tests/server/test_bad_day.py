@@ -83,7 +83,6 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
 
 
-@pytest.mark.slow
 def test_clients_cannot_take_the_descriptors_of_storage_and_health(tmp_path: Path) -> None:
     with served(tmp_path) as broker, Client(broker.port) as client, ExitStack() as stack:
         client.ask("CREATE", topic="orders", partitions=100, event_sourcing="true")
@@ -111,7 +110,6 @@ def test_clients_cannot_take_the_descriptors_of_storage_and_health(tmp_path: Pat
             assert time.monotonic() - begun > 4
 
 
-@pytest.mark.slow
 def test_a_write_waits_for_a_descriptor_and_loses_nothing(tmp_path: Path) -> None:
     first, second = b"a" * 700, b"b" * 700
     with served(tmp_path) as broker, Client(broker.port) as client, Client(broker.port) as other:
@@ -287,7 +285,6 @@ def users(**tokens: str) -> str:
     return f"enable_sasl: true\nsasl_users: {json.dumps(entries)}\n"
 
 
-@pytest.mark.slow
 def test_a_hangup_replaces_the_users(tmp_path: Path) -> None:
     with (
         served(tmp_path, users(stays="s", changes="old", goes="g")) as broker,

@@ -94,7 +94,6 @@ def test_senders_that_exceed_the_limit_together_all_get_through(
         assert (admission.arriving, admission.bytes, admission.waiting) == (0, 0, 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["CONSUME", "STREAM"])
 def test_consumers_that_never_read_stay_within_the_limit(
     command: str, tmp_path: Path, transport: Transport

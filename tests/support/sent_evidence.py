@@ -14,10 +14,6 @@ from inspect_db.cli.program import run
 from support import database_help as help_
 
 CAPTURES = [name for name in help_.FIXTURES if (help_.ROOT / name / "expected.json").exists()]
-#: The large captures take seconds.
-EACH_CAPTURE = [
-    pytest.param(name, marks=[pytest.mark.slow] * name.startswith("shop")) for name in CAPTURES
-]
 INNER = "support/host-1/var/lib/cursus"
 REPORTS = {
     "inventory.json": "manifest",

@@ -58,7 +58,6 @@ def change_last_payload_byte(log):
 
 
 @pytest.mark.sample(every=5)
-@pytest.mark.slow
 @pytest.mark.parametrize("name", help_.FIXTURES)
 def test_every_fixture_equals_its_copy(name, tmp_path):
     other = fixtures.materialise(help_.FIXTURES[name], tmp_path)

@@ -61,7 +61,6 @@ def exact(columns, values):
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -55,7 +55,6 @@ def lines_of(capsys, *words):
     return code, json.loads(out)
 
 
-@pytest.mark.slow
 def test_one_worker_and_two_say_what_verdict_says(many, capsys):
     code, lines = lines_of(capsys, "verdict", *many, "--jobs", 1)
     assert (code, lines) == lines_of(capsys, "verdict", *reversed(many), "--jobs", 2)
@@ -67,7 +66,6 @@ def test_one_worker_and_two_say_what_verdict_says(many, capsys):
         assert line["verdict"] == (json.loads(out)["verdict"] if out else None)
 
 
-@pytest.mark.slow
 def test_a_cluster_that_loses_a_worker_gives_the_same_lines(many, capsys, tmp_path):
     import dask
     import psutil
@@ -120,7 +118,6 @@ def test_a_scheduler_that_does_not_answer_is_one_error(capsys, monkeypatch):
     assert f"no Dask scheduler answers at {address}" in err
 
 
-@pytest.mark.slow
 def test_exports_of_sources_with_the_same_name_stay_apart(many, capsys, tmp_path):
     few = dict(list(many.items())[:9])
     code, lines = lines_of(capsys, "export", *few, "-o", tmp_path, "--jobs", 2)

@@ -20,8 +20,6 @@ ACTIVE = "orders/partition_0_segment_00000000000000000501.log"
 OFFSETS = "__consumer_offsets"
 JOURNAL = "__transaction_state.journal"
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def log(tmp_path):

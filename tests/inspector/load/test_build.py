@@ -378,7 +378,7 @@ def test_numbers_sort_and_names_survive() -> None:
 # -- known answers -----------------------------------------------------------------------
 
 #: Questions that a healthy or spotless place answers with nothing. (What each
-#: query answers where there is something: tests/inspector/test_named_queries.py.)
+#: query answers where there is something: tests/inspector/sql/test_named_queries.py.)
 EMPTY = [
     ("segment_seams", "small-healthy"),
     ("offset_losses", "values-at-the-edge"),
@@ -461,7 +461,6 @@ def test_forms_of_an_answer(form: str, capsys: pytest.CaptureFixture[str]) -> No
 # -- size and memory ---------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_bytes_and_memory_of_many_records(tmp_path: Path) -> None:
     records = 200_000
     log_dir = tmp_path / "logs"

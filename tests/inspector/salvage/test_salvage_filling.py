@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from incidents import history
+from campaigns.incidents import history
 from msgspec.structs import replace
 from server.running import RunningBroker
 

@@ -10,7 +10,7 @@ import zipfile
 
 import pytest
 from support import database_help as help_
-from support.sent_evidence import EACH_CAPTURE, INNER, private, said, tarred, zipped
+from support.sent_evidence import CAPTURES, INNER, private, said, tarred, zipped
 
 import inspect_db
 from cursus.evidence import decompressing
@@ -55,7 +55,7 @@ def refusal(path):
 
 
 @pytest.mark.sample(every=3)
-@pytest.mark.parametrize("name", EACH_CAPTURE)
+@pytest.mark.parametrize("name", CAPTURES)
 def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, capsys):
     folder = help_.log_dir(name)
     options = ("--json", "--as-of", timestamps.canonical(help_.FIXTURES[name].as_of))

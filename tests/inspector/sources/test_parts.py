@@ -9,7 +9,7 @@ from functools import cache
 import pytest
 from support import database_help as help_
 from support.browse_help import Site
-from support.sent_evidence import EACH_CAPTURE, said, tarred, write_reports, zipped
+from support.sent_evidence import CAPTURES, said, tarred, write_reports, zipped
 
 import inspect_db
 from inspect_db import serving
@@ -96,7 +96,7 @@ def same_answers(part, whole, wanted=lambda row: True):
 
 
 @pytest.mark.sample(every=2)
-@pytest.mark.parametrize("name", [it for it in EACH_CAPTURE if "legacy" not in it.values[0]])
+@pytest.mark.parametrize("name", [it for it in CAPTURES if "legacy" not in it])
 def test_the_reports_of_a_capture_give_the_tables_of_its_directory(name):
     part, whole = built(*reports(name)), help_.built(name)
     for subject, sql in REPORTED.items():
@@ -275,7 +275,6 @@ def test_nothing_is_written_beside_a_topic_of_a_log_directory(capsys):
 
 
 @pytest.mark.sample(every=2)
-@pytest.mark.slow
 @pytest.mark.parametrize("part", ["inventory", "records", "orphans", "topic"])
 def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
     given = dict(zip(("inventory", "records", "orphans"), reports(SMALL), strict=True)).get(part)

@@ -1,0 +1,181 @@
+"""What must hold between a verdict, the start that follows it, and the next verdict.
+
+1. *foreseen*: a start goes exactly when the verdict said so; it raises nothing.
+2. *untouched*: a directory whose verdict refuses is left as it was. *refused*: on
+   certain contradictions (``refusals``) every verdict refuses.
+3. *finished*: what the journal holds for a transaction that is decided is in the
+   logs and groups afterwards.
+4. *settled*: the next verdict is not worse, and leaves nothing to do.
+5. *told*: what is certainly lost (``proofs``) is in the verdict, before the start.
+6. *retried*: a producer can send again what is certainly lost, and it is appended.
+7. *explained*: what changed on the disk is what the actions said (``changes``).
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from campaigns.contradictions import bending, changes, encoding, faces, proofs, refusals, scene
+from campaigns.contradictions.scene import Files
+
+#: From best to worst.
+VERDICTS: Final = (
+    "starts_clean",
+    "starts_with_repairs",
+    "starts_with_damage",
+    "undetermined",
+    "refuses",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Complaint:
+    """A law that was broken, and how."""
+
+    law: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.law}: {self.text}"
+
+
+def examine(before: Files) -> tuple[str, list[Complaint]]:
+    """Judge, start, judge again: the first verdict, and every law that was broken."""
+    try:
+        return _examine(before)
+    except Exception as error:  # nothing that stands in a directory may end a judgement
+        place = traceback.extract_tb(error.__traceback__)[-1]
+        text = f"{type(error).__name__}: {error} ({place.name}, line {place.lineno})"
+        return "none", [Complaint("foreseen", text)]
+
+
+def _examine(before: Files) -> tuple[str, list[Complaint]]:
+    unsent: list[str] = []
+    started = faces.start(before, lambda storage: unsent.extend(unretried(before, storage)))
+    found = str(started.verdict["verdict"])
+    possible = found.startswith("starts")
+    if possible != started.ready:
+        text = f"{found}, and the start ended in {started.failure or 'open storage'}"
+        return found, [Complaint("foreseen", text)]
+    if not possible:
+        changed = sorted(changes.changed(before, started.files))
+        return found, [Complaint("untouched", f"changed {changed}")] if changed else []
+    wrong = [
+        Complaint("refused", f"{found}, but {code}: {reason}")
+        for code, reason in refusals.reasons(before)
+    ]
+    wrong += [Complaint("finished", text) for text in unfinished(before, started.files)]
+    again = faces.judge(started.files)
+    wrong += [Complaint("settled", text) for text in unsettled(started.verdict, again)]
+    wrong += [Complaint("told", text) for text in untold(before, started.verdict)]
+    wrong += [Complaint("retried", text) for text in unsent]
+    told = changes.unexplained(before, started.files, started.verdict["actions"])
+    return found, wrong + [Complaint("explained", text) for text in told]
+
+
+def unfinished(before: Files, after: Files) -> list[str]:
+    """What a decided transaction has staged and a start did not write."""
+    decided = proofs.Directory(before).transactions
+    found = proofs.Directory(after)
+    missing = []
+    for name, state in decided.items():
+        if state["state"] == "committing":
+            logs = {key: log for key, (_, log) in found.logs.items()}
+            missing += proofs.missing_records(found, name, state, lambda key: logs.get(key, []))  # noqa: B023
+            missing += proofs.missing_offsets(found, state)
+    return missing
+
+
+def unsettled(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[str]:
+    found = []
+    one, other = first["verdict"], second["verdict"]
+    if VERDICTS.index(other) > VERDICTS.index(one):
+        cause = [item for item in second["findings"] if item["severity"] != "info"][:1]
+        found.append(f"{one} became {other}: {[(c['code'], c['message']) for c in cause]}")
+    if second["actions"]:
+        left = [(item["kind"], item["path"]) for item in second["actions"]]
+        found.append(f"the next start has to do {left}")
+    return found
+
+
+def unretried(before: Files, storage: Any) -> list[str]:
+    """Producers that send the first record that was lost, and are told that it is there."""
+    found = []
+    for key, name, (epoch, sequence) in proofs.lost_producers(proofs.Directory(before)):
+        if name.startswith("txn-"):
+            continue  # only a broker writes in these names
+        end = faces.log_end(storage, *key)
+        if end < encoding.LAST:
+            answer = faces.publish(storage, *key, name, sequence + 1, epoch)
+            if faces.log_end(storage, *key) != end + 1:
+                found.append(f"{name} sends {sequence + 1} again to {key}: {answer}, not appended")
+    return found
+
+
+def untold(before: Files, verdict: Mapping[str, Any]) -> list[str]:
+    """Losses that the verdict does not mention although it lets a broker start.
+
+    What lies in a place that is reported already needs no finding of its own
+    (docs/spec/README.md, decision 65).
+    """
+    told = {item["code"] for item in verdict["findings"]}
+    harmless = {"ignores", "recovers"}
+    places = [item["path"] for item in verdict["findings"] if item["effect"] not in harmless]
+    found = []
+    for code, path in proofs.losses(before):
+        log = path.partition(":")[0].removesuffix(".producers").replace("/partition_", "/")
+        topic, _, partition = log.rpartition("/")
+        damaged = any(place.startswith(f"{topic}/partition_{partition}_") for place in places)
+        if code not in told and not (code in proofs.IN_LOGS and damaged):
+            found.append(f"{verdict['verdict']}, but {code} at {path}")
+    return found
+
+
+# -- one directory from a seed ------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A directory that breaks a law, made as small as it gets."""
+
+    seed: str
+    bends: tuple[str, ...]
+    without: tuple[str, ...]
+    complaints: tuple[Complaint, ...]
+
+    def __str__(self) -> str:
+        lines = [f"seed {self.seed!r}, without {list(self.without)}:", *self.bends]
+        return "\n    ".join([*lines, *map(str, self.complaints)])
+
+
+def directory(
+    seed: str, without: tuple[str, ...] = (), keep: frozenset[int] | None = None
+) -> tuple[Files, list[str]]:
+    """The bent directory of a seed, and what was bent."""
+    played = scene.compose(seed, without)
+    files = scene.files(played)
+    return files, bending.bend(played, files, seed, keep)
+
+
+def tried(seed: str) -> tuple[str, Failure | None]:
+    """Examine the directory of one seed: its verdict, and the failure if there is one."""
+    verdict, wrong = examine(directory(seed)[0])
+    return verdict, smaller(seed, wrong) if wrong else None
+
+
+def smaller(seed: str, wrong: list[Complaint]) -> Failure:
+    """Leave out parts of the history, and bends, as long as the same law is broken."""
+    law, without, keep = wrong[0].law, (), frozenset(range(3))
+    choices: list[tuple[tuple[str, ...], frozenset[int]]] = []
+    for part in reversed(scene.PARTS):
+        choices.append(((part,), frozenset()))
+    choices += [((), frozenset({number})) for number in range(3)]
+    for parts, bends in choices:
+        fewer = ((*without, *parts), keep - bends)
+        _, found = examine(directory(seed, *fewer)[0])
+        if any(item.law == law for item in found):
+            (without, keep), wrong = fewer, found
+    return Failure(seed, tuple(directory(seed, without, keep)[1]), without, tuple(wrong))

@@ -1,0 +1,231 @@
+"""Broken engines: each has one fault back that verdict and start once had.
+
+A fault is put back from outside, by replacing one function for the time of a test. The
+names of the product that are replaced stand here only; one that is gone fails its test.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from types import SimpleNamespace
+from typing import Any, Final
+from unittest.mock import patch
+
+from campaigns.contradictions import encoding
+from cursus import layout
+from cursus.broker.opening import Opener
+from cursus.formats import control_marker
+from cursus.replay import openings, startup
+from cursus.replay.changes import commit, planner, storage_state
+from cursus.replay.checks import aggregates, transactions
+from cursus.replay.checks.producers import ProducerIndex
+from cursus.replay.openings import Opening, Write
+
+Patched = Callable[[], AbstractContextManager[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Mutant:
+    """``broken``: what it does wrong."""
+
+    broken: str
+    patched: Patched
+
+
+def _replaced(owner: Any, name: str, replacement: Any) -> Patched:
+    return lambda: patch.object(owner, name, replacement)
+
+
+def _nothing(*_: Any, **__: Any) -> Iterator[Any]:
+    return iter(())
+
+
+# -- commits that are decided ------------------------------------------------------------------
+
+_APPEND: Final = commit.CommitPlanner._append
+
+
+def _by_checkpoint(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
+    """Whatever the checkpoint of the producers names is taken for written."""
+    log = planner._storage.logs.get(key)
+    known = {} if log is None else log.producers
+    names = {record.producer_id.decode() for record in staged}
+    names.add(control_marker.producer(state.id))
+    if all(name in known and known[name].epoch >= state.epoch for name in names):
+        return None
+    return _APPEND(planner, state, key, staged)
+
+
+@contextmanager
+def _checkpoint_says_written() -> Iterator[None]:
+    with (
+        patch.object(ProducerIndex, "_ahead", lambda *_: []),
+        patch.object(commit.CommitPlanner, "_append", _by_checkpoint),
+    ):
+        yield
+
+
+_MISSING: Final = storage_state.StorageState.append
+
+
+def _marker_by_producer(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
+    """A marker is taken for written when any record has its producer."""
+    written = planner._written.get(key)
+    if written is None or control_marker.producer(state.id) not in written.producers:
+        return _APPEND(planner, state, key, staged)
+
+    def without_marker(storage: Any, where: Any, records: Sequence[Any]) -> Any:
+        kept = [record for record in records if not record.transaction_marker]
+        return _MISSING(storage, where, kept or records)
+
+    with patch.object(storage_state.StorageState, "append", without_marker):
+        return _APPEND(planner, state, key, staged)
+
+
+def _unlimited(counter: int, _what: str) -> int:
+    return min(counter + 1, encoding.LAST)
+
+
+@contextmanager
+def _no_last_offset() -> Iterator[None]:
+    """The log is taken to have room for whatever comes."""
+    endless = SimpleNamespace(**{**vars(layout), "MAX_OFFSET": 2**70})
+    with patch.object(storage_state, "layout", endless):
+        yield
+
+
+# -- what a start does to files --------------------------------------------------------------------
+
+_CARRY_OUT: Final = Opener.carry_out
+_OUTCOMES: Final = openings._outcomes
+
+
+def _skips_one(opener: Opener, planned: Iterable[Opening]) -> None:
+    """The last thing that was announced is not done."""
+    _CARRY_OUT(opener, list(planned)[:-1])
+
+
+def _does_more(opener: Opener, planned: Iterable[Opening]) -> None:
+    """Cutting a file, it takes one more byte."""
+
+    def further(change: Any) -> Any:
+        cut = isinstance(change, Write) and not change.data and change.size == change.keeps > 0
+        return replace(change, keeps=change.keeps - 1, size=change.size - 1) if cut else change
+
+    _CARRY_OUT(
+        opener,
+        [replace(item, changes=tuple(map(further, item.changes))) for item in planned],
+    )
+
+
+def _finishes_otherwise(opener: Opener, planned: Iterable[Opening]) -> None:
+    """A transaction is finished with payloads in capital letters."""
+
+    def shouted(change: Any) -> Any:
+        if not isinstance(change, Write) or not change.data.startswith(b"\0\0"):
+            return change
+        topic, _, name = change.path.partition("/")
+        place = (topic, int(name.split("_")[1])) if name.endswith(".log") else None
+        if place is None or topic == encoding.INTERNAL:
+            return change
+        items = encoding.records(change.data)
+        data = b"".join(
+            encoding.frame(*place, offset, replace(item, payload=item.payload.upper()))
+            for offset, item in items
+        )
+        return replace(change, data=data)
+
+    _CARRY_OUT(
+        opener,
+        [replace(item, changes=tuple(map(shouted, item.changes))) for item in planned],
+    )
+
+
+def _silent_leftover(change: Any) -> Iterator[Any]:
+    """What a file was replaced by may have stood there already: nobody says that it went."""
+    yield from (item for item in _OUTCOMES(change) if not item.path.endswith(".tmp"))
+
+
+def _all(*patched: Patched) -> Patched:
+    @contextmanager
+    def together() -> Iterator[None]:
+        with ExitStack() as stack:
+            for one in patched:
+                stack.enter_context(one())
+            yield
+
+    return together
+
+
+PLANNERS: Final[dict[str, Mutant]] = {
+    "checkpoint-says-written": Mutant(
+        "records of a decided commit are looked for in the checkpoint of the producers",
+        _checkpoint_says_written,
+    ),
+    "checkpoint-wins": Mutant(
+        "a producer checkpoint ahead of its log counts",
+        _replaced(ProducerIndex, "_ahead", lambda *_: []),
+    ),
+    "marker-by-producer": Mutant(
+        "a client's record with the producer of a marker is taken for the marker",
+        _replaced(commit.CommitPlanner, "_append", _marker_by_producer),
+    ),
+    "internal-topic-written": Mutant(
+        "a commit may write to the offsets topic",
+        _replaced(commit, "layout", SimpleNamespace(**{**vars(layout), "INTERNAL_TOPIC": ""})),
+    ),
+    "revision-past-its-end": Mutant(
+        "a revision at its end is not raised, and nobody minds",
+        _replaced(commit, "raised", _unlimited),
+    ),
+    "offset-past-its-end": Mutant(
+        "a commit is planned for a log that has no offset left", _no_last_offset
+    ),
+    "any-year": Mutant(
+        "times outside the calendar pass",
+        _replaced(transactions, "import_problem", lambda _: None),
+    ),
+    "truncation-not-blocked": Mutant(
+        "a truncation is resumed although an open transaction needs the topic",
+        _replaced(planner.Planner, "_blocker", lambda *_: None),
+    ),
+    "events-not-foreseen": Mutant(
+        "the events that a commit writes are not judged",
+        _replaced(startup._Judge, "_take_commits", lambda *_: None),
+    ),
+    "journal-loss-untold": Mutant(
+        "nobody compares the epochs of journal and logs",
+        _replaced(startup, "journal_behind_logs", _nothing),
+    ),
+    "commits-not-looked-for": Mutant(
+        "nobody looks for committed transactions in logs and groups",
+        _replaced(startup.CommittedInLogs, "findings", _nothing),
+    ),
+    "head-not-missed": Mutant(
+        "a log that never loses its head may begin anywhere",
+        _replaced(startup, "head_missing", lambda *_: None),
+    ),
+    "snapshots-not-compared": Mutant(
+        "a snapshot may be ahead of its aggregate",
+        _replaced(aggregates.AggregateIndex, "_ahead_of_log", _nothing),
+    ),
+    "marker-names-loose": Mutant(
+        "a compaction marker with a sign in its number is taken for stale",
+        _replaced(layout, "is_misspelt_marker", lambda _: False),
+    ),
+    "leftovers-unsaid": Mutant(
+        "a leftover that goes with a checkpoint is no part of the action",
+        _replaced(openings, "_outcomes", _silent_leftover),
+    ),
+}
+
+EXECUTORS: Final[dict[str, Mutant]] = {
+    "skips-one": Mutant("the last action is skipped", _replaced(Opener, "carry_out", _skips_one)),
+    "does-more": Mutant("a cut takes one more byte", _replaced(Opener, "carry_out", _does_more)),
+    "finishes-otherwise": Mutant(
+        "a transaction is finished with other payloads",
+        _replaced(Opener, "carry_out", _finishes_otherwise),
+    ),
+}

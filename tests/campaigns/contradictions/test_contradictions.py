@@ -1,0 +1,48 @@
+"""Thousands of directories whose parts contradict each other, each judged, started, judged again.
+
+A failure prints the seed and the smallest directory that still breaks the same law.
+``laws.tried(seed)`` repeats it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from campaigns.contradictions import faces, laws, scene
+
+PARTS = 2
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_contradicting_directories_keep_the_laws(part: int, request: pytest.FixtureRequest) -> None:
+    count = request.config.getoption("--contradictions") // PARTS
+    verdicts: Counter[str] = Counter()
+    failures = []
+    for number in range(count):
+        verdict, failure = laws.tried(f"{part}-{number}")
+        verdicts[verdict] += 1
+        if failure is not None:
+            failures.append(failure)
+            if len(failures) == 5:
+                break
+    assert not failures, "\n\n".join(map(str, failures))
+    if count >= 250:
+        # Otherwise the bends lead nowhere, and nothing is proven.
+        assert min(verdicts[name] for name in laws.VERDICTS if name != "undetermined") > count // 50
+
+
+def test_directories_that_agree_start_clean() -> None:
+    """What the bends begin with is what an orderly broker leaves: nothing to say about it."""
+    for number in range(100):
+        files = scene.files(scene.compose(f"whole {number}"))
+        verdict, wrong = laws.examine(files)
+        assert verdict == "starts_clean", number
+        assert not wrong, (number, *map(str, wrong))
+        assert all(item["severity"] == "info" for item in faces.judge(files)["findings"]), number
+
+
+def test_a_seed_is_a_directory() -> None:
+    assert laws.directory("0-7") == laws.directory("0-7")
+    assert laws.directory("0-7") != laws.directory("0-8")

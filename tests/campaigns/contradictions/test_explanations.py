@@ -1,0 +1,93 @@
+"""Contradicting directories get an incident, an impact, a way out and a salvage."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from random import Random
+
+import pytest
+from support.explaining import explained
+
+from campaigns.contradictions import bending, encoding, faces, laws, scene
+from campaigns.contradictions.encoding import INTERNAL, LAST
+from campaigns.contradictions.scene import Files
+from cursus.formats import timestamps
+from inspect_db.salvage import salvage_with_report
+
+AS_OF = timestamps.from_unix_ns(faces.NOW)
+
+
+def written(files: Files, log_dir: Path) -> Path:
+    log_dir.mkdir(parents=True)
+    for path, data in sorted(files.items()):
+        if data is None:
+            (log_dir / path).mkdir(parents=True)
+        else:
+            (log_dir / path).write_bytes(data)
+    return log_dir
+
+
+def at_the_edge(seed: str) -> tuple[Files, Files]:
+    """A log whose offsets reach an edge of 64 bits, with damage, and a copy without the damage."""
+    dice, files = Random(seed), scene.files(scene.compose(seed))
+    logs = bending.logs(files)
+    internal = dice.random() < 0.6
+    keys = [key for key in logs if (key[0] == INTERNAL) == internal] or list(logs)
+    key = max(dice.sample(keys, min(3, len(keys))), key=lambda it: len(_records(files, it, logs)))
+    items = _records(files, key, logs)
+    stem = scene.segment(key, 0).partition("_segment_")[0]
+    files = {path: data for path, data in files.items() if not path.startswith(f"{stem}_segment_")}
+    edge = dice.choice([LAST, LAST, LAST, LAST - 1, LAST - 2, 2**63, 2**63 - 1])
+    # The first ``kept`` records stay at the start of the log.
+    kept = dice.choice([0, 0, dice.randrange(len(items) + 1)])
+    start = min(edge + 1 - (len(items) - kept), LAST)
+    offsets = [*range(kept), *range(start, start + len(items) - kept)]
+    frames = [encoding.frame(*key, at, item) for at, item in zip(offsets, items, strict=True)]
+    if dice.random() < 0.5:
+        files[f"{stem}.hwm"] = b"%d\n" % dice.choice([edge, LAST, start])
+    apart, rolled = dice.random() < 0.5, dice.random() < 0.3
+
+    def with_frames() -> Files:
+        parts = {0: frames[:kept], start: frames[kept:]} if kept and apart else {}
+        parts = parts or {offsets[0] if offsets else start: frames}
+        parts = ({min(edge + 1, LAST): []} if rolled else {}) | parts
+        return files | {scene.segment(key, base): b"".join(it) for base, it in parts.items()}
+
+    copy = with_frames()
+    for _ in range(dice.randrange(3) if frames else 0):
+        at = dice.choice([-1, -1, len(frames) - 2, dice.randrange(len(frames))])
+        old = frames[at]
+        frames[at] = dice.choice([b"", bytes(len(old)), old[:-9], old.replace(b"{", b"["), old * 2])
+    return with_frames(), copy
+
+
+def _records(files, key, logs):
+    contents = (files[scene.segment(key, base)] for base in logs[key])
+    return [item for data in contents for _, item in encoding.records(data)]
+
+
+def contradicting(seed: str) -> tuple[Files, Files]:
+    return laws.directory(seed)[0], scene.files(scene.compose(seed))
+
+
+def examine(files: Files, copy: Files | None, place: Path) -> bool:
+    """Explain and save a directory. Has something happened to it?"""
+    log_dir = written(files, place / "logs")
+    copies = [str(written(copy, place / "copy"))] if copy else []
+    found = explained(log_dir, AS_OF, copies)
+    if found is not None:
+        report = salvage_with_report(str(log_dir), str(place / "saved"), fill_from=copies)
+        assert all(0 <= it.first <= it.last <= LAST for log in report.partitions for it in log.gaps)
+    shutil.rmtree(place)
+    return bool(found and found.incidents)
+
+
+@pytest.mark.parametrize("make", [contradicting, at_the_edge])
+def test_a_contradiction_never_costs_the_explanation(make, tmp_path, request, size) -> None:
+    count, incidents = request.config.getoption("--contradictions") // size(12, 6), 0
+    for number in range(count):
+        files, copy = make(f"explained-{number}")
+        print(f"explained-{number}")  # shown after a failure
+        incidents += examine(files, copy if number % 3 == 0 else None, tmp_path / str(number))
+    assert incidents > count // 3

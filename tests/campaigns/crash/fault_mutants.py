@@ -1,0 +1,154 @@
+"""Broken engines that only a failing disk tells from whole ones; see ``mutants.py``.
+
+As long as no operation of the disk fails, each of them does what it should, so that
+no crash state of theirs breaks a law.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import AbstractContextManager, ExitStack, suppress
+from typing import Any, Final
+from unittest.mock import patch
+
+from campaigns.crash.mutants import WORLD, Mutant, law
+from cursus.broker.groups import Groups
+from cursus.broker.topics import Topics
+from cursus.storage.durable import FileSystem, WritableFile
+from cursus.storage.journal_store import JournalStore
+from cursus.storage.log_queue import LogQueue
+from cursus.storage.segment_files import ActiveSegment
+
+
+class _ForgivingFile:
+    """A file that takes writes behind an error, as the system's own files do."""
+
+    def __init__(self, inner: Any) -> None:
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._inner, name)
+        if not callable(found):
+            return found
+
+        def call(*args: Any) -> Any:
+            self._inner._failed = False
+            return found(*args)
+
+        return call
+
+    def __enter__(self) -> _ForgivingFile:
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self._inner.close()
+
+
+class _Forgiving:
+    """A file system of such files."""
+
+    def __init__(self, inner: FileSystem) -> None:
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def create(self, path: str) -> WritableFile:
+        return _ForgivingFile(self._inner.create(path))  # type: ignore[return-value]
+
+    def open(self, path: str) -> WritableFile:
+        return _ForgivingFile(self._inner.open(path))  # type: ignore[return-value]
+
+
+def _forgiving(inner: FileSystem) -> FileSystem:
+    return _Forgiving(inner)  # type: ignore[return-value]
+
+
+def _nothing(*_: Any, **__: Any) -> None:
+    """Instead of a step that is due."""
+
+
+def _go_on(queue: LogQueue[Any], error: BaseException) -> None:
+    """Who waits gets the error, and the log goes on."""
+    queue._between()
+    waiting, queue._waiting = queue._waiting, deque()
+    for _, told in waiting:
+        queue._tell(told, queue._unavailable(error, False))
+
+
+def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
+    """The log takes no more writes, and who waits does not get to know why."""
+    waiting, queue._waiting = queue._waiting, deque()
+    _FAIL(queue, error)
+    for _, told in waiting:
+        queue._tell(told, None)
+
+
+def _write_and_forget(segment: ActiveSegment) -> None:
+    """A write that fails is taken for done."""
+    with suppress(OSError):
+        _WRITE_OUT(segment)
+
+
+_FAIL = LogQueue._fail
+_WRITE_OUT = ActiveSegment.write_out
+
+
+def _patched(*replaced: tuple[Any, str, Any]) -> Any:
+    def enter() -> AbstractContextManager[Any]:
+        stack = ExitStack()
+        for owner, name, replacement in replaced:
+            stack.enter_context(patch.object(owner, name, replacement))
+        return stack
+
+    return enter
+
+
+FAULT_MUTANTS: Final = {
+    "writes-go-on": Mutant(
+        "a log accepts writes after a failed fsync",
+        "produce",
+        WORLD | law("starts"),
+        wrap=_forgiving,
+        patched=_patched((LogQueue, "_fail", _go_on)),
+    ),
+    "failed-fsync-acknowledged": Mutant(
+        "the engine acknowledges an append although the fsync failed",
+        "produce",
+        WORLD,
+        patched=_patched((LogQueue, "_fail", _fail_quietly)),
+    ),
+    "failed-write-acknowledged": Mutant(
+        "the engine acknowledges an append although the write failed",
+        "retention",
+        WORLD | law("starts"),
+        wrap=_forgiving,
+        patched=_patched((ActiveSegment, "write_out", _write_and_forget)),
+    ),
+    "doubtful-group-goes-on": Mutant(
+        "a group accepts commits although the record of its deletion may be on disk",
+        "growth",
+        WORLD,
+        patched=_patched((Groups, "refuse_if_marked", _nothing)),
+    ),
+    "pending-truncation-goes-on": Mutant(
+        "a group accepts commits while the truncation of its topic is pending",
+        "truncation",
+        WORLD,
+        patched=_patched(
+            (Groups, "refuse_if_marked", _nothing), (Topics, "refuse_if_marked", _nothing)
+        ),
+    ),
+    "refused-frame-left": Mutant(
+        "the engine deletes a topic although a failed append to the journal may refer to it",
+        "decided-and-deleted",
+        WORLD | law("starts"),
+        patched=_patched((JournalStore, "settle", _nothing)),
+    ),
+    "journal-not-cut-back": Mutant(
+        "the engine writes a journal frame after a frame whose fsync failed",
+        "transactions",
+        WORLD | law("starts"),
+        patched=_patched((JournalStore, "_cut_back", _nothing)),
+    ),
+}

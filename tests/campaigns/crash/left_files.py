@@ -1,0 +1,48 @@
+"""The files that each workload leaves, as digests: one caller, a clock that is set, a clean end.
+
+    cd tests && python -m campaigns.crash.left_files > campaigns/crash/left_files.txt
+
+The engine may order its work as it likes. The specification fixes the bytes that it leaves after
+an orderly shutdown, so the list must stay the same.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from campaigns.crash.dice import mixed
+from campaigns.crash.memory import replayed
+from campaigns.crash.recording import Workload, record
+from campaigns.crash.workloads import WORKLOADS
+
+RECORDED: Final = Path(__file__).with_name("left_files.txt")
+#: Random workloads beside the named ones.
+SEEDS: Final = range(12)
+
+
+def workloads() -> Iterator[Workload]:
+    """Every workload of the list."""
+    for make in WORKLOADS.values():
+        yield make()
+    for seed in SEEDS:
+        yield mixed(seed)
+
+
+def left_by(workload: Workload) -> list[str]:
+    """Run a workload, shut down in order, and describe what is there: one line a file."""
+    recording = record(workload)
+    lines = []
+    for path, leaf in sorted(replayed(recording.base, recording.trace).tree().items()):
+        told = "directory"
+        if leaf is not None:
+            told = f"{leaf.mode:o} {len(leaf.data)} {hashlib.sha256(leaf.data).hexdigest()[:32]}"
+        lines.append(f"{workload.name} {path} {told}")
+    return lines
+
+
+if __name__ == "__main__":
+    for workload in workloads():
+        print("\n".join(left_by(workload)))

@@ -1,0 +1,452 @@
+"""Broken engines. Each one leaves out, swaps or hurries one step; the harness has to notice.
+
+A mutant is made from outside: a file system between the engine and the disk that
+forgets an operation, or a method of the engine that is replaced for the time of
+the test. Its workload is recorded and its states are started with the same
+broken engine, since that is what a broker with this fault would do.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from typing import Any, Final
+from unittest.mock import patch
+
+from msgspec import structs
+
+from campaigns.crash.memory import ROOT
+from campaigns.crash.recording import Wrap
+from cursus import layout
+from cursus.broker.groups import Groups
+from cursus.broker.opening import Opener
+from cursus.broker.partition import Partition
+from cursus.broker.transactions import Transactions
+from cursus.formats.transaction_journal import Transaction
+from cursus.replay.openings import Sync
+from cursus.storage import compaction, retention
+from cursus.storage.aggregate_files import AggregateFiles
+from cursus.storage.checkpoint_store import write_hwm
+from cursus.storage.durable import FileSystem, WritableFile
+from cursus.storage.log_queue import LogQueue
+from cursus.storage.manifest_store import ManifestStore
+from cursus.storage.partition_log import PartitionLog
+from cursus.storage.topic_directories import TopicDirectories
+
+Forgets = Callable[[str, str], bool]
+"""(kind, path) of an operation that this file system forgets."""
+
+
+class Forgetful:
+    """A file system that does not do some of what it is told, and does not say so."""
+
+    def __init__(self, inner: FileSystem, forgets: Forgets) -> None:
+        self._inner = inner
+        self._forgets = forgets
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def create(self, path: str) -> WritableFile:
+        return self._file(self._inner.create(path))
+
+    def open(self, path: str) -> WritableFile:
+        return self._file(self._inner.open(path))
+
+    def replace_file(self, path: str, temporary: str, content: bytes) -> None:
+        if self._inner.status(temporary) is not None:
+            self._inner.unlink(temporary)
+        with self.create(temporary) as file:
+            file.append(content)
+            file.fsync()
+        self._inner.rename(temporary, path)
+        self.sync_directory(os.path.dirname(path))
+
+    def sync_directory(self, path: str) -> None:
+        if not self._forgets("sync_directory", path):
+            self._inner.sync_directory(path)
+
+    def _file(self, file: WritableFile) -> WritableFile:
+        if self._forgets("fsync", file.path):
+            file.fsync = lambda: None  # type: ignore[method-assign]
+        return file
+
+
+def forgets(kind: str, matches: Callable[[str], bool]) -> Wrap:
+    """A wrapper that forgets one kind of operation on the paths that match."""
+
+    def wrap(inner: FileSystem) -> FileSystem:
+        return Forgetful(inner, lambda k, path: k == kind and matches(path))  # type: ignore[return-value]
+
+    return wrap
+
+
+@dataclass(frozen=True, slots=True)
+class Mutant:
+    """``broken``: what it does wrong. ``workload`` brings it out; ``law`` has to catch it."""
+
+    broken: str
+    workload: str
+    law: frozenset[str]
+    wrap: Wrap = lambda system: system
+    patched: Callable[[], AbstractContextManager[Any]] = nullcontext
+    killed: bool = False
+
+
+#: What was acknowledged is gone, or something is there by half: one comparison of worlds.
+WORLD: Final = frozenset({"acknowledged", "whole"})
+
+
+def law(*names: str) -> frozenset[str]:
+    return frozenset(names)
+
+
+def _method(owner: Any, name: str, replacement: Any) -> Callable[[], AbstractContextManager[Any]]:
+    return lambda: patch.object(owner, name, replacement)
+
+
+# -- replaced steps ------------------------------------------------------------------------
+
+
+def _acknowledge_early(queue: LogQueue[Any], _end: int, told: Any) -> None:
+    """Nobody waits for the fsync."""
+    queue._loop.call_soon(told, None)
+
+
+def _write_later(queue: LogQueue[Any]) -> None:
+    """A single caller's write waits for the next one."""
+    waiting = queue._entries[0] if queue._entries else None
+    if len(queue._entries) != 1 or len(getattr(waiting, "items", (1, 2))) != 1:
+        _BEGIN(queue)
+
+
+def _put(queue: LogQueue[Any], entry: Any) -> None:
+    """Whatever comes next takes the waiting write along."""
+    queue._entries.append(entry)
+    queue._loop.call_soon(queue._begin)
+
+
+@contextmanager
+def _manifest_first(
+    directories: TopicDirectories, name: str, partitions: range, *, new: bool
+) -> Iterator[None]:
+    """The manifest is saved before the logs that it declares are there."""
+    yield
+    directories._make(name, partitions, [], new=new)
+
+
+def _directory_first(store: ManifestStore, name: str) -> bool:
+    """Deleting a topic, its directory goes before the manifest is saved."""
+    store._remove_leftover(name)
+    return _UNDECLARE(store, name)
+
+
+def _intent_late(store: ManifestStore, name: str, revision: int) -> None:
+    """Truncating a topic, the intent is written after the manifest and not before it."""
+    current = store._definitions[name]
+    store._require_revision(name, current.revision, revision)
+    definition = replace(
+        current, revision=current.revision + 1, lifecycle_epoch=current.lifecycle_epoch + 1
+    )
+    store._save({**store._definitions, name: definition})
+    store._pending.add(name)
+
+
+async def _committed_first(transactions: Transactions, name: str) -> Transaction:
+    """A commit is journaled as carried out before its records are written."""
+    state = await transactions.journal.decided(name)
+    done = structs.replace(state, state="committed", revision=state.revision + 1)
+    await transactions.journal.until_durable(transactions.journal.add(done))
+    for accepted in transactions._carried_out(state):
+        await accepted.durable()
+    return done
+
+
+def _newest_first(
+    fs: Any, paths: Any, bases: Any, settings: Any, now_ns: int, removed: Any, **_: Any
+) -> Any:
+    """Retention takes the newest closed segment first."""
+    for base in reversed(bases[:-1]):
+        if (
+            settings.log_retention_hours * 3600 * 10**9
+            < now_ns - fs.status(paths.log(base)).mtime_ns
+        ):
+            retention.remove_segment(fs, paths, base, removed)
+    return retention.RetentionResult()
+
+
+class _MarkerLate:
+    """A file system on which a compaction marker is renamed after its log."""
+
+    def __init__(self, inner: FileSystem) -> None:
+        self._inner = inner
+        self._held: list[tuple[str, str]] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def rename(self, path: str, target: str) -> None:
+        if ".compacted-" in path:
+            self._held.append((path, target))
+            return
+        self._inner.rename(path, target)
+        if self._held:
+            self._inner.sync_directory(os.path.dirname(path))
+            self._inner.rename(*self._held.pop())
+
+
+def _marker_late(fs: Any, *rest: Any) -> Any:
+    """Compaction renames the log before its marker is in place."""
+    return _REPLACE(_MarkerLate(fs), *rest)
+
+
+def _written_ahead(*place: Any) -> None:
+    """The high watermark is written one record above what is durable."""
+    *where, offset = place
+    write_hwm(*where, offset + 1)
+
+
+async def _remember_only(groups: Groups, record: Any) -> None:
+    """A registration of a group is in memory and never in the log."""
+    with ExitStack() as stack:
+        if record.type == "group_registration":
+            stack.enter_context(patch.object(PartitionLog, "add", lambda *_, **__: 0))
+        await _WRITE_LIFE(groups, record)
+
+
+def _same_revision(groups: Groups, group: Any, topic: str, given: Any) -> Any:
+    """Each snapshot of offsets has the revision of the one before."""
+    accepted = _SNAPSHOT(groups, group, topic, given)
+    if topic in group.latest:
+        group.latest[topic].revision = 0
+    return accepted
+
+
+async def _forget_in_memory(partition: Partition, since: int, under_way: set[str]) -> int:
+    """Silent producers are forgotten; the checkpoint that knows them stays."""
+    silent = partition.producers.silent(since) - under_way
+    partition.producers.forget(silent)
+    return len(silent)
+
+
+def _rename_unsynced(files: AggregateFiles) -> None:
+    """The name of a rewritten snapshot file is taken for durable."""
+    with patch.object(files, "_fs", Forgetful(files._fs, lambda kind, _: kind == "sync_directory")):
+        _REWRITE(files)
+
+
+def _unsynced(opener: Opener, openings: Any) -> None:
+    """A start takes what a killed process had written for durable."""
+    _CARRY_OUT(
+        opener,
+        [
+            replace(item, changes=tuple(c for c in item.changes if not isinstance(c, Sync)))
+            for item in openings
+        ],
+    )
+
+
+def _uncut(opener: Opener, openings: Any) -> None:
+    """A start leaves a torn tail where it is."""
+    _CARRY_OUT(opener, [item for item in openings if item.action.kind != "cut_log"])
+
+
+def _early() -> AbstractContextManager[Any]:
+    stack = ExitStack()
+    stack.enter_context(patch.object(LogQueue, "when_durable", _acknowledge_early))
+    stack.enter_context(patch.object(LogQueue, "_begin", _write_later))
+    stack.enter_context(patch.object(LogQueue, "_put", _put))
+    return stack
+
+
+_BEGIN = LogQueue._begin
+_UNDECLARE = ManifestStore.undeclare
+_CARRY_OUT = Opener.carry_out
+_REPLACE = compaction.replace_segment
+_WRITE_LIFE = Groups.write_life
+_SNAPSHOT = Groups._snapshot
+_REWRITE = AggregateFiles._rewrite
+
+
+def _is_topic(path: str) -> bool:
+    return os.path.basename(path) in {"orders", "prices"}
+
+
+def _is_root(path: str) -> bool:
+    return path == ROOT
+
+
+MUTANTS: Final = {
+    "log-not-synced": Mutant(
+        "the engine acknowledges an append without an fsync of the log",
+        "produce",
+        WORLD | law("starts"),
+        wrap=forgets("fsync", lambda path: "/orders/" in path and path.endswith(".log")),
+    ),
+    "acknowledged-early": Mutant(
+        "the engine acknowledges an append before the fsync",
+        "produce",
+        WORLD | law("starts"),
+        patched=_early,
+    ),
+    "roll-directory-not-synced": Mutant(
+        "the engine does not sync the directory after it creates a segment",
+        "produce",
+        WORLD | law("starts"),
+        wrap=forgets("sync_directory", _is_topic),
+    ),
+    "internal-log-not-synced": Mutant(
+        "the engine acknowledges a commit without an fsync of `__consumer_offsets`",
+        "groups",
+        WORLD | law("starts"),
+        wrap=forgets("fsync", lambda p: f"/{layout.INTERNAL_TOPIC}/" in p and p.endswith(".log")),
+    ),
+    "registration-in-memory": Mutant(
+        "the engine registers a group only in memory",
+        "groups",
+        WORLD,
+        patched=_method(Groups, "write_life", _remember_only),
+    ),
+    "revision-repeated": Mutant(
+        "two snapshots of a group have the same revision",
+        "groups",
+        law("starts"),
+        patched=_method(Groups, "_snapshot", _same_revision),
+    ),
+    "manifest-not-synced": Mutant(
+        "the engine renames a new manifest without an fsync of the file",
+        "topics",
+        law("starts"),
+        wrap=forgets("fsync", lambda path: path.endswith(layout.MANIFEST_TEMP)),
+    ),
+    "manifest-directory-not-synced": Mutant(
+        "the engine does not sync `log_dir` after it renames the manifest",
+        "topics",
+        WORLD | law("starts"),
+        wrap=forgets("sync_directory", _is_root),
+    ),
+    "manifest-before-logs": Mutant(
+        "the manifest declares a topic before its logs exist",
+        "topics",
+        law("starts"),
+        patched=_method(TopicDirectories, "made", _manifest_first),
+    ),
+    "directory-before-manifest": Mutant(
+        "the engine removes the directory of a topic before it changes the manifest",
+        "topics",
+        law("starts"),
+        patched=_method(ManifestStore, "undeclare", _directory_first),
+    ),
+    "truncation-intent-late": Mutant(
+        "the engine changes the manifest for a truncation before it writes the `.tmp` marker",
+        "truncation",
+        law("starts"),
+        patched=_method(ManifestStore, "decide_truncation", _intent_late),
+    ),
+    "retention-newest-first": Mutant(
+        "retention removes the newest closed segment first",
+        "retention",
+        WORLD,
+        patched=lambda: patch("cursus.storage.partition_files.retain", _newest_first),
+    ),
+    "compacted-log-not-synced": Mutant(
+        "a compacted log replaces the old log without an fsync of the file",
+        "compaction",
+        WORLD | law("starts"),
+        wrap=forgets("fsync", lambda path: path.endswith(".log.compacting")),
+    ),
+    "marker-late": Mutant(
+        "a compacted log replaces the old log before the compaction marker exists",
+        "compaction",
+        law("starts"),
+        patched=lambda: patch("cursus.storage.partition_files.replace_segment", _marker_late),
+    ),
+    "marker-directory-not-synced": Mutant(
+        "the engine replaces a log before it syncs the directory entry of the compaction marker",
+        "compaction",
+        WORLD | law("starts"),
+        wrap=forgets("sync_directory", _is_topic),
+    ),
+    "journal-not-synced": Mutant(
+        "the engine acknowledges the state of a transaction without an fsync",
+        "transactions",
+        WORLD,
+        wrap=forgets("fsync", lambda path: path.endswith(layout.JOURNAL)),
+    ),
+    "journal-compaction-not-synced": Mutant(
+        "a compacted journal replaces the old journal without an fsync of the file",
+        "transactions",
+        WORLD | law("starts"),
+        wrap=forgets("fsync", lambda path: ".journal.compact-" in path),
+    ),
+    "journal-directory-not-synced": Mutant(
+        "the engine does not sync the directory after it compacts the journal",
+        "journal-threshold",
+        WORLD,
+        wrap=forgets("sync_directory", _is_root),
+    ),
+    "committed-first": Mutant(
+        "the engine marks a commit as complete in the journal before it writes the records of the "
+        "transaction",
+        "transactions",
+        WORLD,
+        patched=_method(Transactions, "_finish", _committed_first),
+    ),
+    "snapshot-not-synced": Mutant(
+        "the engine acknowledges a snapshot of an aggregate without an fsync",
+        "event-streams",
+        WORLD,
+        wrap=forgets("fsync", lambda path: path.endswith("_snapshots.dat")),
+    ),
+    "snapshot-rewrite-not-synced": Mutant(
+        "a rewritten snapshot file replaces the old one without an fsync of the file",
+        "snapshot-rewrites",
+        WORLD,
+        wrap=forgets("fsync", lambda path: path.endswith("_snapshots.dat.tmp")),
+    ),
+    "snapshot-rename-not-synced": Mutant(
+        "the engine does not sync the directory after it rewrites the snapshot file",
+        "snapshot-rewrites",
+        WORLD,
+        patched=_method(AggregateFiles, "_rewrite", _rename_unsynced),
+    ),
+    "watermark-ahead": Mutant(
+        "the engine stores a high watermark above the end of the durable records",
+        "groups",
+        law("starts", "settled"),
+        patched=lambda: patch("cursus.broker.partition.write_hwm", _written_ahead),
+    ),
+    "forgotten-in-memory": Mutant(
+        "the engine forgets a producer before it removes the producer from the checkpoint",
+        "silent-producers",
+        WORLD,
+        patched=_method(Partition, "forget_producers", _forget_in_memory),
+    ),
+    "compacted-before-checkpoint": Mutant(
+        "the engine compacts a log before it writes the producer checkpoint",
+        "released-producers",
+        WORLD,
+        patched=_method(Partition, "compact", lambda it: it.log.compact(it.producers.known())),
+    ),
+    "forgotten-producer-returns": Mutant(
+        "at startup, an earlier record gives a forgotten producer a sequence that is too low",
+        "released-producers",
+        WORLD,
+        patched=lambda: patch("cursus.replay.checks.producers._compacted_end", lambda _: 0),
+    ),
+    "tail-not-cut": Mutant(
+        "the engine does not remove a torn tail at startup",
+        "produce",
+        law("settled"),
+        patched=_method(Opener, "carry_out", _uncut),
+    ),
+    "opening-not-synced": Mutant(
+        "at startup, the engine treats the unsynced writes of a killed process as durable",
+        "groups",
+        law("starts"),
+        patched=_method(Opener, "carry_out", _unsynced),
+        killed=True,
+    ),
+}

@@ -1,0 +1,15 @@
+"""Seeded incidents: what happens to log directories, and what the inspector must say afterwards.
+
+For the salvage, ``history`` runs a real engine and keeps a ledger, ``accidents`` damages its
+directory, and ``laws`` compares the salvage with the ledger, the files and a broker::
+
+    cd tests && python -m campaigns.incidents.campaign --first 0 --count 2000
+
+For the verdict's advice, ``days`` runs the ``application``, ``mishaps`` damages its directory, and
+``traces`` tells whether the files show it. ``recovery`` runs the printed commands with a real
+broker (``service``), and the modules ``*_laws`` compare the result with the ledger. ``pairs`` adds
+further accidents, and compares only the verdicts::
+
+    cd tests && python -m campaigns.incidents.advice --first 0 --count 500
+    cd tests && python -m campaigns.incidents.pairs --first 0 --count 300
+"""

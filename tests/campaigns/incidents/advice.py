@@ -1,0 +1,158 @@
+"""Run incidents, follow the verdict's advice, and compare the result with the ledger."""
+
+import argparse
+import json
+import subprocess
+import tempfile
+from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
+from functools import lru_cache, partial
+from itertools import groupby
+from multiprocessing import get_context
+from pathlib import Path
+
+from campaigns.incidents import access_laws, copy_laws, figure_laws, step_laws
+from campaigns.incidents import advice_laws as laws
+from campaigns.incidents.days import live
+from campaigns.incidents.mishaps import AFTER_A_RECOVERY, PER_HISTORY, WEIGHTS, Mishap, is_at
+from campaigns.incidents.recovery import Operator, carry_on, changes_the_broker, recover_and_live_on
+
+RECORDS = ("lost", "recoverable", "missing_versions")
+GROUPS = ("read_again", "never_read")
+MACHINE = ("permissions", "space")
+
+
+@lru_cache(maxsize=2)
+def history(number, recovered=False):
+    with tempfile.TemporaryDirectory() as name:
+        if recovered:
+            return recover_and_live_on(number, history(number, False), Path(name))
+        return live(number, Path(name) / "logs")
+
+
+def mishap_of(seed, only=WEIGHTS):
+    return Mishap(seed, history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only)), only)
+
+
+def run(seeds, show=False, only=WEIGHTS) -> tuple[Counter, list[str]]:
+    """Count the outcomes, and describe each incident that breaks a law."""
+    counts, broken = Counter(), []
+    for seed in seeds:
+        mishap = mishap_of(seed, only)
+        story = f"seed {seed}, {mishap.story}"
+        with tempfile.TemporaryDirectory() as name:
+            operator = Operator(Path(name), mishap)
+            if show:
+                print(story, operator.verdict(""), sep="\n")
+            violations = []
+            try:
+                violations += _check(mishap, operator, counts, story)
+            except Exception as error:
+                violations.append(f"{error!r:.900}")
+        counts.update({"incidents": 1, "after a recovery": bool(mishap.earlier)})
+        if violations:
+            broken.append("\n    ".join([story, *dict.fromkeys(violations)]))
+            print(broken[-1], flush=True)
+    return counts, broken
+
+
+def _check(mishap, operator, counts, story):
+    verdict = json.loads(operator.verdict())
+    yield from copy_laws.the_verdict_is_about_the_files(verdict, operator)
+    yield from copy_laws.a_salvage_knows_what_it_lacks(mishap, operator)
+    yield from access_laws.a_plan_has_its_doubts(mishap, operator)
+    if mishap.full or mishap.forbidden:
+        yield from copy_laws.the_machine_is_corrected_first(mishap, verdict, operator)
+    if mishap.full and any("no place for new files" in it["text"] for it in verdict["way_out"]):
+        verdict = json.loads(operator.verdict())  # as the way out says, now that there is room
+    impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
+    hidden = [item for item in mishap.accidents if not item.trace(mishap.traces)]
+    # Only an accident that costs something and leaves no trace excuses a wrong impact.
+    excused = not all(accident.harmless for accident in hidden)
+    untrue = list(laws.named_incidents_happened(mishap, named))
+    yield from untrue
+    yield from laws.all_commands_agree(verdict, operator)
+    due = {item.names[0] for item in mishap.accidents if item not in hidden}
+    counts.update(f"no trace: {accident.names[0]}" for accident in hidden)
+    counts["excused"] += excused
+    if due:
+        right = due <= named and not untrue
+        counts.update({"with a trace": 1, "named correctly": right})
+        if due - named:
+            print(
+                f"{story}\n    not named: {sorted(due - named)}, only {sorted(named)}", flush=True
+            )
+    counts.update(f"figures: {row['precision']}" for row in impact)
+    if not excused:
+        yield from laws.no_figure_is_needlessly_unknown(mishap, impact)
+    if mishap.expects and any(" recover " in (it["command"] or "") for it in verdict["way_out"]):
+        counts[f"expectations: {mishap.expects}"] += 1
+        yield from access_laws.expectations_open_nothing_silently(mishap, operator)
+    other = step_laws.recover_instead(mishap, verdict, operator)
+    results = operator.follow(verdict["way_out"])
+    if operator.recovered:
+        counts["recoveries"] += 1
+        yield from step_laws.both_lists_have_the_same_numbers(verdict, operator.recovered)
+        yield from access_laws.a_result_names_what_it_opens(mishap, operator.recovered)
+    counts.update(filter(None, [operator.killed]))
+    offers = [item for item in verdict["offers"] if item["kind"] not in MACHINE]
+    counts.update(f"offers: {item['kind']}" for item in verdict["offers"])
+    # Some offers change the broker's data, and the way out is judged without them.
+    if changing := any(changes_the_broker(item["command"] or "") for item in offers):
+        results[True] = operator.work / "unasked"
+        subprocess.run(["cp", "-a", operator.logs, results[True]], check=True)
+    gains = operator.accept(offers)
+    outcomes = {with_owner: carry_on(logs, mishap.ledger) for with_owner, logs in results.items()}
+    yield from figure_laws.the_commands_agree(mishap, verdict, operator, outcomes)
+    for with_owner, outcome in outcomes.items():
+        found = [
+            *laws.nothing_is_invented(mishap, outcome),
+            *laws.snapshots_survive(mishap, outcome),
+        ]
+        if not excused:
+            # The owner's step says itself what the groups read again without it.
+            measures = (*RECORDS, *GROUPS) if with_owner else RECORDS
+            found += laws.the_impact_is_true(mishap, outcome, impact, measures)
+        if not with_owner and not excused:
+            step = next(step for step in verdict["way_out"] if step["owner"])
+            found += laws.the_cost_without_the_owner_is_true(mishap, outcome, impact, step)
+        if with_owner:
+            found += laws.harmless_accidents_cost_nothing(mishap, outcome)
+            accepted = carry_on(operator.logs, mishap.ledger) if changing else outcome
+            found += copy_laws.nothing_in_a_copy_is_lost(mishap, accepted, gains)
+            found += copy_laws.offers_cost_nothing(mishap, outcome, accepted)
+            found += copy_laws.the_way_out_takes_what_is_lost(mishap, outcome, verdict)
+            found += step_laws.the_steps_are_the_best_route(mishap, outcome, accepted, offers)
+            found += step_laws.no_group_skips_a_record(mishap, outcome, verdict["way_out"])
+            if other:
+                counts["compared with a recovery"] += 1
+                found += step_laws.a_recovery_is_no_better(mishap, outcome, other, offers)
+        yield from found
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--first", type=int, default=0)
+    parser.add_argument("--count", type=int, default=500)
+    parser.add_argument("seeds", type=int, nargs="*", help="instead of --first and --count")
+    parser.add_argument("--show", action="store_true", help="print each accident and its verdict")
+    parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
+    options = parser.parse_args()
+    seeds = options.seeds or range(options.first, options.first + options.count)
+    parts = [list(part) for _, part in groupby(seeds, lambda seed: seed // PER_HISTORY)]
+    counts, broken = Counter(), []
+    with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:
+        for more, stories in pool.map(partial(run, show=options.show), parts):
+            counts.update(more)
+            broken += stories
+    print(*(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")
+    named = counts["named correctly"] / max(counts["with a trace"], 1)
+    figures = sum(count for name, count in counts.items() if name.startswith("figures"))
+    print(f"{named:6.1%} of the incidents with a trace are named correctly")
+    print(f"{counts['figures: exact'] / max(figures, 1):6.1%} of the figures are exact")
+    print(f"{len(broken):6} broke a law")
+    return 1 if broken or (counts["with a trace"] and named < 0.9) else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

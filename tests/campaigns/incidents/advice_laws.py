@@ -1,0 +1,198 @@
+"""What a verdict promises about its way out. Each law yields a text for each violation."""
+
+import os
+import re
+from collections import Counter, defaultdict
+from math import inf
+from tempfile import TemporaryDirectory
+
+from campaigns.incidents.application import GROUPS, TOPICS
+from campaigns.incidents.traces import Traces
+from inspect_db.fleet.board import Task, examine
+from inspect_db.load.options import BuildOptions
+from inspect_db.salvage import salvage_with_report
+
+LOST = ("destroyed", "left_out", "possibly_missing")
+
+
+def named_incidents_happened(mishap, named):
+    true = {name for accident in mishap.accidents for name in accident.names}
+    if "different_times" in true and mishap.traces.absent():
+        true.add("missing")  # the records that the older part lacks
+    for kind in named - true - {"unknown"}:
+        yield f"names {kind}, which did not happen"
+
+
+def all_commands_agree(verdict, operator):
+    """If the verdict counts a loss, no command calls the directory healthy, and the reverse."""
+    logs = str(operator.logs)
+    if verdict["impact"]:
+        if not verdict["data_may_be_missing"]:
+            yield "the verdict counts a loss, but its JSON says that no data may be missing"
+        copies = [str(path) for path in operator.backups]
+        if any(copy in item["text"] for item in verdict["incidents"] for copy in copies):
+            return  # only a copy shows this loss, and the other commands take none
+        if examine(Task(logs, BuildOptions(as_of=0))).status == "starts_clean":
+            yield "the verdict counts a loss, but the fleet is clean"
+        if operator.is_ready():
+            yield "the verdict counts a loss, but the backup is ready"
+    elif (verdict["verdict"], verdict["incidents"]) == ("starts_clean", []) and os.listdir(logs):
+        with TemporaryDirectory() as folder:
+            if not salvage_with_report(logs, f"{folder}/saved").complete:
+                yield "it starts clean without an incident, but its salvage is incomplete"
+
+
+def nothing_is_invented(mishap, outcome):
+    """Only the accident itself may bring back a record that was removed on purpose."""
+    ledger = mishap.ledger
+    for entry in outcome.served:
+        if entry not in ledger.records:
+            there = entry.value.encode() in mishap.traces.log(f"{entry.topic}/")
+            there |= entry in mishap.older.records
+            if not mishap.files:  # a new disk gets the backup as it is
+                there |= any(entry.value.encode() in it[0] for it in mishap.backups[0].values())
+            if not (there and entry in ledger.removed):
+                yield f"serves a record that the ledger does not have: {entry}"
+    if len(set(outcome.served)) < len(outcome.served):
+        yield "serves a record twice"
+    known = [entry for entry in outcome.served if entry in ledger.records]
+    if known != sorted(known, key=lambda entry: (*entry[:2], ledger.records[entry])):
+        yield "serves records in another order"
+
+
+def harmless_accidents_cost_nothing(mishap, outcome):
+    if all(accident.harmless for accident in mishap.accidents):
+        if lost := mishap.ledger.records.keys() - set(outcome.served):
+            yield f"a harmless accident has lost {len(lost)} records"
+        if outcome.paid_twice:
+            yield f"a harmless accident has caused {outcome.paid_twice} double payments"
+        if skipped := sum(facts(mishap, outcome)["never_read"].values()):
+            yield f"after a harmless accident, groups skip {skipped} records"
+
+
+def snapshots_survive(mishap, outcome):
+    """An aggregate that has all its events also has its snapshot, if the directory had it."""
+    lost = {entry.key for entry in mishap.ledger.records.keys() - set(outcome.served)}
+    for key, snapshot in mishap.ledger.snapshots.items():
+        due = key not in lost and snapshot[1].encode() in mishap.traces.snapshots
+        if due and outcome.snapshots.get(key) != snapshot:
+            yield f"the snapshot of {key} is lost"
+
+
+def facts(mishap, outcome):
+    """For each measure, the true count of each (group or aggregate, topic, partition)."""
+    ledger, served, found = mishap.ledger, set(outcome.served), defaultdict(Counter)
+    before_renames = _intact(mishap, mishap.unmoved)
+    # A startup writes the records of a decided commit in any case.
+    due = {entry for entry in mishap.traces.absent() if mishap.traces.is_due(entry)}
+    for entry in ledger.records.keys() - served:
+        found["lost"][None, *entry[:2]] += 1
+        if entry.version and entry not in before_renames:
+            found["missing_versions"][entry.key, *entry[:2]] += 1
+    for entry in (served & ledger.records.keys()) - _intact(mishap, mishap.files) - due:
+        found["recoverable"][None, *entry[:2]] += 1
+    for group, topic in GROUPS.items():
+        received = set(outcome.received[group])
+        for entry in (entry for entry in outcome.published if entry.topic == topic):
+            before = (group, entry) in ledger.processed
+            if before == (entry in received):
+                found["read_again" if before else "never_read"][group, *entry[:2]] += 1
+    return found
+
+
+def _intact(mishap, files):
+    """The records whose frame is whole in a log of their own topic."""
+    logs = Traces(files, mishap.ledger).log
+    logs = {topic: logs(f"{topic}/") for topic in TOPICS}
+    frames = mishap.frames
+    return {entry for entry in mishap.ledger.records if frames[entry.value] in logs[entry.topic]}
+
+
+def bounds(row):
+    count = row["records"]
+    return {
+        "exact": (count, count),
+        "at_least": (count, inf),
+        "at_most": (0, count),
+        "unknown": (0, inf),
+    }[row["precision"]]
+
+
+def _covers(scope, key):
+    return all(wanted in {None, actual} for wanted, actual in zip(scope, key, strict=True))
+
+
+def the_impact_is_true(mishap, outcome, impact, measures):
+    """Each figure holds for the ledger, and each true count has a figure.
+
+    The figures of one subject add up. A figure about a wider subject, such as the whole directory,
+    can explain what exceeds an upper bound, but nothing excuses a wrong lower bound.
+    """
+    found = facts(mishap, outcome)
+    for measure in measures:
+        true, announced = found[measure], defaultdict(lambda: (0, 0))
+        for row in impact:
+            if row["measure"] in (LOST if measure == "lost" else [measure]):
+                every = measure in {"read_again", "never_read"} and row["group"] is None
+                for who in GROUPS if every else [row["group"] or row["aggregate"]]:
+                    scope, (low, high) = (who, row["topic"], row["partition"]), bounds(row)
+                    announced[scope] = (announced[scope][0] + low, announced[scope][1] + high)
+        for scope, (low, high) in announced.items():
+            if measure in {"read_again", "never_read"} and scope[0] not in GROUPS:
+                continue  # a group that the broker has registered, and nobody uses
+            count = sum(number for key, number in true.items() if _covers(scope, key))
+            others = (item for item in announced if item != scope)
+            slack = sum(
+                announced[item][1] - announced[item][0]
+                if _covers(item, scope)
+                else announced[item][1]
+                for item in others
+                if _covers(item, scope) or _covers(scope, item)
+            )
+            if not low <= count <= high + (slack if measure == "lost" or low < high else 0):
+                yield f"{measure} of {scope} is {count}, but announced as {low} to {high}"
+        for key, count in true.items() if measure != "recoverable" else ():
+            silent = not any(_covers(scope, key) for scope in announced)
+            unnamed = measure == "missing_versions" and _may_be_unnamed(mishap, outcome, key[0])
+            if silent and not unnamed:
+                yield f"{measure} of {key} is {count}, but not announced"
+
+
+def the_cost_without_the_owner_is_true(mishap, outcome, impact, step):
+    """The step gives a bound of the repeated records. Skipping it must not hide a record."""
+    found, rows = facts(mishap, outcome), [row for row in impact if row["measure"] == "read_again"]
+    bound = re.search(r"up to ([\d,]+) (more )?record", step["without"])
+    if bound:
+        most = int(bound[1].replace(",", "")) + sum(bounds(row)[1] for row in rows if bound[2])
+        if (again := sum(found["read_again"].values())) > most:
+            yield f"without the owner's step, {again} records are read again, not up to {most}"
+    elif "from the beginning" not in step["without"]:
+        yield f"the owner's step does not say what it prevents: {step['without']}"
+    never = [row for row in impact if row["measure"] == "never_read"]
+    if (skipped := sum(found["never_read"].values())) > sum(bounds(row)[1] for row in never):
+        yield f"without the owner's step, groups never get {skipped} records"
+
+
+def _may_be_unnamed(mishap, outcome, key):
+    """Only a later event or a snapshot shows whose event is lost. It still counts as a record."""
+    known = _intact(mishap, mishap.unmoved) | set(outcome.served)
+    events = [entry for entry in mishap.ledger.records if entry.key == key]
+    shown = [entry.version for entry in events if entry in known]
+    version, state = mishap.ledger.snapshots.get(key, (0, ""))
+    if state.encode() in mishap.traces.snapshots:
+        shown.append(version)
+    return all(entry in known for entry in events[: max(shown, default=0)])
+
+
+def no_figure_is_needlessly_unknown(mishap, impact):
+    """The records in a log limit what a group can read again, and checkpoints limit a hole."""
+    bounded = all(accident.bounded for accident in mishap.accidents)
+    for row in impact:
+        if (
+            not mishap.traces.has_manifest()
+            and row["measure"] != "read_again"
+            and (row["partition"] is None and row["group"] is None)
+        ):
+            continue  # only the manifest shows which topics and partitions existed
+        if row["precision"] == "unknown" and (bounded or row["measure"] == "read_again"):
+            yield f"{row['measure']} of {row['group'] or row['topic']} is unknown, but has a bound"

@@ -1,0 +1,131 @@
+"""What a verdict promises about named copies and about the machine. Each law yields violations."""
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from campaigns.incidents import advice_laws
+from campaigns.incidents.application import GROUPS
+from campaigns.incidents.days import OFFSETS
+from campaigns.incidents.laws import MANIFEST
+from campaigns.incidents.recovery import definitions_in
+from inspect_db.judging import judge
+from inspect_db.salvage import salvage_with_report
+
+
+def the_verdict_is_about_the_files(verdict, operator):
+    """Neither a copy nor the machine changes its value, and a script never runs an offer."""
+    if (alone := judge(str(operator.logs)).verdict) != verdict["verdict"]:
+        yield f"the verdict is {verdict['verdict']}, but that of the files is {alone}"
+    commands = {step["command"] for step in verdict["way_out"]} - {None}
+    if commands & {offer["command"] for offer in verdict["offers"]}:
+        yield "the way out has the command of an offer"
+
+
+def a_salvage_knows_what_it_lacks(mishap, operator):
+    """It is complete after a deletion, but not beside a copy that has records of its own."""
+    name = mishap.accidents[0].names[0]
+    if len(mishap.accidents) == 1 and mishap.files and name.startswith(("another", "on purpose")):
+        with TemporaryDirectory() as folder:
+            copies = list(map(str, operator.backups))
+            report = salvage_with_report(str(operator.logs), f"{folder}/saved", fill_from=copies)
+            saved = b"".join(path.read_bytes() for path in Path(folder).glob("saved/*.jsonl"))
+        lacks = any(entry.value.encode() not in saved for entry in _records(mishap))
+        # A backup from before a recovery is another log, whose records cannot be compared.
+        if name == "on purpose" and not mishap.earlier and not report.complete:
+            yield "a deliberate removal makes the salvage incomplete"
+        if name != "on purpose" and lacks and report.complete:
+            yield "the salvage is complete, although it lacks records of a copy"
+
+
+def the_machine_is_corrected_first(mishap, verdict, operator):
+    """Also does what is advised, so that the way out can follow."""
+    for kind, due in (("space", mishap.full), ("permissions", bool(mishap.forbidden))):
+        offers = [offer for offer in verdict["offers"] if offer["kind"] == kind]
+        if len(offers) != due:
+            yield f"there are {len(offers)} offers about {kind}"
+        for offer in offers:
+            text = operator.verdict("")
+            if offer["command"] not in text.partition("Way out")[0]:
+                yield f"the text does not have the command about {kind} before the way out"
+            operator.run(offer["command"])
+    operator.configure()
+    if paths := operator.unwritable():
+        yield f"the broker still cannot write {paths[0]}"
+
+
+def _records(mishap):
+    """What the copies have, except for what the broker had removed before the accident."""
+    removed = mishap.days.stops[-1].ledger.removed
+    return {entry for copy in mishap.copies for entry in copy.ledger.records} - removed
+
+
+def _settings(definition):
+    policy = {name: value for name, value in definition["policy"].items() if value}
+    flags = (bool(definition.get(name)) for name in ("event_sourcing", "idempotent"))
+    return definition["name"], policy, *flags
+
+
+def _lost_settings(mishap, definitions):
+    """The topics that have neither the settings of a copy, nor those of the last day."""
+    kept = list(map(_settings, definitions))
+    last = definitions_in(mishap.days.stops[-1].files[MANIFEST][0])
+    needless = {"trial", *mishap.emptied, *(it["name"] for it in last if _settings(it) in kept)}
+    for files in mishap.backups:
+        items = definitions_in(files[MANIFEST][0])
+        yield from (
+            it["name"] for it in items if it["name"] not in needless and _settings(it) not in kept
+        )
+
+
+def _lost_groups(mishap, groups):
+    due = {
+        group for group, topic in GROUPS.items() if mishap.copies and topic not in mishap.emptied
+    }
+    return sorted(due - groups)
+
+
+def nothing_in_a_copy_is_lost(mishap, outcome, gains):
+    """After the way out and the offered commands, the owner has all that a copy has.
+
+    That includes the records of a topic that was deleted or truncated by mistake.
+    """
+    found = gains.values | {entry.value for entry in outcome.served}
+    if lost := sorted(entry for entry in _records(mishap) if entry.value not in found):
+        yield f"no command gets {len(lost)} records that a copy has, such as {lost[0]}"
+    for topic in _lost_settings(mishap, [*outcome.definitions, *gains.definitions]):
+        yield f"no command gets the settings of {topic}, which a copy has"
+    if groups := _lost_groups(mishap, outcome.groups | gains.groups):
+        yield f"no command gets the groups {groups}, which a copy has"
+
+
+def offers_cost_nothing(mishap, unasked, accepted):
+    """After the offers, the broker serves all that it served before, and no group skips more."""
+    if lost := sorted(set(unasked.served) - set(accepted.served)):
+        yield f"the offers take {len(lost)} records out of service, such as {lost[0]}"
+    if set(unasked.served) == set(accepted.served):
+        before, after = (advice_laws.facts(mishap, it)["never_read"] for it in (unasked, accepted))
+        # The ledger does not have what groups have read in another directory.
+        if after - before and mishap.accidents[0].names[0] != "another history":
+            yield f"after the offers, groups skip records: {dict(after - before)}"
+
+
+def the_way_out_takes_what_is_lost(mishap, unasked, verdict):
+    """After a single accident nothing is in doubt, so an offer is not enough."""
+    if len(mishap.accidents) > 1:
+        return
+    (accident,) = mishap.accidents
+    due = {entry for entry in _records(mishap) if entry.topic in accident.restores}
+    if lost := due - set(unasked.served):
+        yield f"the way out does not take {len(lost)} records from a copy"
+    if MANIFEST in accident.restores:
+        for topic in _lost_settings(mishap, unasked.definitions):
+            yield f"the way out loses the settings of {topic}"
+    if OFFSETS in accident.restores:
+        if groups := _lost_groups(mishap, unasked.groups):
+            yield f"the way out does not bring back the groups {groups}"
+        received = {(group, it) for group, entries in unasked.received.items() for it in entries}
+        done = {item for copy in mishap.copies for item in copy.ledger.processed}
+        if again := done & received:
+            yield f"after the way out, groups repeat {len(again)} records from before the backup"
+    if accident.offer and accident.offer not in {offer["kind"] for offer in verdict["offers"]}:
+        yield f"there is no offer about {accident.offer}"

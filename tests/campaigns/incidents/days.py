@@ -1,0 +1,189 @@
+"""Three days of the application, with a backup after each. Three more can follow a recovery."""
+
+import random
+import tempfile
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import product
+from pathlib import Path
+from typing import NamedTuple
+
+from campaigns.incidents.application import AGGREGATES, OFFICE, Application, Ledger
+from campaigns.incidents.history import Files, copy_of, put
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.machine import this_machine
+from cursus.broker.settings import Settings
+from cursus.storage.durable import Durable
+from cursus.storage.log_settings import LogSettings
+
+OFFSETS, JOURNAL = "__consumer_offsets", "__transaction_state.journal"
+#: Small offset indexes, because the printed commands copy and compare every byte.
+SETTINGS = Settings(log=LogSettings(log_index_size_bytes=512))
+
+
+class Moment(NamedTuple):
+    """What ``kill -9`` would leave, and the ledger that the next broker must honour.
+
+    ``write`` is the file and the data of the append that comes next, if one does.
+    """
+
+    files: Files
+    ledger: Ledger
+    write: tuple[str, bytes] | None = None
+    in_commit: bool = False
+
+
+@dataclass
+class Days:
+    """``stops`` has the end of each day. ``moments`` has every change of a file on the last day.
+
+    If a recovery came before the first day, ``earlier`` has the stops before that recovery.
+    """
+
+    stops: list[Moment] = field(default_factory=list)
+    moments: list[Moment] = field(default_factory=list)
+    earlier: list[Moment] = field(default_factory=list)
+
+
+class Recorder:
+    """Copies the directory before each change that the engine makes during a step."""
+
+    def __init__(self, root: Path):
+        self.root, self.seen = root, None
+
+    def observe(self, operation):
+        if self.seen is not None and operation.kind in {"write", "create", "rename"}:
+            name = str(Path(operation.path).relative_to(self.root))
+            appends = operation.kind == "write" and name.endswith(
+                (".log", JOURNAL, "snapshots.dat")
+            )
+            self.seen.append((copy_of(self.root), (name, operation.data) if appends else None))
+
+    def moments_of(self, step, application):
+        """A step counts from its first append on. In the journal, that is the decision."""
+        ledger, self.seen, in_commit = application.ledger, [], False
+        step()
+        seen, self.seen = self.seen, None
+        for files, write in seen:
+            yield Moment(files, ledger, write, in_commit)
+            if write and (write[0] != JOURNAL or b'"committing"' in write[1]):
+                ledger, in_commit = application.ledger, in_commit or write[0] == JOURNAL
+
+
+def live(seed: int, root: Path, earlier=(), ledger=None) -> Days:
+    """With ``earlier`` days, ``root`` is their recovery, and holds the records of ``ledger``."""
+    rng = random.Random(f"days {seed}" + " again" * bool(earlier))
+    days, recorder = Days(earlier=list(earlier)), Recorder(root)
+    machine = this_machine(Durable(recorder.observe))
+    app = Application(None, rng, ledger or Ledger(), serial=1_000 * bool(earlier))
+    for day in range(3):
+        with BlockingRuntime.start(str(root), SETTINGS, machine) as runtime:
+            app.storage = runtime.storage
+            app.set_up()
+            _open_the_office(app, len(earlier) + day)
+            [_first_morning, _second_morning, _third_morning][day](app)
+            for step in _work(app):
+                if day == 2:
+                    days.moments += recorder.moments_of(step, app)
+                else:
+                    step()
+        days.stops.append(Moment(copy_of(root), app.ledger))
+    return days
+
+
+def continued(start: Moment, rng, work) -> Moment:
+    """What a broker makes of a directory while ``work`` gets the application."""
+    with tempfile.TemporaryDirectory() as name:
+        put(start.files, Path(name))
+        with BlockingRuntime.start(name, SETTINGS) as runtime:
+            work(app := Application(runtime.storage, rng, start.ledger, serial=5_000))
+        return Moment(copy_of(Path(name)), app.ledger)
+
+
+def another_day(app):
+    """Less work than on a usual day, or as much."""
+    app.set_up()
+    steps = list(_work(app))
+    for step in steps[: app.rng.choice([4, len(steps) // 3, len(steps)])]:
+        step()
+
+
+def _work(app):
+    """Each round ends with unread records, so that a wrong position shows in both directions."""
+    rng = app.rng
+    for _ in range(3):
+        steps = [partial(app.publish, "rides", number) for number in range(2)]
+        steps += [partial(app.publish, topic) for topic in ("offers", "clicks")]
+        steps += [app.append] * 4 + [app.save_snapshot, app.storage.checkpoint]
+        steps += [partial(app.bill, 2, commit=False)] * (rng.random() < 0.3)
+        yield from rng.sample(steps, len(steps))
+        yield partial(app.bill, rng.randint(3, 6))
+        for group in rng.sample(["notify", "audit", "mail"], 3):
+            yield partial(app.read, group, rng.randint(2, 6))
+        yield app.storage.checkpoint
+
+
+def _open_the_office(app, day):
+    """Access only narrows, so an older source of settings opens a topic.
+
+    The revisions are high before a recovery, which begins them anew. The office has its own random
+    numbers and works before the day begins, so that it does not change the story of a seed.
+    """
+    office = Application(app.storage, random.Random(day), app.ledger, app.serial)
+    if day == 0:
+        for topic, hours in product(("drivers", "wages"), (360, 720)):
+            office.configure(topic, retention_hours=hours)
+    elif day == 1:
+        office.configure("wages", auth_policy="acl", read_acl=["hr", "temp"], write_acl=["hr"])
+        office.configure("tariffs", cleanup_policy="compact")
+    elif day == 4:
+        office.configure("wages", read_acl=["hr"])
+        office.configure("drivers", auth_policy="acl", read_acl=["hr"], write_acl=["hr"])
+    office.publish("drivers", count=1)
+    office.publish("wages")
+    for key in ("night", f"zone-{day}"):
+        office.publish("tariffs", count=1, key=key)
+    if day % 3 == 2:
+        app.storage.partition("tariffs", 0).roll()
+        app.storage.compact("tariffs", 0)
+        office.note(removed=[it for it in office.ledger.records if it.key == "night"][:-1])
+        office.publish("tariffs", count=1, key=f"airport-{day}")
+    if day:
+        app.storage.checkpoint()
+    app.ledger = office.ledger
+
+
+def _first_morning(app):
+    app.configure("trial", partitions=1)
+    app.publish("trial")
+    for key in AGGREGATES[:3]:
+        app.append(key)
+
+
+def _second_morning(app):
+    """What a backup must not undo: a deletion, a truncation, and in some histories a growth."""
+    app.delete("trial")
+    app.truncate("offers")
+    app.set_up()
+    if app.rng.random() < 0.7:
+        app.configure("trips", partitions=3)
+    _roll(app)
+
+
+def _third_morning(app):
+    storage = app.storage
+    _roll(app)
+    storage.retain("clicks", 0)
+    app.remove("clicks", below=storage.partition("clicks", 0).log_start)
+    if app.rng.random() < 0.3:
+        for where in storage.partitions:
+            if where[0] == OFFSETS:
+                storage.compact(*where)
+    if app.rng.random() < 0.5:
+        storage.compact_journal()
+
+
+def _roll(app):
+    for (topic, _), log in app.storage.partitions.items():
+        if topic == "clicks" or (topic not in OFFICE and app.rng.random() < 0.5):
+            log.roll()

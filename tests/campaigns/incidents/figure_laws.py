@@ -1,0 +1,80 @@
+"""The verdict, ``recover`` and ``replace`` give one figure for one thing. Laws yield violations."""
+
+import re
+from collections import Counter
+
+from campaigns.incidents.advice_laws import LOST, bounds, facts
+
+
+def the_commands_agree(mishap, verdict, operator, outcomes):
+    """``outcomes`` has what follows the way out with the owner's step (True) and without it."""
+    if operator.recovered:
+        report = operator.recovered.report
+        yield from _records_read_again(mishap, verdict["way_out"], report["steps"], outcomes)
+        yield from _lost_records(verdict["impact"], operator.recovered)
+        yield from _records_afterwards(operator, outcomes[True])
+        yield from _records_now(mishap, operator.plan_of_replace)
+
+
+def _numbers(pattern, text):
+    return [int(number.replace(",", "")) for number in re.findall(pattern, text)]
+
+
+def _spared(steps):
+    """What the owner's step spares the groups."""
+    texts = (it["without"] for it in steps if it["owner"])
+    return sum(_numbers(r"up to ([\d,]+)", " ".join(texts)))
+
+
+def _records_read_again(mishap, way_out, steps, outcomes):
+    announced, reported = _spared(way_out), _spared(steps)
+    if announced != reported:
+        yield f"the owner's step saves {announced} records in the verdict, {reported} in recover"
+    # After another accident, a group's offset can be above records that it has not processed.
+    if False in outcomes and all(accident.harmless for accident in mishap.accidents):
+        again = {key: facts(mishap, it)["read_again"].total() for key, it in outcomes.items()}
+        if (true := again[False] - again[True]) != reported:
+            yield f"the owner's step saves {true} records, not {reported}"
+
+
+def _lost_records(impact, recovery):
+    rows = [bounds(row) for row in impact if row["measure"] in LOST]
+    if recovery.report["complete"] and (least := sum(low for low, _ in rows)):
+        yield f"the verdict counts {least} lost records, but the recovery is complete"
+    for item in recovery.report["missing"]:
+        if item["kind"] == "lost":
+            if item["text"] not in " ".join(recovery.screen.split()):
+                yield "the screen of recover lacks the count of lost records"
+            # A count of offsets includes those of markers, which the verdict leaves out.
+            most = sum(high for _, high in rows)
+            if item["count"] > most and "offset" not in item["text"]:
+                yield f"recover counts {item['count']} lost records, the verdict at most {most}"
+
+
+def _records_afterwards(operator, outcome):
+    """When ``replace`` finishes an interrupted run, it may no longer know the old directory."""
+    report, plan = operator.recovered.report, operator.plan_of_replace
+    interrupted = (operator.killed or "").startswith("cursus replace")
+    served = Counter(entry.topic for entry in outcome.served)
+    reported = Counter({item["topic"]: item["records"] for item in report["topics"]})
+    if reported != served or report["records"] != served.total():
+        yield f"recover counts {dict(reported)}, but the broker serves {dict(served)}"
+    planned = _numbers(r"Afterwards: ([\d,]+)", plan)
+    if planned != [served.total()] and (planned or not interrupted):
+        yield f"replace counts {planned} records afterwards, but the broker serves {served.total()}"
+    for topic, count in re.findall(r"(\w+): \d+ now, (\d+) afterwards", plan):
+        if int(count) != served[topic]:
+            yield f"replace counts {count} of {topic}, but the broker serves {served[topic]}"
+
+
+def _records_now(mishap, plan):
+    """The old directory cannot have more records than the application has written."""
+    ledger = mishap.ledger
+    left = (it for it in ledger.removed if it.value.encode() in mishap.traces.log(f"{it.topic}/"))
+    written = Counter(entry.topic for entry in {*ledger.records, *mishap.older.records, *left})
+    for topic, count in re.findall(r"^ *(\w+): (\d+) now", plan, re.MULTILINE):
+        if int(count) > written[topic]:
+            yield f"replace counts {count} records of {topic} now, but only {written[topic]} exist"
+    for count in _numbers(r"Now: ([\d,]+)", plan):
+        if count > written.total():
+            yield f"replace counts {count} records now, but only {written.total()} exist"

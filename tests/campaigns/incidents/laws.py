@@ -1,0 +1,121 @@
+"""What a salvage and a verdict promise. The laws read the saved files as plain JSON."""
+
+import json
+import re
+import struct
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from campaigns.incidents.history import PARTITIONS
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.fetch import fetch
+from cursus.formats.record import decode
+
+MANIFEST = "__topic_metadata.json"
+
+
+def lines_in(folder: Path) -> dict:
+    """The lines of a folder in the form of the ledger."""
+    found = {}
+    for path in sorted(folder.glob("*.jsonl")):
+        for line in map(json.loads, path.read_bytes().splitlines()):
+            key, value = line.get("key", "").encode(), line["value"].encode()
+            entry = (line["topic"], line["partition"], key, value, line.get("aggregate_version", 0))
+            assert entry not in found or b"\0" in value, f"saved twice: {line}"
+            found[entry] = line.get("offset")
+    return found
+
+
+def served_from(root: Path) -> dict | None:
+    """What a broker serves to a read-committed consumer, or ``None`` if it refuses to start."""
+    with BlockingRuntime.start(str(root)) as runtime:
+        storage = runtime.storage
+        if storage is None:
+            return None
+        return {
+            (*where, record.key, record.payload, record.aggregate_version): record.offset
+            for where in storage.partitions
+            if where[0] != "__consumer_offsets"
+            for record in consumed(storage, where)
+        }
+
+
+def consumed(storage, where):
+    partition = storage.inner.topics.partition(*where)
+    offset, options = partition.log.log_start, {"max_records": 10_000, "max_bytes": 1 << 20}
+    while True:
+        got = storage.run(
+            fetch(partition, offset, storage.inner.decision, committed=True, **options)
+        )
+        if not got.records:
+            return
+        data, at, offset = b"".join(bytes(run.data) for run in got.runs), 0, got.next
+        while at < len(data):
+            end = at + 4 + int.from_bytes(data[at : at + 4])
+            yield decode(data, at + 4, end)
+            at = end
+
+
+def good_records_were_acknowledged(incident, saved, snapshots):
+    ledger = incident.history.ledger
+    for entry, offset in saved.items():
+        true = entry in ledger and ledger[entry] in {None, offset}
+        assert true or _undetectable(incident, entry, offset), f"invented: {offset} {entry}"
+    for entry in snapshots.keys() - incident.history.snapshots:
+        assert b"\0" in entry[3], f"invented snapshot: {entry}"
+        assert not any(entry[3] + bytes(14) in data for data, _ in incident.files.values()), entry
+
+
+def _undetectable(incident, entry, offset):
+    """Did the zeros end inside the record? This is `record value` of docs/recovery-contract.md."""
+    topic = entry[0].encode()
+    head = b"CDM2" + struct.pack(f">H{len(topic)}sIQ", len(topic), topic, entry[1], offset)
+    for name in incident.zeroed & incident.files.keys():
+        data = incident.files[name][0]
+        if (at := data.find(head)) >= 0 and b"\0" in entry[2] + entry[3]:
+            after = data[at + 80 + len(topic) + len(entry[2] + entry[3]) :]
+            return len(after) < 40 or any(after[:40])
+    return False
+
+
+def visible_losses_are_reported(incident, healthy, saved, complete):
+    """``healthy`` is what the broker served before. ``complete`` tells it for each partition."""
+    files = incident.files
+    offsets = {(*entry[:2], offset) for entry, offset in saved.items()}
+    for where in PARTITIONS:
+        if where not in complete:
+            declared = f'"{where[0]}"'.encode() in files.get(MANIFEST, [b""])[0]
+            assert not (declared and all(complete.values())), f"{where} is not mentioned"
+    for entry, offset in healthy.items():
+        if entry not in saved and (*entry[:2], offset) not in offsets and complete.get(entry[:2]):
+            assert not _shown(files, *entry[:2], offset), f"lost in silence: {entry[:2]} {offset}"
+
+
+def _shown(files, topic, partition, offset):
+    """Do the file names and the high watermark prove that the offset should have a record?"""
+    stem = f"{topic}/partition_{partition}"
+    named = (re.fullmatch(rf"{stem}_segment_(\d+)\..*", name) for name in files)
+    bases = {int(match[1]) for match in named if match and "compacted" not in match[0]}
+    if not any(name.startswith(stem) and name.endswith(".log") for name in files):
+        return True
+    if offset < min(bases):
+        return topic in {"prices", "carts"}  # in other topics, retention looks the same
+    log = f"{stem}_segment_{max(base for base in bases if base <= offset):020}.log"
+    if log not in files:
+        return True
+    if f"{log}.compacted-{files[log][1]}" in files:
+        return False
+    hwm = files.get(f"{stem}.hwm", [b""])[0].strip()
+    return offset < max(*bases, int(hwm) if hwm.isdigit() else 0)
+
+
+def a_loss_is_not_called_clean(found, headline, doubtful):
+    """The one exception is `record value`: only a salvage compares values with the journal."""
+    zeroed = doubtful and all(b"\0" in entry[3] for entry in doubtful)
+    signs = [item for item in found if not replace(item, doubtful=0).complete]
+    assert "CLEAN" not in headline or (zeroed and not signs), f"called clean: {signs}"
+
+
+def a_broker_serves_nothing_more(served, saved):
+    assert not served.keys() - saved.keys(), f"not saved: {served.keys() - saved.keys()}"

@@ -1,0 +1,303 @@
+"""An operator who runs the commands of a verdict as they are, and an application that continues."""
+
+import json
+import os
+import random
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import time
+from collections import Counter, defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+
+from server.running import free_port
+from support.warm_commands import warm_commands
+
+from campaigns.incidents.application import AGGREGATES, GROUPS, Application, Entry
+from campaigns.incidents.days import OFFSETS, SETTINGS, Days, live
+from campaigns.incidents.history import copy_of, put
+from campaigns.incidents.laws import MANIFEST
+from campaigns.incidents.mishaps import Mishap
+from campaigns.incidents.service import systemctl
+from cursus.broker.blocking import BlockingRuntime
+
+#: More records than any partition gets in three days.
+NEW_RECORDS = 70
+#: If root runs the campaign, the broker's directory can belong to this account.
+NOBODY = 65534
+
+
+def changes_the_broker(command):
+    """Does the command of an offer do more than to save records?"""
+    return command.startswith(("cursus ", "inspect-db recover")) or "cursus replace" in command
+
+
+class Operator:
+    """The log directory, the backups and the configuration of one broker, below ``work``."""
+
+    def __init__(self, work: Path, mishap):
+        self.work, self.logs = work, work / "logs"
+        #: The command that is still to be killed, and how the operator reacts.
+        self.victim, self.asks_again, self.delay = mishap.interruption
+        self.killed = None
+        #: What `recover` and `replace` have said in the way out, if it has them.
+        self.recovered, self.plan_of_replace = None, ""
+        put(mishap.files, self.logs)
+        # Beside an older directory, the copy is the other disk, which can go into service as it is.
+        disk = bool(mishap.older.records)
+        self.backups = [self._backup(at, it.files, disk) for at, it in enumerate(mishap.named)]
+        self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
+        settings = {f"{name}_port": port for name, port in self.ports.items()}
+        settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
+        settings |= {"log_index_size_bytes": 1 << 20}
+        settings |= {"storage_min_free_bytes": 0, "storage_min_free_percent": 0}
+        self.settings = settings
+        # To a broker, a disk is full when its reserve is all that is left.
+        self.configure(storage_min_free_bytes=mishap.full << 60)
+        if mishap.forbidden:
+            self._forbid(self.logs / mishap.forbidden)
+        self.environment = os.environ | {
+            "PATH": f"{systemctl()}:{warm_commands()}:{os.environ['PATH']}",
+            "SERVICE_CONFIG": str(work / "cursus.json"),
+            "CURSUS_BROKER": f"127.0.0.1:{self.ports['broker']}",
+        }
+
+    def configure(self, **changes):
+        (self.work / "cursus.json").write_text(json.dumps(self.settings | changes))
+
+    def _forbid(self, path):
+        """As after a copy by root. Another account can only take away its own right."""
+        if os.geteuid():
+            path.chmod(path.stat().st_mode & ~0o222)
+        else:
+            for other in {self.logs, *self.logs.rglob("*")} - {path}:
+                os.chown(other, NOBODY, NOBODY)
+
+    def unwritable(self):
+        """The paths that the owner of the directory cannot write."""
+        owner = self.logs.stat().st_uid
+        found = {path: path.stat() for path in self.logs.rglob("*")}
+        return [path for path, it in found.items() if it.st_uid != owner or not it.st_mode & 0o200]
+
+    def _backup(self, number, files, disk):
+        """About half of the backups are archives."""
+        path = self.work / f"backup {number}"
+        put(files, path)
+        if disk or (number + len(files)) % 2:
+            return path
+        with tarfile.open(f"{path}.tar.gz", "w:gz", compresslevel=1) as archive:
+            archive.add(path, "logs")
+        shutil.rmtree(path)
+        return Path(f"{path}.tar.gz")
+
+    def run(self, command, allowed=(0,)):
+        assert "bootstrap-check" not in command, "it would wait for a second terminal"
+        where = {"cwd": self.work, "env": self.environment, "stdin": subprocess.DEVNULL}
+        done = subprocess.run(
+            ["sh", "-c", command], capture_output=True, text=True, timeout=300, check=False, **where
+        )
+        said = (done.stdout + done.stderr)[-500:]
+        assert done.returncode in allowed, f"{command[:40]} exits with {done.returncode}: {said}"
+        return done.stdout
+
+    @property
+    def evidence(self):
+        """The arguments that name the directory, the configuration and the backups."""
+        copies = "".join(f" --fill-from '{path.name}'" for path in self.backups)
+        return f"logs --config cursus.json{copies}"
+
+    def recovery(self, command, screen) -> "Recovery":
+        """The result of a command that has recovered a directory, and printed ``screen``."""
+        words = shlex.split(command)
+        new_dir = self.work / words[words.index("-o") + 1]
+        report = json.loads(Path(f"{new_dir}-report.json").read_text())
+        return Recovery(report, screen, definitions_in((new_dir / MANIFEST).read_bytes()))
+
+    def verdict(self, options="--json"):
+        before = copy_of(self.logs)
+        text = self.run(f"inspect-db verdict {self.evidence} {options}", (0, 3, 4, 5))
+        assert copy_of(self.logs) == before, "the verdict has changed the directory"
+        return text
+
+    def is_ready(self):
+        """Does the directory pass as a backup?"""
+        return self.run("cursus-storage backup validate --log-dir logs >/dev/null && echo yes; :")
+
+    def follow(self, steps) -> dict[bool, Path]:
+        """Run the commands. Return the directory with the owner's step (True) and without it."""
+        steps, results = [step for step in steps if step["command"]], {True: self.logs}
+        try:
+            while steps:
+                step = steps.pop(0)
+                if step["owner"]:
+                    assert not steps, "a command follows the owner's step"
+                    assert step["without"], "the owner's step does not say what happens without it"
+                    # The broker is idle, so this copy is from one moment.
+                    results[False] = self.work / "without"
+                    self._copy_idle(results[False])
+                if self.victim and step["command"].startswith(self.victim):
+                    steps = self._interrupt(step, steps)
+                else:
+                    self._take(step["command"])
+        finally:
+            self.run("systemctl stop cursus")
+        return results
+
+    def _take(self, command):
+        printed = self.run(command)
+        if command.startswith("inspect-db recover"):
+            self.recovered = self.recovery(command, printed)
+        elif command.startswith("cursus replace"):
+            self.plan_of_replace = printed
+
+    def take_all(self, steps):
+        """Run the commands without an interruption, and leave the broker stopped."""
+        try:
+            for command in filter(None, (step["command"] for step in steps)):
+                self.run(command)
+        finally:
+            self.run("systemctl stop cursus")
+
+    def accept(self, offers) -> "Gains":
+        """Run the offered commands, after the way out."""
+        before = set(self.work.glob("*/salvage.json"))
+        try:
+            for command in filter(None, (offer["command"] for offer in offers)):
+                offline = "cursus replace" in command or command.startswith("inspect-db recover")
+                if changes_the_broker(command):
+                    self.run(f"systemctl {'stop' if offline else 'start'} cursus")
+                printed = self.run(command)
+                if command.startswith("inspect-db recover"):
+                    self.take_all(self.recovery(command, printed).report["steps"])
+                elif offline and not command.endswith(" --execute"):
+                    # The offer has named a risk, and asks the operator to read the plan first.
+                    assert "add --execute" in printed, f"the offer shows no plan: {printed}"
+                    self.run(f"{command} --execute")
+        finally:
+            self.run("systemctl stop cursus")
+        gains = Gains(set(), [], set())
+        for report in set(self.work.glob("*/salvage.json")) - before:
+            saved = json.loads(report.read_text())
+            topics = saved["topics"]
+            gains.groups |= {item["group"] for item in saved["groups"]}
+            gains.definitions += [item["definition"] for item in topics if item["definition"]]
+            for file in report.parent.glob("*.jsonl"):
+                gains.values |= {json.loads(it)["value"] for it in file.read_text().splitlines()}
+        return gains
+
+    def _interrupt(self, step, rest):
+        """Kill a command some time after its first write. Return the steps that follow."""
+        victim, self.victim = self.victim, None
+
+        def names():
+            return os.listdir(self.work), os.listdir(self.logs)
+
+        before, quiet = names(), dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+        # A warm command is only a messenger, whose death would stop nothing.
+        command = f"exec {Path(sys.executable).parent}/{step['command']}"
+        with subprocess.Popen(
+            ["sh", "-c", command], cwd=self.work, env=self.environment, **quiet
+        ) as process:
+            while process.poll() is None and names() == before:
+                time.sleep(0.001)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(self.delay)
+            process.kill()
+        assert process.returncode in {0, -signal.SIGKILL}, f"{victim} has failed"
+        self.killed = f"{victim} {'killed' if process.returncode else 'too quick to be killed'}"
+        if not self.asks_again:
+            return [step, *rest]
+        verdict = json.loads(self.verdict())
+        self.killed += f", then a verdict: {verdict['verdict']}"
+        # If the new directory is in place, the verdict has nothing more to say.
+        return [it for it in verdict["way_out"] if it["command"]] or rest
+
+    def _copy_idle(self, copy):
+        """An idle broker can still rename a checkpoint, and then ``cp`` fails."""
+        for last in (False, False, False, True):
+            if not subprocess.run(["cp", "-a", self.logs, copy], check=last).returncode:
+                return
+            shutil.rmtree(copy)
+
+
+@dataclass
+class Recovery:
+    """The JSON and the text of a result, and the topics in the manifest of the new directory."""
+
+    report: dict
+    screen: str
+    definitions: list[dict]
+
+
+@dataclass
+class Gains:
+    """The values of records, the definitions of topics and the groups that offers have saved."""
+
+    values: set[str]
+    definitions: list[dict]
+    groups: set[str]
+
+
+@dataclass
+class Outcome:
+    """What the application finds after the way out, and what happens when it continues."""
+
+    served: list[Entry]
+    snapshots: dict[str, tuple[int, str]]
+    #: The records that exist for the application: those of the ledger, and the new ones.
+    published: set[Entry]
+    received: dict[str, list[Entry]]
+    #: The number of rides that were paid more than once.
+    paid_twice: int
+    #: The topics in the manifest and the groups, before the application creates what is missing.
+    definitions: list[dict]
+    groups: set[str]
+
+
+def definitions_in(manifest: bytes) -> list[dict]:
+    return [item for item in json.loads(manifest)["topics"] if item["name"] != OFFSETS]
+
+
+def recover_and_live_on(seed: int, days: Days, work: Path) -> Days:
+    """Three more days, after a recovery that follows the steps of its own result."""
+    mishap = Mishap(seed, days, chosen=["mark_manifest"])
+    mishap.interruption, mishap.named = (None, False, 0), []
+    operator = Operator(work, mishap)
+    result = operator.run(f"inspect-db recover {operator.evidence} -o new --allow-missing --json")
+    operator.follow(json.loads(result)["steps"])
+    # The new log has neither markers nor gaps.
+    offsets = defaultdict(count)
+    records = {entry: next(offsets[entry[:2]]) for entry in mishap.ledger.records}
+    return live(seed, operator.logs, days.stops, replace(mishap.ledger, records=records))
+
+
+def carry_on(logs: Path, ledger) -> Outcome:
+    with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
+        assert runtime.storage, f"the broker refuses after the way out: {runtime.diagnostics}"
+        app = Application(runtime.storage, random.Random(0), ledger, serial=10_000)
+        places = [where for where in app.storage.partitions if where[0] != OFFSETS]
+        served = [entry for where in sorted(places) for entry, _ in app.served(*where)]
+        definitions, groups = definitions_in((logs / MANIFEST).read_bytes()), {*app.storage.groups}
+        app.set_up()
+        snapshots = {}
+        for key in AGGREGATES:
+            if found := app.aggregate(key)[1].snapshot(key.encode()):
+                snapshots[key] = (found[0], found[1].decode())
+            app.append(key)
+        for where in (("rides", 0), ("rides", 1), ("offers", 0)):
+            # A group that is too far ahead must be able to skip all that it would.
+            had = sum(entry[:2] == where for entry in ledger.records)
+            app.publish(*where, max(NEW_RECORDS, had + 1))
+        app.bill()
+        for group in GROUPS.keys() - {"billing"}:
+            app.read(group)
+    paid = Counter(entry.key for entry in app.ledger.records if entry.topic == "payments")
+    twice = sum(times > 1 for times in paid.values())
+    published = set(app.ledger.records)
+    return Outcome(served, snapshots, published, app.received, twice, definitions, groups)

@@ -1,0 +1,99 @@
+"""What an operator gets who follows only the numbers. Each law yields a text for each violation."""
+
+import json
+import re
+import subprocess
+
+from campaigns.incidents.application import GROUPS
+from campaigns.incidents.recovery import carry_on
+
+#: The words with which an offer states a price that the operator must weigh.
+PRICES = (
+    "skips records for good",
+    "changes all offsets",
+    "give up this directory's offsets",
+    "add --execute if you accept it",
+)
+
+
+def _costs(mishap, outcome):
+    """The records that the broker does not serve, and the deliveries that it repeats."""
+    received = {(group, it) for group, entries in outcome.received.items() for it in entries}
+    return mishap.ledger.records.keys() - set(outcome.served), received & mishap.ledger.processed
+
+
+def _gains(mishap, steps, other):
+    """Repeated records are no fault of the route that is the only one to serve them."""
+    (lost, again), (other_lost, other_again) = _costs(mishap, steps), _costs(mishap, other)
+    if len(other_lost) < len(lost):
+        yield f"loses {len(other_lost)} records, the steps {len(lost)}"
+    again = {item for item in again if item[1] not in other_lost}
+    if len(other_again) < len(again) and other_lost <= lost:
+        yield f"repeats {len(other_again)} records, the steps {len(again)}"
+
+
+def _has_a_price(offers):
+    return any(price in offer["text"] for offer in offers for price in PRICES)
+
+
+def the_steps_are_the_best_route(mishap, unasked, accepted, offers):
+    if not _has_a_price(offers):
+        yield from (f"an offer without a price {it}" for it in _gains(mishap, unasked, accepted))
+
+
+def recover_instead(mishap, verdict, operator):
+    """The outcome of ``recover`` and its steps, if the way out keeps a doubtful directory."""
+    commands = [step["command"] or "" for step in verdict["way_out"]]
+    replaces = any("cursus replace" in command for command in commands)
+    # Until conflict copies have left the directory, ``cursus replace`` refuses it.
+    if (
+        replaces
+        or mishap.conflicts
+        or not (mishap.files and (verdict["impact"] or verdict["offers"]))
+    ):
+        return None
+    kept = operator.work / "kept"
+    subprocess.run(["cp", "-a", operator.logs, kept], check=True)
+    try:
+        command = f"inspect-db recover {operator.evidence} -o instead --allow-missing --json"
+        operator.take_all(json.loads(operator.run(command))["steps"])
+        return carry_on(operator.logs, mishap.ledger)
+    finally:
+        subprocess.run(["rm", "-rf", operator.logs, *operator.work.glob("instead*")], check=True)
+        kept.rename(operator.logs)
+
+
+def a_recovery_is_no_better(mishap, unasked, recovered, offers):
+    if not _has_a_price(offers):
+        yield from (f"a recovery {it}" for it in _gains(mishap, unasked, recovered))
+
+
+def both_lists_have_the_same_numbers(verdict, recovery):
+    """Only ``recover`` itself is done by then. Conflict copies add a step that it cannot know."""
+    if any(item["kind"] == "conflict_copies" for item in verdict["incidents"]):
+        return
+
+    def commands(steps):
+        """After an interruption, the new directory can have another name."""
+        found = (re.sub(r"logs(-\d+)?-recovered", "NEW", step["command"] or "") for step in steps)
+        return ["" if it.startswith("inspect-db recover") else it for it in found]
+
+    announced, reported = commands(verdict["way_out"]), commands(recovery.report["steps"])
+    if announced != reported:
+        yield f"the verdict has the steps {announced}, but recover has {reported}"
+
+
+def no_group_skips_a_record(mishap, outcome, steps):
+    """A group gets each record that the broker serves, unless it had processed it.
+
+    If a step gives the consumers a new group, the old one does not count.
+    """
+    if mishap.accidents[0].names[0] == "another history":
+        return  # the ledger does not have what groups have read in the other directory
+    replaced = " ".join(step["text"] for step in steps if "Give them a new group" in step["text"])
+    for group, topic in GROUPS.items():
+        due = {it for it in outcome.served if it.topic == topic and it in mishap.ledger.records}
+        done = {entry for name, entry in mishap.ledger.processed if name == group}
+        skipped = due - done - set(outcome.received[group])
+        if skipped and f'"{group}"' not in replaced:
+            yield f"{group} skips {len(skipped)} records that exist, such as {min(skipped)}"

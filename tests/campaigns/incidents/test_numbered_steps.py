@@ -1,0 +1,83 @@
+"""Common incidents, with an operator who follows only the numbers, up to the restart."""
+
+import json
+import os
+import re
+import shutil
+
+import pytest
+
+from campaigns.incidents import step_laws
+from campaigns.incidents.advice import history
+from campaigns.incidents.advice_laws import facts, nothing_is_invented
+from campaigns.incidents.mishaps import Mishap
+from campaigns.incidents.recovery import Operator, carry_on
+
+
+def after(accident, work, day, seed=0):
+    """``day`` is that of the named backup, or ``None``."""
+    mishap = Mishap(seed, days := history(0, False), chosen=[accident])
+    mishap.interruption = None, False, 0
+    mishap.named = mishap.copies = [] if day is None else [days.stops[day]]
+    return mishap, Operator(work, mishap)
+
+
+def follow(mishap, operator):
+    verdict = json.loads(operator.verdict())
+    operator.follow(verdict["way_out"])
+    outcome = carry_on(operator.logs, mishap.ledger)
+    assert set(outcome.served) >= mishap.ledger.records.keys()
+    assert not list(nothing_is_invented(mishap, outcome))
+    assert not facts(mishap, outcome)["never_read"]
+    if operator.recovered:
+        assert not list(step_laws.both_lists_have_the_same_numbers(verdict, operator.recovered))
+    received = {(group, it) for group, entries in outcome.received.items() for it in entries}
+    return verdict, received & mishap.ledger.processed
+
+
+def numbers(text):
+    """The number of each step with a command of the broker, by that command."""
+    return {it[1]: it[0] for it in re.findall(r"(\d)\. .*\n +(cursus .*)", text)}
+
+
+@pytest.mark.full_size
+def test_lost_offsets_come_from_the_backup(tmp_path):
+    mishap, operator = after("lose_offsets", tmp_path, day=1)
+    announced = numbers(operator.verdict(""))
+    _, again = follow(mishap, operator)
+    since = mishap.ledger.processed - mishap.copies[0].ledger.processed
+    # The journal has the commits of billing.
+    assert again == {(group, entry) for group, entry in since if group != "billing"}
+    assert (numbers(operator.recovered.screen), len(announced)) == (announced, 2)
+
+
+def test_zeros_after_the_last_commit_repeat_nothing(tmp_path):
+    mishap, operator = after("zero_tail", tmp_path, day=1, seed=1)
+    verdict, again = follow(mishap, operator)
+    (step,) = (item for item in verdict["way_out"] if item["owner"])
+    assert (again, "later deletion of a group would be unknown" in step["text"]) == (set(), True)
+    exact = json.loads((tmp_path / "logs-recovered-salvage/positions.json").read_text())
+    assert exact["unknown"]
+    assert exact["unknown"].keys().isdisjoint(item["group"] for item in exact["positions"])
+
+
+@pytest.mark.full_size
+def test_a_segment_that_was_deleted_to_free_space_comes_back(tmp_path):
+    mishap, operator = after("delete_oldest", tmp_path, day=2)
+    (backup,) = operator.backups
+    if not backup.is_dir():
+        shutil.unpack_archive(backup, tmp_path / "unpacked", filter="data")
+        operator.backups = [backup := (tmp_path / "unpacked/logs").rename(tmp_path / "backup")]
+    for path in operator.logs.rglob("*"):  # a backup keeps the times
+        os.utime(backup / path.relative_to(operator.logs), ns=(path.stat().st_mtime_ns,) * 2)
+    verdict, again = follow(mishap, operator)
+    assert (verdict["data_may_be_missing"], again) == (True, set())
+
+
+def test_a_new_host_gets_the_backup_from_a_tar_file(tmp_path):
+    mishap, operator = after("empty_disk", tmp_path, day=2)
+    if (backup := operator.backups[0]).is_dir():
+        operator.run(f"tar czSf night.tgz '{backup.name}' && rm -r '{backup.name}'")
+        operator.backups = [tmp_path / "night.tgz"]
+    verdict, again = follow(mishap, operator)
+    assert (verdict["offers"], again) == ([], set())

@@ -1,0 +1,135 @@
+"""Do the files show an accident? The answers come from the bytes and the ledger alone."""
+
+import re
+from collections import defaultdict
+
+from campaigns.incidents.application import TOPICS
+from campaigns.incidents.days import JOURNAL, OFFSETS
+from campaigns.incidents.laws import MANIFEST
+
+_VALUE = rb"(rides|pay|leg|offers|clicks|drivers|tariffs|wages)-\d+/v+"
+_STAGED = rb'"Group":"billing",[^}]*"Partition":(\d+),"Offset":(\d+)'
+_COMMIT = rb'"offset_snapshot","group":"(\w+)","topic":"(\w+)"[^[]*\[([^]]*)\]'
+
+
+def frames(data):
+    """The start and the end of each frame of an intact log."""
+    at = 0
+    while data[at + 4 : at + 8] == b"CDM2":
+        start, at = at, at + 4 + int.from_bytes(data[at : at + 4])
+        yield start, at
+
+
+def frames_by_value(files):
+    """The frame of each record in intact logs."""
+    found = {}
+    for name, (data, _) in files.items():
+        for start, end in frames(data) if name.endswith(".log") else ():
+            if value := re.search(_VALUE, data[start:end]):
+                found[value[0].decode()] = data[start:end]
+    return found
+
+
+def end_of_frame(data, position):
+    """The end of the frame in which the bytes before ``position`` end."""
+    return next((end for _, end in frames(data) if end >= position), len(data))
+
+
+class Traces:
+    def __init__(self, files, ledger):
+        self.files, self.ledger = {name: data for name, (data, _) in files.items()}, ledger
+        self.journal = self.files.get(JOURNAL, b"")
+        self.snapshots = b"".join(data for name, data in self.files.items() if "snapshots" in name)
+        #: The JSON of each state in the journal that has no zeros.
+        states = (text[:-8] for text in (self.journal + bytes(4)).split(b'{"version"')[1:])
+        self.states = [text for text in states if b"\0" not in text and text.endswith(b"}}")]
+        self.committed = [text for text in self.states if b'"state":"committed"' in text]
+        self.positions = defaultdict(int)
+        for group, topic, items in re.findall(_COMMIT, self.log(OFFSETS)):
+            for partition, offset in re.findall(rb'"partition":(\d+),"offset":(\d+)', items):
+                key = (group.decode(), topic.decode(), int(partition))
+                self.positions[key] = int(offset)  # the last one, because a truncation resets it
+
+    def log(self, start):
+        names = (name for name in self.files if name.startswith(start) and name.endswith(".log"))
+        return b"".join(self.files[name] for name in sorted(names))
+
+    def declares(self, topic):
+        return f'"{topic}"'.encode() in self.files.get(MANIFEST, b"")
+
+    def has_manifest(self):
+        """Is it there, without zeros, and without a changed name of a setting?"""
+        data = self.files.get(MANIFEST, b"\0")
+        return b"\0" not in data and data.count(b"auth_policy") == data.count(b"cleanup_policy")
+
+    def unfinished(self):
+        """Is the last commit decided, but not finished?"""
+        return bool(self.states) and b'"state":"committing"' in self.states[-1]
+
+    def is_due(self, entry):
+        return self.unfinished() and entry.value.encode() in self.states[-1]
+
+    def absent(self):
+        """The records of the ledger that no log has."""
+        logs = {topic: self.log(f"{topic}/") for topic in TOPICS}
+        return [it for it in self.ledger.records if it.value.encode() not in logs[it.topic]]
+
+    def shows_loss(self, topic, partition=None):
+        """Does another file mention a record that the log does not have?"""
+        return bool(self.mentioned(topic, partition))
+
+    def mentioned(self, topic, partition=None):
+        """The records that the log does not have, and another file mentions."""
+        absent = (
+            it for it in self.absent() if it.topic == topic and partition in {None, it.partition}
+        )
+        return {entry for entry in absent if self._mentioned(entry, self.ledger.records[entry])}
+
+    def _mentioned(self, entry, offset):
+        stem = f"{entry.topic}/partition_{entry.partition}"
+        if not any(name.startswith(stem) for name in self.files):
+            return self.declares(entry.topic)
+        ends = [int(self.files.get(f"{stem}.hwm") or 0)]
+        ends += [end for key, end in self.positions.items() if key[1:] == entry[:2]]
+        if entry.topic == "rides":
+            ends += [end for number, end in self._billed() if number == entry.partition]
+        version, state = self.ledger.snapshots.get(entry.key, (0, ""))
+        return (
+            offset < max(ends)
+            or any(entry.value.encode() in text for text in self.committed)
+            or (0 < entry.version <= version and state.encode() in self.snapshots)
+        )
+
+    def _billed(self):
+        found = re.findall(_STAGED, b"".join(self.committed))
+        return [(int(partition), int(offset)) for partition, offset in found]
+
+    def offsets_behind_journal(self):
+        """If the log of the group is gone, that loss explains the difference, whatever its age."""
+        behind = any(self.positions["billing", "rides", at] < end for at, end in self._billed())
+        return behind and b'"group":"billing"' in self.log(OFFSETS)
+
+    def journal_behind_logs(self):
+        """Is the newest payment in a log later than every payment in the journal?"""
+        newest = [
+            max(map(int, re.findall(rb"pay-(\d+)/", data)), default=0)
+            for data in (self.journal, self.log("payments/"))
+        ]
+        return newest[0] < newest[1]
+
+    def disagree(self):
+        behind = self.offsets_behind_journal() or self.journal_behind_logs()
+        return behind or any(map(self.shows_loss, TOPICS))
+
+    def misses_segment(self, log):
+        """Retention removes the first segment and its index, so that loss does not show."""
+        stem, _, base = log.removesuffix(".log").partition("_segment_")
+        topic, _, partition = stem.partition("/partition_")
+        others = [name for name in self.files if name.startswith(f"{stem}_segment_")]
+        if not others or any(base in name for name in others):
+            return True
+        earlier = [name for name in others if name < log]
+        if len(earlier) == len(others):
+            hwm = int(self.files.get(f"{stem}.hwm") or 0)
+            return hwm > int(base) or self.shows_loss(topic, int(partition))
+        return bool(earlier) or topic in {"trips", OFFSETS}

@@ -1,0 +1,342 @@
+"""One seed of the bank: the real client and the whole broker on one loop, in virtual time.
+
+Connections break at any byte, so requests and answers get lost. The broker is killed, its disk
+fails, and the power goes at any operation of the disk, also during a start. The applications live
+on. After every start, an audit runs before the applications can connect again. At the end, SQL on
+the built database must reach the same results.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import os
+import random
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+from pathlib import Path
+from unittest.mock import patch
+
+from campaigns.crash.harness import write_tree
+from campaigns.crash.memory import ROOT, MemoryFileSystem, Tree
+from campaigns.crash.operations import INTERNAL_TAIL
+from campaigns.simulation.applications import Near
+from campaigns.simulation.bank_audit import Book, Served, check_with_sql, served
+from campaigns.simulation.bank_clients import Staff, open_bank
+from campaigns.simulation.ledger import BrokenLawError, law
+from campaigns.simulation.network import Link
+from campaigns.simulation.run import BUSY, Report
+from campaigns.simulation.universe import Accidents, PowerLossError, Universe
+from campaigns.simulation.visitors import SETTINGS
+from cursus.broker.runtime import Runtime
+from cursus.broker.settings import Settings, UpkeepSettings
+from cursus.client import Client
+from cursus.client.address import Address
+from cursus.client.link import Link as ClientLink
+from cursus.formats import transaction_journal
+from cursus.server.clients import Clients as Server
+from cursus.server.connection import Connection
+from cursus.server.services import Services
+from cursus.settings.load import load
+from cursus.storage.door import Done, Job
+from cursus.storage.durable import Operation
+
+CONFIG = load(
+    SETTINGS
+    | {
+        "consumer_session_timeout_ms": "400",
+        "consumer_heartbeat_check_ms": "200",
+    }
+).config
+STORAGE = replace(
+    BUSY,
+    log=replace(BUSY.log, log_segment_roll_ms=3_600_000),
+    upkeep=UpkeepSettings(transaction_timeout_ms=500),
+)
+#: Virtual seconds after which no more accidents begin.
+STORMY_SECONDS = 4.0
+#: A killed broker leaves tasks behind.
+_DEAD_TASK = "Task was destroyed but it is pending"
+
+
+class Machine:
+    """The broker's machine. ``down`` is set when the broker has died."""
+
+    def __init__(self, universe: Universe, report: Report, settings: Settings) -> None:
+        self.universe = universe
+        self.settings = settings
+        self.report = report
+        self.down = asyncio.Event()
+        self.links: list[Link] = []
+        #: Can the applications connect?
+        self.listens = False
+        #: Number of disk operations until the power goes, and until one fails.
+        self.power = self.failure = -1
+        #: Has the disk failed since the last loss of power, or ever?
+        self.failed = self.ever_failed = False
+        self._dark = False
+        self._life: object = None
+        self.install({})
+
+    def install(self, tree: Tree) -> None:
+        """Give the machine a disk with these files."""
+        universe = self.universe
+        universe.tree = tree
+        universe.disk = MemoryFileSystem(tree, self._observe, clock=universe.now_ns())
+        self._dark = self.failed = False
+
+    def count(self, what: str) -> None:
+        """Note an accident."""
+        self.report.counts[what] += 1
+        self.report.history.append(f"{self.universe.time:.4f} {what}")
+
+    def _observe(self, operation: Operation) -> None:
+        self.power -= 1
+        self.failure -= 1
+        if self.power == 0:
+            self.cut_power()
+        if self._dark:
+            raise PowerLossError
+        if self.failure == 0:
+            self.failed = self.ever_failed = True
+            self.count(f"failed {operation.kind}")
+            self.report.history.append(operation.path)
+            raise OSError(errno.EIO, os.strerror(errno.EIO), operation.path)
+
+    def cut_power(self) -> None:
+        """End the broker, and lose what was not synced."""
+        self.count("power lost")
+        self._dark = True
+        self.kill()
+
+    def kill(self) -> None:
+        """End the broker. Its files stay as they are."""
+        self._life, self.listens = None, False
+        for link in self.links:
+            link.cut()
+        self.links.clear()
+        self.down.set()
+
+    async def start(self) -> None:
+        """Start a broker. After a loss of power, use a disk that this loss may have left."""
+        trees: Iterator[Tree | None] = iter([None])
+        if self._dark:
+            trees = self.universe.left_by_power_loss()
+        for tree in trees:
+            if tree is not None:
+                self.install(tree)
+            door = self._new_life()
+            runtime = await Runtime.start(ROOT, self.settings, self.universe.machine(), door=door)
+            if runtime.storage is not None:
+                break
+            # The specification refuses a torn tail of the internal topic.
+            assert runtime.diagnostics is not None
+            excused = runtime.diagnostics.code == INTERNAL_TAIL or self.ever_failed
+            law("starts", excused, str(runtime.diagnostics))
+        law("starts", runtime.storage is not None, "no disk that the crash has left is accepted")
+        law("there", runtime.plan.verdict != "starts_with_damage", str(runtime.plan.first_cause))
+        universe, self.storage = self.universe, runtime.storage
+        self._server = Server(Services(CONFIG, runtime.storage, universe.loop, door, universe.rng))
+
+    def _new_life(self) -> Callable[[Job, Done], None]:
+        life = self._life = object()
+
+        def door(job: Job, done: Done) -> None:
+            """What a dead broker has begun has no effect any more."""
+
+            def run() -> object:
+                with suppress(PowerLossError):
+                    return job() if self._life is life else None
+
+            self.universe.door(run, lambda *result: done(*result) if self._life is life else None)
+
+        return door
+
+    async def dial(self, _address: Address, make_link: Callable[[], ClientLink], _s: float) -> None:
+        """Connect an application."""
+        await asyncio.sleep(self.universe.rng.expovariate(3000))
+        if not self.listens:
+            raise ConnectionRefusedError(111, "nobody listens")
+        await self.dial_inside(_address, make_link, _s)
+
+    async def dial_inside(
+        self, _a: Address, make_link: Callable[[], ClientLink], _s: float
+    ) -> None:
+        """Connect the audit, which runs before the applications are admitted."""
+        near, universe = Near(make_link()), self.universe
+        near.link = Link(universe.loop, universe.rng, Connection(self._server), near.receive)
+        self.links.append(near.link)
+        near.protocol.connection_made(near)
+
+
+class Bank:
+    """See the module."""
+
+    settings = STORAGE
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.report = Report(seed)
+        self.book = Book(counts=self.report.counts)
+        self.universe = Universe(self.rng, {}, 0.0, Accidents())
+        self.machine = Machine(self.universe, self.report, self.settings)
+        self._calm = False
+
+    def run(self) -> Report:
+        """Run the seed. The report contains the violation, if there is one."""
+        universe, report = self.universe, self.report
+        try:
+            found = universe.loop.run(self._main())
+            errors = [text for text in universe.errors if not text.startswith(_DEAD_TASK)]
+            law("answer", not errors, "; ".join(errors))
+            self._check_database(found)
+            report.requests = len(self.book.orders) + len(self.book.events)
+            report.trace = repr((universe.time, found))
+        except BrokenLawError as error:
+            report.violation = str(error)
+        except Exception as error:  # whatever else is raised here is also a violation
+            report.violation = f"answer: {type(error).__name__}: {error}"
+        self.machine.kill()
+        universe.loop.run(self._end_tasks())
+        universe.end()
+        return report
+
+    def _check_database(self, found: Served) -> None:
+        with tempfile.TemporaryDirectory(prefix="bank-") as folder:
+            log_dir = Path(folder, "logs")
+            log_dir.mkdir()
+            write_tree(self.universe.disk.tree(), log_dir)
+            check_with_sql(found, log_dir, Path(folder, "bank.db"))
+
+    @staticmethod
+    async def _end_tasks() -> None:
+        """Let the tasks that a violation has left run their ``finally`` blocks."""
+        for _ in range(10):
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+            await asyncio.sleep(0.01)
+
+    def _client(self) -> Client:
+        # With the short time limit, calls give up while the broker is away.
+        timeout = self.rng.choice([0.3, 4.0])
+        return Client("bank:9000", timeout=timeout, dial=self.machine.dial, random=self.rng)
+
+    def _inside(self) -> Client:
+        return Client("bank:9000", dial=self.machine.dial_inside, random=self.rng)
+
+    async def _main(self) -> Served:
+        rng, machine = self.rng, self.machine
+        await machine.start()
+        async with self._inside() as client:
+            await open_bank(client)
+        machine.listens = True
+        staff = Staff(self._client, rng, self.book.note, lambda: machine.ever_failed)
+        # Now and then two tellers have the same ID, like a worker and its replacement.
+        tellers = [staff.teller(f"teller-{rng.randrange(6)}") for _ in range(rng.randint(1, 2))]
+        endless = [asyncio.ensure_future(work) for work in (*tellers, staff.teller("last"))]
+        reader, accidents = map(asyncio.ensure_future, (staff.reader(), self._accidents()))
+        customers = [staff.customer(f"customer-{rng.randrange(4)}", 4) for _ in range(3)]
+        if rng.random() < 0.25:  # a time-out needs a broker that lives for a second
+            customers.append(staff.sleeper())
+        work = asyncio.gather(*customers, *(staff.writer(6) for _ in range(3)))
+        await self._until(work, *endless, reader, accidents)
+        staff.calm = self._calm = True
+        await self._until(accidents, *endless, reader)
+        await self._cancel(*endless[:-1])
+        await self._until(asyncio.ensure_future(self._drained()), endless[-1], reader)
+        await self._cancel(endless[-1], reader)
+        machine.cut_power()
+        return await self._recover()
+
+    @staticmethod
+    async def _until(wanted: asyncio.Future[object], *others: asyncio.Future[object]) -> None:
+        """Wait for ``wanted``, and raise the error of any task."""
+        tasks = [wanted, *others]
+        done, _ = await asyncio.wait(tasks, timeout=120, return_when=asyncio.FIRST_COMPLETED)
+        for task in filter(done.__contains__, tasks):
+            task.result()
+        law("answer", wanted.done(), "the work is not done after two minutes")
+
+    @staticmethod
+    async def _cancel(*tasks: asyncio.Future[object]) -> None:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    async def _drained(self) -> None:
+        async with self._inside() as client:
+            while (await served(client)).pending:
+                await asyncio.sleep(0.5)
+
+    # -- accidents -------------------------------------------------------------------------
+
+    async def _accidents(self) -> None:
+        """Let one life of the broker after the other end, until the work is done or time is up."""
+        rng, machine = self.rng, self.machine
+        while not self._calm and self.universe.time < STORMY_SECONDS:
+            machine.power = rng.randrange(1, 250) if rng.random() < 0.7 else -1
+            machine.failure = rng.randrange(1, 150) if rng.random() < 0.2 else -1
+            end = self.universe.time + rng.choice([0.1, 0.4, 1.5]) * rng.uniform(0.5, 1)
+            while self.universe.time < end and not machine.down.is_set():
+                machine.links[:] = [link for link in machine.links if not link.is_closing()]
+                if machine.links:
+                    rng.choice(machine.links).cut()
+                    self.report.counts["connections cut"] += 1
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(machine.down.wait(), rng.expovariate(50))
+            machine.failure = -1
+            if machine.down.is_set():
+                pass
+            elif machine.failed or rng.random() < 0.4:
+                # The simulated disk has no page cache that would outlive a failed fsync.
+                machine.cut_power()
+            else:
+                machine.count("killed")
+                machine.kill()
+            await asyncio.sleep(rng.uniform(0.01, 0.3))
+            machine.power = rng.randrange(1, 40) if rng.random() < 0.2 else -1
+            await self._recover()
+            machine.listens = True
+        while not self._calm:
+            await asyncio.sleep(0.1)
+
+    async def _recover(self) -> Served:
+        """Start the broker until it survives its start, and audit it."""
+        machine = self.machine
+        while True:
+            machine.down.clear()
+            starting, down = map(asyncio.ensure_future, (machine.start(), machine.down.wait()))
+            await asyncio.wait([starting, down], return_when=asyncio.FIRST_COMPLETED)
+            down.cancel()
+            if not machine.down.is_set():
+                starting.result()
+                break
+            starting.cancel()
+            machine.count("power lost during a start")
+        machine.power = -1
+        async with self._inside() as client:
+            found = await served(client)
+        self.book.check(found)
+        return found
+
+
+def simulate_bank(seed: int) -> Report:
+    """Run one seed."""
+    return run_seed(Bank(seed))
+
+
+def run_seed(bank: Bank) -> Report:
+    """Run a bank so that its seed decides everything."""
+    # Every start reads the same frames again, which would take half of the time.
+    remembering = lru_cache(None)(transaction_journal.decode)
+    # The collector would end the tasks of dead brokers at moments that the seed does not decide.
+    gc.disable()
+    try:
+        with patch.object(transaction_journal, "decode", remembering):
+            return bank.run()
+    finally:
+        gc.enable()

@@ -1,0 +1,36 @@
+"""One seed of the whole broker: clients on the network, accidents, starts.
+
+Besides the laws of ``ledger`` and ``run``, these must hold:
+
+*owner*     in each generation, a partition has one owner, and only this member can commit for it
+*session*   a silent member is removed after its session has ended, and not earlier
+*free*      when all clients have left, the broker holds no stream and no memory for them
+"""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+from campaigns.simulation.clients import Clients
+from campaigns.simulation.run import Report, Simulation
+from campaigns.simulation.universe import Universe
+from campaigns.simulation.visitors import Visitors
+from cursus.broker import groups
+from cursus.broker.storage import Storage
+
+
+class BrokerSimulation(Simulation):
+    """The simulation of the storage, with the server between it and its clients."""
+
+    requests, longest = 300, 0.12  # thirty clients ask for much in that time
+
+    def _clients(self, universe: Universe, storage: Storage) -> Clients:
+        report = self.report
+        return Visitors(universe, storage, self.ledger, self.rng, report.counts, report.history)
+
+
+def simulate_broker(seed: int) -> Report:
+    """Run one seed."""
+    # A real broker needs 50 groups before its internal topic grows and the keys move.
+    with patch.object(groups, "internal_partitions", lambda count: max(4, count + 1)):
+        return BrokerSimulation(seed).run()

@@ -1,0 +1,76 @@
+"""``make simulate``: run many seeds, or repeat one seed.
+
+    python -m campaigns.simulation.campaign --seeds 500 --from 1000 --jobs 2
+    python -m campaigns.simulation.campaign --minutes 60
+    python -m campaigns.simulation.campaign --seed 1234
+    python -m campaigns.simulation.campaign --engine       the engine, without the network
+    python -m campaigns.simulation.campaign --bank         transactions, with the real client
+    python -m campaigns.simulation.campaign --backups      backups at random moments under the bank
+
+For each violation, the program prints the seed and the last requests. At the end, it prints how
+often each request, accident and refused start occurred. The exit code is 0 if no law was violated.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import logging
+import multiprocessing
+import sys
+import time
+from collections import Counter
+
+from campaigns.simulation.backups import simulate_backups
+from campaigns.simulation.bank import simulate_bank
+from campaigns.simulation.broker import simulate_broker
+from campaigns.simulation.run import Report, simulate
+
+#: Requests before a violation that are shown.
+LAST = 30
+
+
+def told(report: Report) -> str:
+    """A violation, and how it came about."""
+    history = "\n    ".join(report.history[-LAST:])
+    return f"seed {report.seed}: {report.violation}\n    {history}"
+
+
+def main(argv: list[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="make simulate")
+    parser.add_argument("--seeds", type=int, default=10_000)
+    parser.add_argument("--from", type=int, default=1000, dest="first")
+    parser.add_argument("--seed", type=int)
+    parser.add_argument("--jobs", type=int, default=2)
+    parser.add_argument("--minutes", type=float)
+    parser.add_argument("--engine", action="store_true")
+    parser.add_argument("--bank", action="store_true")
+    parser.add_argument("--backups", action="store_true")
+    given = parser.parse_args(argv)
+    logging.disable()  # the injected failures of the disk fill the terminal otherwise
+    first, count = (given.first, given.seeds) if given.seed is None else (given.seed, 1)
+    counts, requests, violations, begun = Counter[str](), 0, 0, time.monotonic()
+    seeds = itertools.count(first) if given.minutes else range(first, first + count)
+    one_seed = simulate_bank if given.bank else simulate if given.engine else simulate_broker
+    one_seed = simulate_backups if given.backups else one_seed
+    with multiprocessing.Pool(given.jobs) as pool:
+        for report in pool.imap(one_seed, seeds):
+            counts += report.counts
+            requests += report.requests
+            if report.violation is not None:
+                violations += 1
+                print(told(report), flush=True)
+            if given.minutes and time.monotonic() - begun > 60 * given.minutes:
+                count = report.seed - first + 1
+                break
+    for name, number in sorted(counts.items()):
+        print(f"{number:>9}  {name}")
+    spent = time.monotonic() - begun
+    print(
+        f"{count} seeds from {first}, {requests} requests, {violations} violations, {spent:.0f} s"
+    )
+    return 1 if violations else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

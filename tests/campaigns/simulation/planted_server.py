@@ -1,0 +1,178 @@
+"""Planted bugs: servers that break one promise to their clients. The simulation finds each.
+
+Each is made from outside, by a function that is replaced for the time of the test.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from campaigns.simulation.planted import Planted
+from cursus.broker import membership
+from cursus.broker.groups import Groups
+from cursus.broker.lifecycle import Lifecycle
+from cursus.broker.membership import Members, Membership
+from cursus.broker.partition import Accepted, Partition
+from cursus.broker.producers import Producers
+from cursus.server.admission import Admission
+from cursus.server.answers import AfterDisk
+from cursus.server.commands import publish, stream
+from cursus.server.connection import Connection
+
+_answer = publish._answer
+_fetch_page = stream.fetch_page
+_find = stream.find
+_shares = membership.shares
+_deal = Members.deal
+_accept = Partition.accept
+_commit = Groups.commit
+_snapshot = Groups._snapshot
+_register_group = Lifecycle.register_group
+
+
+def _at_once(self: Connection, slot: Any, outcome: AfterDisk) -> None:
+    """Do not wait for the disk."""
+    slot.on_disk = True
+    slot.answer = outcome.answer
+    self._loop.call_soon(self._flush)
+
+
+def _any_order(self: Connection) -> None:
+    """Send whatever is ready."""
+    for slot in [slot for slot in self._slots if slot.answer is not None]:
+        self._slots.remove(slot)
+        self._finish(slot)
+    self._advance()
+
+
+def _one_further(batch: Any, accepted: Accepted) -> bytes:
+    """Name the end of the log instead of the last record."""
+    assert accepted.last is not None
+    more = Accepted(accepted.log, accepted.offsets, accepted.end, last=accepted.last + 1)
+    return _answer(batch, more)
+
+
+def _same_generation(self: Members, moment: int) -> None:
+    """Deal the partitions out, and keep the generation."""
+    _deal(self, moment)
+    self.generation = max(self.generation - 1, 1)
+
+
+def _everybody(partitions: int, members: int) -> list[range]:
+    """Give every partition to everybody."""
+    return [range(partitions)] * members
+
+
+def _anybody(self: Membership, group: str, member: str, generation: int, partitions: Any) -> None:
+    """Look at the member, and not at what it owns or in which generation."""
+    self.member(group, member, None)
+
+
+def _never_released(self: Admission) -> None:
+    """A judged request keeps its place."""
+
+
+def _any_group(self: Groups, group: str) -> Any:
+    """Find a group by the first letter of its name."""
+    names = sorted(name for name in self._groups if name[:1] == group[:1])
+    return self._groups[names[0]].state if group in self._groups else None
+
+
+async def _once_more(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
+    """Read from the record before the next one."""
+    return await _fetch_page(services, partition, max(offset - 1, 0), *rest)
+
+
+def _not_written(
+    self: Groups, group: str, topic: str, offsets: Iterable[tuple[int, int]]
+) -> Accepted:
+    """Accept a commit, and do not write it."""
+    return Accepted(self._internal(0).log, range(0), 0)
+
+
+def _first_partition(
+    self: Groups, group: str, topic: str, offsets: Iterable[tuple[int, int]]
+) -> Accepted:
+    """Commit everything for partition 0."""
+    return _commit(self, group, topic, [(0, max(offset for _, offset in offsets))])
+
+
+def _shown_at_once(
+    self: Groups, group: str, topic: str, offsets: Iterable[tuple[int, int]]
+) -> Accepted:
+    """Show offsets to others that are not on the disk."""
+    pairs = list(offsets)
+    accepted = _commit(self, group, topic, pairs)
+    self._groups[group].state.offsets.setdefault(topic, {}).update(pairs)
+    return accepted
+
+
+def _not_idempotent(self: Partition, records: Sequence[Any], **__: Any) -> Accepted:
+    """Forget that a repetition is one."""
+    self.producers = Producers(self.key[0], self.producers._clock)
+    return _accept(self, records)
+
+
+def _forgotten(self: Connection) -> None:
+    """Send one answer, and forget what waits behind it."""
+    if self._slots and self._slots[0].answer is not None:
+        self._finish(self._slots.popleft())
+
+
+def _overlapping(partitions: int, members: int) -> list[range]:
+    """Give the partition at each border to both sides."""
+    return [range(max(share.start - 1, 0), share.stop) for share in _shares(partitions, members)]
+
+
+def _first_of_topic(services: Any, session: Any, wanted: Any, **more: Any) -> list[Partition]:
+    """Find partition 0, whichever is asked for."""
+    found = _find(services, session, wanted, **more)
+    return [services.storage.topics.partition(partition.key[0], 0) for partition in found]
+
+
+async def _one_less(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
+    """Skip the next record."""
+    return await _fetch_page(services, partition, offset + 1, *rest)
+
+
+def _nothing(_self: Any) -> None:
+    """Leave out a step."""
+
+
+def _in_the_new_log(self: Groups, group: Any, topic: str, given: dict[int, int]) -> Accepted:
+    """Let a repeated commit wait for the end of the old log in the log that now has the key."""
+    if latest := group.latest.get(topic):
+        latest.log = self._log_of(latest.writer.key_hash)
+    return _snapshot(self, group, topic, given)
+
+
+async def _counted_early(self: Lifecycle, group: str, topic: str) -> bool:
+    """Look at the topic before earlier steps have run."""
+    return await _register_group(self, group, topic, self._topics.definition(topic).partitions)
+
+
+PLANTED: Final = (
+    Planted("answers before the disk", ((Connection, "_wait_for_disk", _at_once),)),
+    Planted("answers in any order", ((Connection, "_flush", _any_order),)),
+    Planted("forgets who waits behind an answer", ((Connection, "_flush", _forgotten),)),
+    Planted("names the wrong offset", ((publish, "_answer", _one_further),)),
+    Planted("appends repetitions", ((Partition, "accept", _not_idempotent),)),
+    Planted("keeps the generation", ((Members, "deal", _same_generation),)),
+    Planted("gives a partition to everybody", ((membership, "shares", _everybody),)),
+    Planted("gives a border to two", ((membership, "shares", _overlapping),)),
+    Planted("lets anybody commit", ((Membership, "require_owner", _anybody),)),
+    Planted("never makes room", ((Admission, "judged", _never_released),)),
+    Planted("mixes groups up", ((Groups, "get", _any_group),)),
+    Planted("streams a record twice", ((stream, "fetch_page", _once_more),)),
+    Planted("streams another partition", ((stream, "find", _first_of_topic),)),
+    Planted("does not write commits", ((Groups, "commit", _not_written),)),
+    Planted("mixes partitions up", ((Groups, "commit", _first_partition),)),
+    Planted("shows commits too early", ((Groups, "commit", _shown_at_once),)),
+    Planted("skips a record in a stream", ((stream, "fetch_page", _one_less),)),
+    Planted("keeps ended streams", ((stream.Stream, "release", _nothing),)),
+    Planted("keeps silent members", ((Membership, "expire", _nothing),)),
+    Planted("ignores heartbeats", ((Membership, "heartbeat", Membership.member),)),
+    Planted("waits for the wrong log", ((Groups, "_snapshot", _in_the_new_log),)),
+    Planted("registers for a deleted topic", ((Lifecycle, "register_group", _counted_early),)),
+)

@@ -1,0 +1,297 @@
+"""One seed: clients on a broker's storage, accidents, starts, and the clients go on.
+
+A life of the machine ends in one of three ways. The power goes at some operation of the disk;
+the process is killed, and the kernel keeps what it has; or storage is closed in order while
+everybody still asks. The project's own start then judges what is left, and the ledger is held
+against what it recovers. Besides the four laws of ``ledger``, these must hold:
+
+*order*     requests are answered in the order of their records in the log
+*answer*    every request gets an answer, every refusal has a reason, and every shutdown completes
+*starts*    a start is refused only in the cases that the crash harness permits, and the documented
+            remedy works
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import random
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from itertools import chain
+
+from campaigns.crash.harness import _without_undeclared_partitions
+from campaigns.crash.memory import ROOT, Tree
+from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
+from campaigns.crash.recording import SETTINGS
+from campaigns.simulation.clients import CHURN, PATIENCE, TOPICS, Clients
+from campaigns.simulation.ledger import BrokenLawError, GroupLife, Ledger, TopicLife, law
+from campaigns.simulation.universe import Accidents, Universe
+from cursus.broker.runtime import Diagnostics, Runtime
+from cursus.broker.settings import UpkeepSettings
+from cursus.broker.storage import Storage
+from cursus.layout import INTERNAL_TOPIC, MAX_OFFSET
+
+#: Intervals of milliseconds, so that a second of virtual time sees all of them.
+BUSY = replace(
+    SETTINGS,
+    log=replace(
+        SETTINGS.log,
+        log_segment_bytes=2000,
+        log_segment_roll_ms=70,
+        log_retention_hours=-1,
+    ),
+    upkeep=UpkeepSettings(log_retention_check_interval_ms=90, log_compaction_check_interval_ms=70),
+)
+#: Requests of one seed, at least, and virtual seconds of one life of the machine, at most.
+REQUESTS = 600
+LONGEST = 0.6
+
+
+@dataclass
+class Report:
+    """What one seed did. ``trace``: a digest of every disk operation and every request."""
+
+    seed: int
+    requests: int = 0
+    counts: Counter[str] = field(default_factory=Counter)
+    history: list[str] = field(default_factory=list)
+    trace: str = ""
+    operations: list[int] = field(default_factory=list)
+    violation: str | None = None
+
+
+class Simulation:
+    """See the module."""
+
+    requests, longest = REQUESTS, LONGEST
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.report = Report(seed)
+        self.ledger = Ledger()
+        self.time = 0.0
+        self._digest = hashlib.blake2b(digest_size=16)
+
+    def run(self) -> Report:
+        """Lives of the machine until there were enough requests, and a loss of power."""
+        report = self.report
+        trees: Iterable[Tree] = [{}]
+        try:
+            while report.requests < self.requests or not report.counts["power lost"]:
+                trees = self._life(trees)
+        except BrokenLawError as error:
+            report.violation = str(error)
+        except Exception as error:  # whatever an engine raises here is a violation
+            report.violation = f"answer: {type(error).__name__}: {error}"
+        report.trace = self._digest.hexdigest()
+        return report
+
+    def _life(self, trees: Iterable[Tree]) -> Iterable[Tree]:
+        """Start on the first of these disks that a start accepts; the disks that are left."""
+        trees = iter(trees)
+        for tree in trees:
+            universe = Universe(self.rng, tree, self.time, self._accidents())
+            universe.counts, universe.history = self.report.counts, self.report.history
+            try:
+                refused = universe.loop.run(self._live(universe))
+            except RuntimeError:
+                if not universe.dead_by_accident:
+                    raise
+                refused = None  # the loop has stopped: the power is gone
+            universe.end()
+            self.time = universe.time
+            self.report.operations.append(universe.operations)
+            self._digest.update(repr((universe.disk.trace, universe.history[-50:])).encode())
+            law("answer", not universe.errors, "; ".join(universe.errors))
+            if refused is not None:
+                remedied = self._remedied(tree, refused)
+                if remedied is None:
+                    continue
+                return chain([remedied], trees)  # a second fault may need another disk, too
+            if universe.dead_by_accident:
+                return universe.left_by_power_loss()
+            return [universe.disk.tree()]
+        raise BrokenLawError("starts: no disk that the crash may have left is accepted")
+
+    def _accidents(self) -> Accidents:
+        rng = self.rng
+        power = rng.randrange(1, 1500) if rng.random() < 0.75 else None
+        failures = frozenset(rng.randrange(1, 900) for _ in range(rng.choice([0, 1, 2])))
+        return Accidents(power, failures)
+
+    # -- one life --------------------------------------------------------------------------
+
+    def _clients(self, universe: Universe, storage: Storage) -> Clients:
+        """Who uses the storage."""
+        report = self.report
+        return Clients(
+            storage, self.ledger, self.rng, report.counts, report.history, lambda: universe.failed
+        )
+
+    async def _live(self, universe: Universe) -> Diagnostics | None:
+        machine = universe.machine()
+        runtime = await Runtime.start(ROOT, BUSY, machine, door=universe.door)
+        if runtime.storage is None:
+            assert runtime.diagnostics is not None
+            if not universe.failed:
+                return runtime.diagnostics
+            await runtime.close()
+            return None
+        storage = runtime.storage
+        clients = self._clients(universe, storage)
+        damaged = runtime.plan.verdict == "starts_with_damage"
+        law("there", not damaged, f"after a crash: {runtime.plan.first_cause}")
+        await self._check(storage, clients)
+        await self._create(storage, clients)
+        universe.armed = True
+        tasks = [asyncio.ensure_future(work) for work in clients.all()]
+        requests = sum(self.report.counts.values())
+        seconds = self.rng.uniform(self.longest / 4, self.longest)
+        await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_EXCEPTION)
+        self.report.requests += sum(self.report.counts.values()) - requests
+        if self.rng.random() < 0.3:
+            self.report.counts["killed"] += 1
+            for task in tasks:
+                if task.done():
+                    task.result()
+            return None
+        await self._close(runtime, clients, tasks)
+        return None
+
+    async def _close(
+        self, runtime: Runtime, clients: Clients, tasks: list[asyncio.Future[None]]
+    ) -> None:
+        """Shut down while everybody still asks; all of them get an answer."""
+        self.report.counts["closed"] += 1
+        clients.closing = True
+        closing = asyncio.ensure_future(clients.end(runtime))
+        await asyncio.wait([closing], timeout=PATIENCE)
+        law("answer", closing.done(), "closing has no end")
+        clients.over = True
+        done, _ = await asyncio.wait([closing, *tasks], timeout=2 * PATIENCE)
+        law("answer", len(done) == len(tasks) + 1, "a client waits behind the close")
+        for task in done:
+            if task is not closing or not clients.broken():
+                task.result()
+            else:
+                task.exception()  # it was looked at
+
+    async def _create(self, storage: Storage, clients: Clients) -> None:
+        for name, given in TOPICS.items():
+            if name not in self.ledger.topics:
+                self.ledger.creating.add(name)
+                if name not in storage.topics.definitions:
+                    await clients.ask("create", storage.lifecycle.create_topic(name, given))
+                thins = name in {"keyed", "short"}
+                self.ledger.topics[name] = TopicLife(name, given["partitions"], thins)
+                self.ledger.creating.discard(name)
+
+    # -- after a start ---------------------------------------------------------------------
+
+    async def _check(self, storage: Storage, clients: Clients) -> None:
+        """Hold what was recovered against what clients were told."""
+        self._settle_topics(storage)
+        for name, life in self.ledger.topics.items():
+            law("there", name in storage.topics.definitions, f"topic {name} is gone")
+            life.partitions = storage.topics.definitions[name].partitions
+            if name == "carts":
+                continue
+            for partition in range(life.partitions):
+                held, found = await clients.look(name, partition)
+                life.look(partition, found, range(held.start, MAX_OFFSET))
+        self._check_deals(storage)
+        self._settle_groups(storage)
+        await self._check_events(storage)
+
+    def _settle_topics(self, storage: Storage) -> None:
+        """Topics of which nobody knew whether they are still there, or there already."""
+        ledger, declared = self.ledger, storage.topics.definitions
+        for name, life in ledger.leftover.items():
+            if name in declared and name not in ledger.topics:
+                new = TopicLife(name, life.partitions, sent=life.sent)
+                ledger.topics[name] = new if name in ledger.creating else life
+        for name in CHURN:
+            life, epoch = ledger.topics.get(name), 1
+            if name in declared:
+                epoch = declared[name].lifecycle_epoch
+            if life is None:
+                text = f"topic {name} was deleted, and is there"
+                law("dead", name not in declared or name in ledger.creating, text)
+                if name in declared:
+                    ledger.topics[name] = TopicLife(
+                        name, declared[name].partitions, sent=ledger.late[name]
+                    )
+            elif life.ending == "delete" and name not in declared:
+                del ledger.topics[name]
+            elif life.ending == "truncate" and epoch > life.epoch:
+                ledger.topics[name] = life.next()
+                ledger.topics[name].sent.update(ledger.late[name])
+            life = ledger.topics.get(name)
+            if life is not None:
+                life.ending, life.epoch = "", epoch
+            ledger.creating.discard(name)
+        ledger.late.clear()
+        ledger.leftover.clear()  # a start refuses as long as there is one
+
+    def _settle_groups(self, storage: Storage) -> None:
+        ledger, found = self.ledger, storage.groups.states
+        for name, group in list(ledger.groups.items()):
+            state = found.get(name)
+            if state is None or state.epoch != group.epoch:
+                law("there", group.ending, f"group {name} of epoch {group.epoch} is gone")
+                del ledger.groups[name]
+            else:
+                group.ending = False
+                group.look(state.offsets.get("plain", {}))
+        for name, state in found.items():
+            if name not in ledger.groups:
+                text = f"group {name} was deleted, and is there at epoch {state.epoch}"
+                law("dead", name in ledger.registering, text)
+                law("back", state.epoch > ledger.epochs.get(name, 0), text)
+                ledger.groups[name] = GroupLife(name, state.epoch)
+            ledger.epochs[name] = state.epoch
+        ledger.registering.clear()
+
+    def _check_deals(self, storage: Storage) -> None:
+        for deal in self.ledger.deals:
+            deal.look(self.ledger.topics)
+        for name, state in storage.transactions.journal.states.items():
+            law("whole", state.state != "committing", f"transaction {name} was not finished")
+
+    async def _check_events(self, storage: Storage) -> None:
+        if "carts" not in storage.topics.definitions:
+            return
+        aggregates = storage.topics.partition("carts", 0).events
+        await aggregates.ready()
+        for key, version in self.ledger.versions.items():
+            held = aggregates.version(key)
+            law("there", held >= version, f"{key!r} is at {held}, not {version}")
+        for key, version in self.ledger.snapshots.items():
+            saved = await aggregates.snapshot(key)
+            text = f"the snapshot of {key!r} is {saved}, not of {version}"
+            law("there", saved is not None and saved[0] >= version, text)
+            assert saved is not None
+            law("there", saved[1] == b"%d" % saved[0], text)
+
+    def _remedied(self, tree: Tree, refused: Diagnostics) -> Tree | None:
+        """What the catalogue says for this refusal; ``None``: look at another disk."""
+        code, path = refused.code, refused.path.split("/")[0]
+        self.report.counts[f"refused start: {code}"] += 1
+        if code == INTERNAL_TAIL:
+            return None
+        ledger = self.ledger
+        life = ledger.topics.get(path)
+        moving = life.ending != "" if life else path in ledger.creating or path in ledger.leftover
+        if code == OUT_OF_RANGE:
+            return _without_undeclared_partitions(tree)
+        allowed = code == NO_MANIFEST or (code == UNDECLARED and (moving or path == INTERNAL_TOPIC))
+        law("starts", allowed, f"refuses {code} at {refused.path}: {refused.reason}")
+        gone = INTERNAL_TOPIC if code == NO_MANIFEST else path
+        return {p: leaf for p, leaf in tree.items() if p.split("/")[0] != gone}
+
+
+def simulate(seed: int) -> Report:
+    """Run one seed."""
+    return Simulation(seed).run()

@@ -1,0 +1,20 @@
+"""Seeds of applications with the real client."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from campaigns.simulation.applications import simulate
+
+SEEDS, PARTS = 12, 3
+
+
+@pytest.mark.sample(every=3)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_what_the_client_says_is_true(part: int) -> None:
+    counts: Counter[str] = Counter()
+    for seed in range(part * SEEDS // PARTS, (part + 1) * SEEDS // PARTS):
+        counts += simulate(seed)
+    assert all(counts[name] for name in ("there", "unknown", "cuts", "kills")), counts

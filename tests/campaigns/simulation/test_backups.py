@@ -1,0 +1,106 @@
+"""Backups under the bank: seeds, planted bugs, and real processes. More: ``make simulate``."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from threading import Event
+
+import pytest
+from server.running import wait_for
+from support.broker_process import BrokerProcess
+
+from campaigns.simulation.backups import known_before, simulate_backups
+from campaigns.simulation.bank_audit import Book, served
+from campaigns.simulation.bank_clients import open_bank
+from campaigns.simulation.campaign import told
+from campaigns.simulation.planted import Planted
+from campaigns.simulation.test_bank_processes import SETTINGS, Worker, ask
+from cursus.backup import copying
+from cursus.backup.aside import back_up
+from cursus.client.sync import Client, Producer
+from cursus.evidence.backup import validate_backup
+from cursus.evidence.walk import LogDirectory
+from cursus.storage.cut import Cut
+
+#: If a change of the code has moved a bug away from its seed, so many other seeds are tried.
+PATIENCE = 100
+#: What has to occur, or the seeds prove nothing about it.
+OCCURS = {
+    *("backups with transfers", "backups with retained segments", "cuts lost"),
+    *("backups with compacted segments", "topics deleted", "topics truncated", "topics grown"),
+}
+_before = Cut.before
+
+
+def _sizes_at_the_listing(self, path, change) -> None:
+    """Like tar, take each file at the moment at which the walk reaches it."""
+    if change != "status" or self._files.status(path) is None:
+        _before(self, path, change)
+
+
+PLANTED = [
+    (Planted("the cut is not atomic", ((Cut, "before", _sizes_at_the_listing),)), 0),
+    (Planted("copies later index entries", ((copying, "log_bytes", lambda *_: None),)), 0),
+]
+
+
+def test_each_backup_starts_and_has_what_was_acknowledged(size) -> None:
+    counts: Counter[str] = Counter()
+    for seed in range(PATIENCE):
+        report = simulate_backups(seed)
+        assert report.violation is None, told(report)
+        counts += report.counts
+        if seed >= size(3, 30) and set(counts) >= OCCURS:
+            break
+    assert set(counts) >= OCCURS
+
+
+@pytest.mark.parametrize(("bug", "seed"), PLANTED, ids=[bug.broken for bug, _ in PLANTED])
+def test_a_planted_bug_is_found(bug: Planted, seed: int) -> None:
+    with bug.planted():
+        violations = (simulate_backups(item).violation for item in [seed, *range(PATIENCE)])
+        assert any(text and text.startswith("valid:") for text in violations)
+
+
+def change_topics(address: str, done: Event) -> None:
+    """Let topics come and go, with records, until ``done``."""
+    with Client(address) as client:
+        while not done.is_set():
+            client.create_topic("guest", 3)
+            with Producer(client) as producer:
+                producer.put("guest", "x" * 100_000)
+            client.truncate_topic("guest", client.topic("guest").revision)
+            client.delete_topic("guest")
+
+
+def test_backups_of_a_busy_broker_validate_and_are_served(tmp_path: Path, size) -> None:
+    rng, book, backups = random.Random(1), Book(), []
+    small = {"log_segment_bytes": 1 << 20, "log_index_size_bytes": 1 << 20}
+    with ExitStack() as stack:
+        broker = stack.enter_context(BrokerProcess(tmp_path / "logs", **SETTINGS, **small))
+        ask(broker, open_bank)
+        worker = Worker("a", broker.address, tmp_path / "notes", book)
+        stack.callback(worker.kill)
+        worker.start(rng.getrandbits(64))
+        done = Event()
+        guests = stack.enter_context(ThreadPoolExecutor(1)).submit(
+            change_topics, broker.address, done
+        )
+        stack.callback(done.set)
+        for number in range(size(1, 50)):
+            wait_for(lambda orders=worker.orders(): worker.orders() > orders, 120)  # noqa: B008
+            before = Book()
+            for line in (tmp_path / "notes").read_bytes().split(b"\n")[:-1]:
+                before.note(*json.loads(line))
+            backups.append((before, back_up(str(broker.log_dir), f"{tmp_path}/{number}").path))
+    guests.result()
+    for before, path in backups:
+        with LogDirectory.at(path) as evidence:
+            assert validate_backup(evidence).problem is None
+        with BrokerProcess(Path(path), **small) as restored:
+            known_before(before, book).check(ask(restored, served))

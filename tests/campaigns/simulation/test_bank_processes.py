@@ -1,0 +1,125 @@
+"""The bank with real processes: ``kill -9`` hits the broker, the applications, or all of them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import subprocess
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+from server.running import wait_for
+from support.broker_process import BrokerProcess
+
+from campaigns.simulation.bank_audit import Book, Served, check_with_sql, served
+from campaigns.simulation.bank_clients import Staff, open_bank
+from cursus.client import Client
+
+T = TypeVar("T")
+SETTINGS = {
+    "consumer_session_timeout_ms": 1000,
+    "consumer_heartbeat_check_ms": 200,
+    "transaction_timeout_ms": 1000,
+}
+
+
+class Worker:
+    """A process with a customer, a teller, a reader and a writer. Its notes go to a file."""
+
+    def __init__(self, name: str, address: str, notes: Path, book: Book) -> None:
+        self._name, self._address, self._notes, self._book = name, address, notes, book
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self, seed: int) -> None:
+        """Start the process, unless it runs."""
+        if self._process is None:
+            words = [
+                "-m",
+                "campaigns.simulation.bank_clients",
+                self._address,
+                str(seed),
+                self._name,
+            ]
+            with self._notes.open("wb") as notes:
+                self._process = subprocess.Popen(
+                    [sys.executable, *words], stdout=notes, cwd=Path(__file__).parents[2]
+                )
+
+    def orders(self) -> int:
+        """The number of transactions with orders that the process has committed."""
+        assert self._process is not None
+        assert self._process.poll() is None, "an application has found a violation"
+        return self._notes.read_bytes().count(b'], "yes"]')
+
+    def kill(self) -> None:
+        """Kill the process, and copy its notes to the book."""
+        process, self._process = self._process, None
+        if process is not None:
+            process.kill()
+            assert process.wait() == -9, "an application has found a violation"
+            for line in self._notes.read_bytes().split(b"\n")[:-1]:
+                self._book.note(*json.loads(line))
+
+
+def ask(broker: BrokerProcess, work: Callable[[Client], Awaitable[T]]) -> T:
+    async def main() -> T:
+        async with Client(broker.address) as client:
+            return await work(client)
+
+    return asyncio.run(main())
+
+
+async def finish(client: Client, book: Book) -> Served:
+    """Let one teller do the remaining orders."""
+    staff = Staff(lambda: Client(str(client.address)), random.Random(0), book.note)
+    staff.calm = True
+    teller = asyncio.ensure_future(staff.teller("last"))
+    async with asyncio.timeout(300):
+        while (await served(client)).pending and not teller.done():
+            await asyncio.sleep(0.2)
+    assert teller.cancel(), teller.result()
+    await asyncio.wait([teller])
+    return await served(client)
+
+
+def test_the_bank_survives_kill_9(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    rounds, rng, book = request.config.getoption("--server-kill-rounds"), random.Random(1), Book()
+    with ExitStack() as stack:
+        broker = stack.enter_context(BrokerProcess(tmp_path / "logs", **SETTINGS))
+        ask(broker, open_bank)
+        workers = [Worker(name, broker.address, tmp_path / name, book) for name in "ab"]
+        for worker in workers:
+            stack.callback(worker.kill)
+        for number in range(rounds):
+            for worker in workers:
+                worker.start(rng.getrandbits(64))
+            for worker, before in [(worker, worker.orders()) for worker in workers]:
+                wait_for(lambda worker=worker, before=before: worker.orders() > before, 120)
+            time.sleep(rng.uniform(0.2, 1.5))  # a choice of moments, not a measure
+            if number % 3 == 0:
+                rng.choice(workers).kill()
+                continue
+            broker.kill()
+            everybody = number % 3 == 2
+            if everybody:
+                for worker in workers:
+                    worker.kill()
+            broker.start()
+            if everybody:
+                book.check(ask(broker, served))
+        for worker in workers:
+            worker.kill()
+        found = ask(broker, lambda client: finish(client, book))
+        book.check(found)
+        broker.kill()
+        check_with_sql(found, broker.log_dir, tmp_path / "bank.db")
+    assert len(found.entries) == 2 * len(found.orders) > 0
+    assert found.events
+    print(f"\n{rounds} rounds: {len(found.orders)} transfers, {len(found.events)} events")
+    print(dict(book.counts))

@@ -1,0 +1,44 @@
+"""Seeds of the whole broker, and servers with a planted bug."""
+
+from __future__ import annotations
+
+import pytest
+
+from campaigns.simulation.broker import simulate_broker
+from campaigns.simulation.planted import Planted
+from campaigns.simulation.planted_server import PLANTED
+
+SEEDS, PARTS = 24, 6
+#: Seeds within which a planted bug has to be found.
+LIMIT = 200
+#: The seed that shows a rare bug. It is tried first, which only saves time.
+SHOWN_BY = {
+    "forgets who waits behind an answer": 2,
+    "ignores heartbeats": 1,
+    "keeps ended streams": 2,
+    "mixes groups up": 1,
+    "never makes room": 2,
+    "registers for a deleted topic": 11,
+    "shows commits too early": 4,
+    "waits for the wrong log": 10,
+}
+
+
+@pytest.mark.sample(every=6)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_every_answer_is_true(part: int) -> None:
+    for seed in range(part * SEEDS // PARTS, (part + 1) * SEEDS // PARTS):
+        report = simulate_broker(seed)
+        assert report.violation is None, f"seed {seed}: {report.violation}"
+
+
+def test_a_seed_repeats_itself() -> None:
+    assert simulate_broker(7).trace == simulate_broker(7).trace
+
+
+@pytest.mark.sample(every=3)
+@pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.broken)
+def test_a_planted_bug_is_found(bug: Planted) -> None:
+    with bug.planted():
+        seeds = [SHOWN_BY.get(bug.broken, 0), *range(LIMIT)]
+        assert any(simulate_broker(seed).violation for seed in seeds)

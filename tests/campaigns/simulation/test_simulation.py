@@ -1,0 +1,99 @@
+"""Fixed seeds of the simulation, and engines with planted bugs; more in ``make simulate``."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from campaigns.simulation.campaign import told
+from campaigns.simulation.planted import PLANTED
+from campaigns.simulation.run import REQUESTS, simulate
+
+#: Fixed seeds, in blocks, so that several processes share them. ``test_broker`` has more, with the
+#: same engine under a whole broker.
+BLOCKS, EACH = 5, 3
+#: A planted bug has to be found within so many seeds.
+PATIENCE = 200
+#: Seeds that show a rare bug. They are tried first, which only saves time.
+SHOWN_BY = {
+    "close-drops-writes": 15,
+    "repeat-answered-early": 1,
+    "snapshot-not-synced": 1,
+    "tentative-shown": 1,
+    "topic-gone-under-commit": 5,
+    "waiter-lost-at-a-roll": 2,
+}
+#: What has to occur, or the seeds prove nothing about it.
+OCCURS = {
+    "publish",
+    "publish once",
+    "publish again",
+    "read",
+    "commit",
+    "fetch offsets",
+    "register",
+    "unregister",
+    "create",
+    "grow",
+    "delete",
+    "truncate",
+    "begin",
+    "stage",
+    "decide",
+    "finish",
+    "abort",
+    "event",
+    "snapshot",
+    "roll",
+    "compact journal",
+    "power lost",
+    "killed",
+    "closed",
+    "failed fsync",
+    "failed write",
+}
+
+
+@pytest.mark.sample(every=5)
+@pytest.mark.parametrize("block", range(BLOCKS))
+def test_no_seed_breaks_a_law(block: int) -> None:
+    counts = Counter[str]()
+    for seed in range(block * EACH, (block + 1) * EACH):
+        report = simulate(seed)
+        assert report.violation is None, told(report)
+        assert report.requests >= REQUESTS
+        assert report.counts["power lost"]
+        counts += report.counts
+    missing = {name for name in OCCURS if not counts[name]}
+    assert len(missing) < 4, f"{missing} never occurred"
+
+
+def test_a_seed_gives_the_same_trace_in_any_process(size) -> None:
+    """Whatever the order in which Python hashes text."""
+    script = "from simulation.run import simulate; print(simulate(5).trace)"
+    traces = [simulate(5).trace]
+    for seed in ("1", "2")[: size(1, 2)]:
+        found = subprocess.run(
+            [sys.executable, "-c", script],
+            cwd=Path(__file__).resolve().parents[2],
+            env={**os.environ, "PYTHONHASHSEED": seed},
+            capture_output=True,
+            text=True,
+            check=True,
+        )
+        traces.append(found.stdout.strip())
+    assert len(set(traces)) == 1
+
+
+@pytest.mark.sample(every=3)
+@pytest.mark.parametrize("name", PLANTED)
+def test_a_planted_bug_is_found_by_a_law(name: str) -> None:
+    with PLANTED[name].planted():
+        seeds = [SHOWN_BY.get(name, 0), *range(PATIENCE)]
+        found = next((seed for seed in seeds if simulate(seed).violation), None)
+    assert found is not None, f"nobody noticed {PLANTED[name].broken}"

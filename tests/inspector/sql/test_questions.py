@@ -1,0 +1,134 @@
+"""What an investigator asks, with the right answers: by the command, sqlite3 and Datasette."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sqlite3
+from pathlib import Path
+from random import Random
+
+import pytest
+from click.testing import CliRunner
+from support import question_help as help_
+from support.browse_help import Site
+from support.mutated import damage
+from support.second_answers import ANSWERS
+from support.second_opinion import Directory
+
+from inspect_db import load
+from inspect_db.cli.program import cli
+from inspect_db.sql.catalogue import named_queries
+
+#: Small directories that the accidents happen to.
+SMALL = (
+    *("bad-restore", "group-topic-gone", "journal-older", "merge-leftover-overlap"),
+    *("offset-goes-backwards", "open-transaction-without-journal", "producers-ahead"),
+    *("recreated-group-wrong-order", "registration-lost-first-segment-missing"),
+)
+PARTS = 2
+
+
+@pytest.mark.sample(every=3)
+@pytest.mark.parametrize(("name", "where"), help_.CASES)
+def test_the_command_gives_the_right_rows(name: str, where: str) -> None:
+    question = help_.QUESTIONS[name]
+    given = question.parameters | (
+        {"backup": str(help_.database(question.backup))} if question.backup else {}
+    )
+    words = [word for key, value in given.items() for word in ("-p", f"{key}={value}")]
+    done = CliRunner().invoke(cli, ["query", str(help_.database(where)), name, *words, "--json"])
+    if "the database has no group" in str(done.exception):  # no row, and the reason
+        assert not question.answers[where]
+        return
+    assert done.exit_code == 0, done.output
+    found = [[row[column] for column in question.columns] for row in json.loads(done.stdout)]
+    assert help_.unordered(question.listed(found)) == help_.unordered(question.answers[where])
+
+
+@pytest.mark.parametrize(("name", "where"), help_.CASES)
+def test_plain_sqlite_gives_the_right_rows(name: str, where: str) -> None:
+    question, query = help_.QUESTIONS[name], named_queries()[name]
+    connection = sqlite3.connect(help_.database(where))
+    connection.row_factory = sqlite3.Row
+    if question.backup:
+        connection.execute("attach ? as backup", (str(help_.database(question.backup)),))
+    given = dict.fromkeys(help_.named(query.sql)) | question.parameters
+    found = connection.execute(query.sql, given).fetchall()
+    connection.close()
+    rows = [[row[column] for column in question.columns] for row in found]
+    assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
+
+
+@pytest.fixture(scope="module")
+def served() -> Site:
+    names = {where for name, where in help_.CASES if not help_.QUESTIONS[name].backup}
+    return Site({name: help_.database(name) for name in sorted(names)})
+
+
+@pytest.mark.sample(every=3)
+@pytest.mark.parametrize(
+    ("name", "where"), [case for case in help_.CASES if not help_.QUESTIONS[case[0]].backup]
+)
+def test_datasette_gives_the_right_rows(served: Site, name: str, where: str) -> None:
+    question = help_.QUESTIONS[name]
+    given = {key: str(value) for key, value in question.parameters.items()}
+    address = f"/{where}/query-{name}.json"
+    found = served.get(address, params={"_shape": "objects", **given}).json()
+    assert not found["truncated"]
+    rows = [[row[column] for column in question.columns] for row in found["rows"]]
+    assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
+
+
+@pytest.mark.parametrize("name", sorted(help_.QUESTIONS))
+def test_each_question_is_one_short_statement(name: str) -> None:
+    query = named_queries()[name]
+    assert len(query.sql.splitlines()) <= 30
+    assert ";" not in query.sql
+    assert not {word for word in query.sql.split() if word.startswith("_")}, "a hidden table"
+
+
+@pytest.mark.sample(every=3)
+@pytest.mark.parametrize(("name", "where"), help_.CASES)
+def test_the_second_opinion_is_right_too(name: str, where: str) -> None:
+    question = help_.QUESTIONS[name]
+    given = [
+        Directory(help_.log_dir(value)) if key == "backup" else value
+        for key, value in question.parameters.items()
+    ]
+    found = ANSWERS[name](Directory(help_.log_dir(where)), *given)
+    assert help_.unordered(question.listed(found)) == help_.unordered(question.answers[where])
+
+
+@pytest.mark.parametrize("where", help_.QUESTIONS["unread"].answers)
+def test_unread_counts_partitions_without_a_commit(where: str) -> None:
+    columns = help_.QUESTIONS["unread"].columns
+    done = CliRunner().invoke(cli, ["query", str(help_.database(where)), "unread", "--json"])
+    found = [[row[column] for column in columns] for row in json.loads(done.stdout)]
+    wanted = ANSWERS["unread"](Directory(help_.log_dir(where)))
+    assert help_.unordered(found) == help_.unordered(wanted)
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_damaged_directories_are_seen_alike_by_two(part: int, tmp_path: Path, pytestconfig) -> None:
+    """The database and plain loops over the bytes give the same rows, whatever happened."""
+    for seed in range(part, pytestconfig.getoption("--accidents"), PARTS):
+        dice = Random(seed)
+        log_dir = tmp_path / f"{seed}" / "log_dir"
+        shutil.copytree(help_.log_dir(dice.choice(SMALL)), log_dir)
+        told = damage(dice, log_dir)
+        target = tmp_path / f"{seed}.db"
+        load.build(str(log_dir), str(target), load.BuildOptions(help_.AS_OF, payload_bytes=65_535))
+        directory = Directory(log_dir)
+        connection = sqlite3.connect(target)
+        connection.row_factory = sqlite3.Row
+        for name, question in help_.QUESTIONS.items():
+            if question.backup:
+                continue
+            sql = named_queries()[name].sql
+            given = dict.fromkeys(help_.named(sql)) | question.parameters
+            found = connection.execute(sql, given)
+            rows = [[row[column] for column in question.columns] for row in found]
+            wanted = ANSWERS[name](directory, *question.parameters.values())
+            assert help_.unordered(rows) == help_.unordered(wanted), (seed, name, told)
+        connection.close()

@@ -1,1 +1,0 @@
-"""A broker process under mixed load for a long time. See :mod:`soak.campaign`."""

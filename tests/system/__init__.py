@@ -1,0 +1,1 @@
+"""Tests with other programs: containers, web servers, Chromium, the wheel, the manual."""

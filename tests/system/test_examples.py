@@ -1,0 +1,133 @@
+"""Every example in the documentation runs, and prints what the page shows.
+
+The ``sh`` and ``python`` blocks of a page run in order, in one shell. A ``text`` block after them
+shows their output. The shell starts in a checkout, as a reader does who pastes the blocks. Pages
+that do not unpack the captured directories themselves find them in ``captures``.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from functools import cache
+from pathlib import Path
+
+import pytest
+from demo import on_a_terminal
+from server.running import free_port
+from support import database_help as help_
+from support.warm_commands import warm_commands
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGES = sorted([*ROOT.glob("docs/*.md"), ROOT / "README.md"])
+#: These pages are run by tests of their own, against a broker.
+ELSEWHERE = dict.fromkeys(("client.md", "events.md"), "tests/system/test_guide.py")
+BLOCK = re.compile(r"^```(sh|python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+#: The pages show this path in place of the temporary directory.
+SHOWN = "/srv/cursus"
+COLUMNS = 100
+ELLIPSIS = re.compile(r"^\[….*\]$")
+UNPACK = "tools/demo.py --into captures"
+#: `make setup` has installed what runs this test. After a block, the shell waits for a broker that
+#: the block started, and prints a mark and the exit status.
+BEGIN = """
+make() { [ "$1" = setup ] || python tools/demo.py; }
+end_of_block() {
+    printf '\\036%s\\036' $?
+    while [ -n "$(jobs -r)" ] && ! (: < "/dev/tcp/127.0.0.1/$BROKER_PORT") 2> /dev/null; do
+        sleep 0.1
+    done
+}
+trap 'kill $(jobs -p) 2> /dev/null; wait' EXIT
+"""
+
+
+def examples(page: Path) -> list[tuple[str, str | None]]:
+    """The blocks of a page that run, each with the output that the page shows, if any."""
+    found: list[tuple[str, str | None]] = []
+    for kind, text in BLOCK.findall(page.read_text("utf-8")):
+        if kind != "text":
+            found.append((text if kind == "sh" else f"python - <<'END'\n{text}END\n", None))
+        elif found and found[-1][1] is None:
+            found[-1] = (found[-1][0], text)
+    return found
+
+
+@cache
+def captures() -> Path:
+    """The captured directories of the demonstration, unpacked once."""
+    folder = help_.temporary_folder("cursus-captures-")
+    command = [sys.executable, ROOT / "tools" / "demo.py", "--into", folder]
+    subprocess.run(command, check=True, capture_output=True)
+    return folder
+
+
+def outputs(blocks: list[str], where: Path, commands: Path) -> list[tuple[str, int]]:
+    """Run ``blocks`` in one shell; what each prints, and its exit status.
+
+    ``commands`` comes first in the ``PATH``.
+    """
+    port = free_port()
+    script = BEGIN + "".join(f"{block}end_of_block\n" for block in blocks)
+    script = script.replace("localhost:9000", f"127.0.0.1:{port}")
+    environment = {
+        "PATH": f"{commands}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "LC_ALL": "C.UTF-8",
+        "TERM": "dumb",
+        "COLUMNS": str(COLUMNS),
+        "HOME": str(where),
+        "TMPDIR": str(where),
+        "BROKER_PORT": str(port),
+        "HEALTH_CHECK_PORT": str(free_port()),
+        "ENABLE_EXPORTER": "false",
+        "CURSUS_BROKER": f"127.0.0.1:{port}",
+    }
+    words = ["timeout", "300", "bash", "-o", "pipefail", "-c", script]
+    parts = on_a_terminal(words, where, environment).split("\036")
+    return [(text, int(status)) for text, status in zip(parts[::2], parts[1::2], strict=False)]
+
+
+def shows(printed: str, shown: str) -> bool:
+    """Do the shown lines match the printed ones?
+
+    A line ``[…]`` stands for any number of lines. Inside a line, it stands for any text.
+    """
+    patterns = [
+        r"(?:.*\n)*?"
+        if ELLIPSIS.match(line)
+        else ".*".join(map(re.escape, line.split("[…]"))) + r"\n"
+        for line in shown.splitlines()
+    ]
+    return re.fullmatch("".join(patterns), printed) is not None
+
+
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if examples(page)], ids=lambda page: page.name
+)
+def test_examples_print_what_the_page_shows(page: Path) -> None:
+    if page.name in ELSEWHERE:
+        assert (ROOT / ELSEWHERE[page.name]).exists()
+        return
+    if "pandas" in page.read_text("utf-8"):
+        pytest.importorskip("pandas")
+    blocks = examples(page)
+    # A short path: a longer one would be wrapped in the output.
+    with tempfile.TemporaryDirectory(prefix="d-") as folder:
+        where = Path(folder).resolve()
+        for name in ("tools", "fixtures", "docs"):
+            (where / name).symlink_to(ROOT / name)
+        if not any(UNPACK in block for block, _ in blocks):
+            shutil.copytree(captures(), where / "captures")
+        found = outputs([block for block, _ in blocks], where, warm_commands())
+        for (block, shown), (printed, status) in zip(blocks, found, strict=True):
+            printed = printed.replace(str(where), SHOWN)
+            if shown is None:
+                assert status == 0, f"{block}\n{printed}"
+            else:
+                assert shows(printed, shown), f"{block}\n{printed}"
+        left = {path.name for path in where.iterdir() if path.suffix != ".db"}
+        assert left == {"tools", "fixtures", "docs", "captures"}

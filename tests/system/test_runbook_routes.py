@@ -1,0 +1,252 @@
+"""The short routes of the runbook and the verdict's advice on its host, up to the application.
+
+The application numbers its orders, so the ledger is a range of numbers.
+"""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from support.broker_process import BrokerProcess
+from support.warm_commands import warm_commands
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.settings import Settings
+from cursus.client import CursusError
+from cursus.client.sync import Client, Consumer, Producer
+from cursus.formats.record import Record
+from cursus.storage.log_settings import LogSettings
+from inspect_db import sources, verdict
+from inspect_db.cli.program import run
+from inspect_db.incident.result import Step
+
+RUNBOOK = Path(__file__).resolve().parents[2] / "docs" / "runbook.md"
+SETTINGS = Settings(log=LogSettings(log_segment_bytes=1024, log_index_size_bytes=4096))
+BROKER = 54321
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs other accounts and mounts")
+
+
+@pytest.fixture(autouse=True)
+def work(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(warm_commands()), prepend=":")
+    yield
+    subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)
+
+
+def commands(heading):
+    section = RUNBOOK.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
+    return re.findall(r"^    (\S.*)", section, re.MULTILINE)
+
+
+def shell(*lines, **variables):
+    given = os.environ | {"dir": "log", "work": "."} | variables
+    subprocess.run(["sh", "-ec", "\n".join(lines)], env=given, check=True, timeout=100)
+
+
+def take_orders(log_dir, count=30, billed=5):
+    with BlockingRuntime.start(str(log_dir), SETTINGS) as runtime:
+        runtime.storage.create_topic("orders", {"partitions": 1})
+        for number in range(count):
+            runtime.storage.publish("orders", 0, [Record(payload=b"%d" % number)])
+        runtime.storage.register_group("billing", "orders", 1)
+        runtime.storage.commit_offsets("billing", "orders", {0: billed})
+
+
+@contextmanager
+def serving(log_dir, log=None, broker=None):
+    broker = broker or BrokerProcess(Path(log_dir).resolve())
+    broker.log = log
+    with broker, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CURSUS_BROKER", broker.address)
+        with Client(broker.address) as client:
+            yield client
+        broker.kill(signal.SIGTERM)
+
+
+def send(client, values, key=lambda _: None):
+    with Producer(client) as producer:
+        for value in values:
+            producer.put("orders", str(value), key=key(value))
+
+
+def read(client, **options):
+    with Consumer(client, "orders", until="end", **options) as consumer:
+        return list(consumer)
+
+
+def bill(client):
+    return [int(record.value) for record in read(client, group="billing")]
+
+
+def goes_on(client, end=30):
+    """The application takes a new order, and bills exactly those that it has not billed."""
+    send(client, [end])
+    assert bill(client) == list(range(5, end + 1))
+
+
+def test_a_move_to_a_new_host_keeps_records_and_offsets():
+    take_orders("log")
+    pack, unpack = (lines := commands("Move to a new host"))[:2], lines[2:]
+    shell(*pack)
+    os.makedirs("new/log")
+    shutil.move("move.tar", "new")
+    shell(*unpack, dir="new/log", work="new")
+    with serving("new/log") as client:
+        goes_on(client)
+
+
+def test_a_group_gets_corrected_records_instead_of_bad_ones():
+    take_orders("log", 5)
+    save, *rest = commands("An application wrote bad records")
+    with serving("log") as client:
+        send(client, ["bad 5", 6, "bad 7"])
+        shell(save, "sed 's/bad //' suspect.jsonl > corrected.jsonl", *rest, first="5")
+        goes_on(client, 8)
+
+
+def test_saved_records_do_not_replace_newer_values():
+    with serving("log") as client:
+        client.create_topic("orders", partitions=1, cleanup_policy="compact")
+        send(client, ["a=old", "b=old"], key=lambda value: value[0])
+        shell("cursus backup --log-dir log -o backup", "cursus topic truncate orders --yes")
+        send(client, ["a=new"], key=lambda value: value[0])
+        with sources.opened("log") as source:
+            (offer,) = verdict.assessed(source, fill_from=["backup"]).offers
+        assert "replaces the newer value" in offer.text
+        shell("inspect-db salvage backup --topic orders -o orders", *commands("Send saved records"))
+        latest = {record.key: record.value for record in read(client)}
+    assert latest == {b"a": b"a=new", b"b": b"b=old"}
+
+
+def test_the_advice_in_the_log_brings_back_deleted_segments(tmp_path, capsys):
+    take_orders("log")
+    shell("cursus backup --log-dir log -o backup")
+    with open("broker.log", "wb") as log, serving("log", log) as client:
+        for name in (layout.segment_log(0, 0), layout.segment_index(0, 0)):
+            os.unlink(f"log/orders/{name}")
+        with pytest.raises(CursusError):
+            bill(client)
+    assert Path("broker.log").read_text().count("`inspect-db verdict` with --config") == 1
+    broker = BrokerProcess(tmp_path / "log")
+    settings = {"log_retention_hours": 168, "host": "127.0.0.1", "broker_port": broker.port}
+    settings |= {"health_check_port": broker.health_port, "exporter_port": broker.metrics_port}
+    Path("broker.json").write_text(json.dumps(settings))
+    capsys.readouterr()
+    run(["verdict", "log", "--config=broker.json", "--fill-from=backup", "--json"])
+    steps = [Step(**step) for step in json.loads(capsys.readouterr().out)["way_out"]]
+    own = [step for step in steps if step.command and not step.command.startswith("systemctl")]
+    shell(*(step.command for step in own if not step.owner))
+    assert all(f":{broker.port} " in step.command for step in own if step.owner)
+    with serving("log", broker=broker) as client:
+        shell(*(step.command for step in own if step.owner))
+        goes_on(client)
+
+
+@as_root
+def test_one_chown_corrects_all_that_root_has_copied(capsys):
+    def ask(*options):
+        words = ["verdict", f"{top}/log", f"--fill-from={top}/backup", *options]
+        run(words)  # the broker's account may be unable to import modules
+        capsys.readouterr()
+        os.seteuid(BROKER)
+        try:
+            run(words)
+        finally:
+            os.seteuid(0)
+        return capsys.readouterr().out
+
+    with tempfile.TemporaryDirectory(dir="/tmp") as top:
+        take_orders(f"{top}/log")
+        shell(
+            f"cd {top}; cursus backup --log-dir log -o backup; chown -R {BROKER}:{BROKER} .",
+            f"chown -R 0:0 log/orders log/{layout.INTERNAL_TOPIC}/partition_0.hwm",
+        )
+        page, found = ask(), json.loads(ask("--json"))
+        assert (page.count("chown"), "cause is unknown" in page) == (1, False), page
+        assert [item["kind"] for item in (*found["incidents"], *found["offers"])] == [
+            "permissions"
+        ] * 2
+        shell(found["way_out"][0]["command"])
+        assert {path.stat().st_uid for path in Path(top).rglob("*")} == {BROKER}
+        found = json.loads(ask("--json"))
+        assert (found["verdict"], found["offers"]) == ("starts_clean", [])
+        with serving(f"{top}/log") as client:
+            goes_on(client)
+
+
+FILL = """
+import json, os, subprocess, sys
+from contextlib import redirect_stdout, suppress
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.settings import Settings
+from cursus.formats.record import Record
+from cursus.storage.errors import StoreError
+from cursus.storage.log_settings import LogSettings
+from inspect_db.cli.program import run
+log = LogSettings(log_segment_bytes=50_000, min_free_bytes=int(sys.argv[1]), min_free_percent=0)
+settings, count = Settings(log=log), 30
+with suppress(StoreError, OSError), BlockingRuntime.start("small/log", settings) as runtime:
+    while True:
+        runtime.storage.publish("orders", 0, [Record(payload=b"%3000d" % count)])
+        count += 1
+with open("page", "w") as page, redirect_stdout(page):
+    run(["verdict", "small/log"])
+"""
+MOVE = """
+with BlockingRuntime.start("small/log", settings) as runtime:
+    advice = runtime.diagnostics.action
+(command,) = (line for line in open("page") if line.strip().startswith("cursus backup"))
+subprocess.run([f"{sys.prefix}/bin/cursus", *command.split()[1:]], check=True, stdout=2)
+print(json.dumps([count, advice]))
+"""
+LOWER_RETENTION = """
+with BlockingRuntime.start("small/log", settings) as runtime:
+    runtime.storage.create_topic("orders", {"retention_bytes": 100_000})
+    runtime.storage.retain("orders", 0)
+    runtime.storage.publish("orders", 0, [Record(payload=b"%3000d" % count)])
+os.system("cp -a small/log lowered")
+print(count + 1)
+"""
+
+
+def fill_disk(reserve, then):
+    """Let a broker fill a small disk, write the verdict to ``page``, and run the program."""
+    take_orders("log")
+    os.mkdir("small")
+    mount = ["unshare", "-m", "sh", "-ec", 'mount -t tmpfs -o size=512k tmpfs small; "$@"', "-"]
+    if not shutil.which("unshare") or subprocess.run([*mount, "true"], check=False).returncode:
+        pytest.skip("this account may not mount a file system")
+    words = [*mount, "sh", "-ec", 'cp -a log small; exec "$0" -c "$@"', sys.executable]
+    return json.loads(subprocess.check_output([*words, FILL + then, str(reserve)], timeout=100))
+
+
+@as_root
+def test_a_broker_that_has_filled_its_disk_moves_to_a_larger_one():
+    count, advice = fill_disk(0, MOVE)
+    assert advice.startswith("The disk is full")
+    assert Path("page").read_text().startswith("THE DISK IS FULL")
+    with serving("log-moved") as client:
+        goes_on(client, count)
+
+
+@as_root
+@pytest.mark.full_size
+def test_a_lower_retention_makes_room_and_costs_only_the_oldest_records():
+    count = fill_disk(200_000, LOWER_RETENTION)
+    page = " ".join(Path("page").read_text().split())
+    assert page.startswith("THE DISK IS NEARLY FULL")
+    assert "of orders, also unread ones, lower its --retention-bytes" in page
+    with serving("lowered") as client:
+        billed = bill(client)
+    assert 50_000 <= 3000 * len(billed) <= 100_000
+    assert billed == list(range(count - len(billed), count))

@@ -42,14 +42,20 @@ _EXCLUSIVE: Final = (
     ("--jsonl", "--key-separator"),
     ("--partition", "--by-key"),
 )
+_KEPT_CR: Final = "warning: the CR of Windows line ends stays in the values; dos2unix removes it"
 
 
 def _lines(files: _Files, key: bytes | None, separator: bytes, source: Input) -> Iterator[Item]:
     from cursus.formats.record import MAX_RECORD_BYTES
 
+    warned = False
     for file in files:
         for line in source.lines(file, MAX_RECORD_BYTES):
             value = line.removesuffix(b"\n")
+            # A value is any bytes, so its last one cannot be dropped on a guess.
+            if not warned and line.endswith(b"\r\n"):
+                say(_KEPT_CR)
+                warned = True
             if separator:
                 found, mark, rest = value.partition(separator)
                 if mark:
@@ -140,7 +146,8 @@ def produce(
         cursus produce pictures --whole -f cat.png -f dog.png
 
     Lines are sent as they arrive. After Ctrl-C, SIGTERM or SIGHUP, the command sends the lines that
-    it has read. A second signal ends it immediately.
+    it has read. A second signal ends it immediately. Only the line feed is removed: the CR of a
+    Windows line end stays in the value, with one warning.
 
     The exit code is 1 if the broker refused records, 3 if the outcome of some records is unknown,
     and otherwise 128 plus the number of a signal. In these cases, the command prints how many

@@ -1,6 +1,6 @@
 """The report of a recovery: the file ``NEW_DIR-report.json``, and the output of ``--json``.
 
-docs/salvage.md describes the members. A reader ignores those that it does not know.
+docs/salvage-reference.md describes the members. A reader ignores those that it does not know.
 """
 
 from __future__ import annotations

@@ -11,13 +11,14 @@ WORKERS ?= $(shell expr $(JOBS) + 1)
 WHEELS = PIP_ONLY_BINARY=$${PIP_ONLY_BINARY:-:all:}
 # Newer Pythons warn if the path of their environment contains "..".
 CAMPAIGN = cd tests && "$(abspath $(BIN))/python"
+QUICK = $(or $(TESTS),--ignore tests/campaigns --ignore tests/system)
 INSTALL = -m pip install --quiet --disable-pip-version-check
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	found=$$($(PYTHON) --version 2>&1) || found='not found'; \
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test test-full quick test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test test-full quick coverage test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
@@ -51,8 +52,19 @@ test-full:
 # All tests but the campaigns and those with other programs. TESTS="tests/wire tests/cli" selects
 # files instead, here and for `make test`.
 quick: setup
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal \
-		$(or $(TESTS),--ignore tests/campaigns --ignore tests/system)
+	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(QUICK)
+
+# Which lines `make quick` runs. There is no threshold, and a test that fails while it is traced
+# does not stop the report. The tracer slows every start of Python, so it has its own environment.
+coverage: TRACED := $(VENV)/traced
+coverage:
+	@$(MAKE) --no-print-directory setup VENV=$(TRACED)
+	@$(TRACED)/bin/python $(INSTALL) --constraint constraints.txt coverage
+	@$(TRACED)/bin/coverage erase
+	-@$(TRACED)/bin/coverage run -m pytest -n $(WORKERS) --dist worksteal $(QUICK)
+	@$(TRACED)/bin/coverage combine --quiet
+	@$(TRACED)/bin/coverage html --directory build/coverage/html
+	@echo "$$($(TRACED)/bin/coverage report --format total) % of the lines ran."
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
 # Chromium walks through the pages, nginx is their proxy, promtool checks the alert rules, and

@@ -44,6 +44,7 @@ nav:
       - docs/configuration.md
       - On a server: deploy/README.md
       - docs/groups-and-offsets.md
+      - SECURITY.md
       - docs/durability.md
       - docs/backup.md
       - docs/upgrading.md
@@ -69,6 +70,7 @@ nav:
       - docs/schema.md
       - docs/queries.md
       - docs/verdict-json.md
+      - docs/salvage-reference.md
       - docs/performance.md
       - docs/compatibility.md
       - CHANGELOG.md

@@ -1,18 +1,96 @@
-"""Let several threads copy or sync files, so that one works while another waits for the disk."""
+"""Start the threads that read, copy or sync files, so that one works while another waits.
+
+An account at its limit of processes gets no thread. The caller then does the work itself. The
+broker's threads are in ``cursus/storage/door.py``.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from concurrent.futures import Executor, Future
+from functools import partial
+from queue import SimpleQueue
 from threading import Event, Thread
-from typing import Final, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
 _Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+_Arguments = ParamSpec("_Arguments")
 _MORE_THREADS: Final = 3
 #: Less work is done by the caller alone, and in order.
 MANY_FILES: Final = 256
 _MANY_BYTES: Final = 32 << 20
+
+
+def start_thread(work: Callable[[], object]) -> Thread | None:
+    """Call ``work`` in a new thread. Return ``None`` if the system permits no more threads."""
+    thread = Thread(target=work, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:
+        return None
+    return thread
+
+
+class FileThreads(Executor):
+    """A pool of up to ``most`` threads, for one caller. It uses as many as the system permits.
+
+    Without any, :meth:`submit` does the work, and raises its error. A ``ThreadPoolExecutor`` would
+    fail as soon as one thread cannot start, and might still run the job.
+    """
+
+    def __init__(self, most: int) -> None:
+        self._most = most
+        self._threads: list[Thread] = []
+        self._jobs: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        self._cancelled = False
+
+    def submit(
+        self,
+        work: Callable[_Arguments, _Result],
+        /,
+        *arguments: _Arguments.args,
+        **options: _Arguments.kwargs,
+    ) -> Future[_Result]:
+        """Begin to call ``work``."""
+        if len(self._threads) < self._most and (thread := start_thread(self._take_jobs)):
+            self._threads.append(thread)
+        future: Future[_Result] = Future()
+        if self._threads:
+            self._jobs.put((future, partial(work, *arguments, **options)))
+        else:
+            future.set_result(work(*arguments, **options))
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """End the threads after the last job, or after those that have begun."""
+        self._cancelled |= cancel_futures
+        self._jobs.put(None)
+        for thread in self._threads if wait else ():
+            thread.join()
+
+    def _take_jobs(self) -> None:
+        for future, work in iter(self._jobs.get, None):
+            if self._cancelled:
+                future.cancel()
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(work())
+                except BaseException as error:
+                    future.set_exception(error)
+        self._jobs.put(None)  # for the next thread
+
+
+async def call_in_thread(work: Callable[..., _Result], *arguments: object) -> _Result:
+    """Like ``asyncio.to_thread``, but the event loop waits for ``work`` if no thread can start."""
+    import asyncio
+
+    threads = FileThreads(1)
+    try:
+        return await asyncio.wrap_future(threads.submit(work, *arguments))
+    finally:
+        threads.shutdown(wait=False)
 
 
 def for_each_file(
@@ -44,10 +122,8 @@ def for_each_file(
     threads: list[Thread] = []
     try:
         if len(files) >= MANY_FILES or size >= _MANY_BYTES:
-            with suppress(RuntimeError):  # the system permits no more threads
-                for _ in range(_MORE_THREADS):
-                    (thread := Thread(target=take_turns)).start()
-                    threads.append(thread)
+            while len(threads) < _MORE_THREADS and (thread := start_thread(take_turns)):
+                threads.append(thread)
         take_turns()
         for thread in threads:
             thread.join()

@@ -18,6 +18,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import cursus.compatibility  # noqa: F401  # finds the modules that this package once had
+
 if TYPE_CHECKING:
     from inspect_db.load import BuildResult
     from inspect_db.opened import Database

@@ -46,6 +46,7 @@ MOVED: Final = {
     "cursus.server.config": "cursus.settings.load",
     "cursus.server.settings": "cursus.settings.table",
     "cursus.broker.open_storage": "cursus.compatibility.storage",
+    "inspect_db.children": "cursus.host.processes",
 }
 #: Names that were renamed, or that moved without their module.
 RENAMED: Final = {
@@ -60,6 +61,7 @@ RENAMED: Final = {
     "cursus.storage.checkpoint_store:PartitionCheckpoints": (
         "cursus.compatibility.checkpoints:PartitionCheckpoints"
     ),
+    "inspect_db.children:command": "cursus.host.processes:python_command",
 }
 
 

@@ -22,7 +22,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from cursus.evidence.collector import collect_rarely
-from inspect_db import children
+from cursus.host.processes import python_command
 from inspect_db.compat import copies
 from inspect_db.fleet.board import Line, Task, examine, unreadable
 
@@ -93,7 +93,7 @@ def _child() -> Child:
             _end(child)
         return child
     return subprocess.Popen(
-        children.command(__name__, "serve"),
+        python_command(__name__, "serve"),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},

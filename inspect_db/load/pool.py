@@ -22,7 +22,7 @@ import apsw
 
 from cursus.console.display import safe_text
 from cursus.evidence.walk import LogDirectoryError
-from inspect_db import children
+from cursus.host.processes import python_command
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildError, BuildOptions
 from inspect_db.load.records import RecordHeaders
@@ -95,7 +95,7 @@ class _Process:
 
     def __init__(self, setup: Setup) -> None:
         self.child = subprocess.Popen(
-            [*children.command("inspect_db.load.worker", "main"), str(os.getpid())],
+            [*python_command("inspect_db.load.worker", "main"), str(os.getpid())],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             process_group=0,  # only the main process receives Ctrl-C

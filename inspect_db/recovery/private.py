@@ -18,7 +18,7 @@ from msgspec import structs
 from cursus.client import Client
 from cursus.client.address import Address, dial
 from cursus.client.link import Link
-from inspect_db import children
+from cursus.host.processes import python_command
 from inspect_db.failure import Failure
 from inspect_db.recovery.workshop import Workshop
 
@@ -93,7 +93,7 @@ class PrivateBroker:
         with theirs, ExitStack() as undo:
             undo.enter_context(line)
             child = subprocess.Popen(
-                children.command("cursus.server.private", "serve"),
+                python_command("cursus.server.private", "serve"),
                 stdin=theirs.fileno(),
                 stdout=theirs.fileno(),
                 stderr=theirs.fileno(),  # a file would lose the cause if the disk is full

@@ -73,6 +73,9 @@ ALLOWED["inspect_db"] |= {"cursus.host"}
 for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
     ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue", "cursus.console"}
 ALLOWED["cursus.console"] = set()
+#: What differs between operating systems is below everything.
+ALLOWED = {part: below | {"cursus.system"} for part, below in ALLOWED.items()}
+ALLOWED["cursus.system"] = set()
 #: Old names. These two modules import by name, and only when a program uses an old name. So their
 #: imports do not count, and every part may import them.
 FORWARDING = {"cursus.compatibility", "cursus.compatibility.starting"}

@@ -1,0 +1,310 @@
+"""Start child processes, exchange messages with them, and end them.
+
+:func:`start_child` runs a new interpreter, and works in any process. :func:`fork_child` shares all
+that the parent has read, but needs a process with one thread. Both raise ``OSError`` if the system
+starts no process, so that the caller can do the work itself. Neither needs a thread. Ctrl-C reaches
+only the parent, and no child outlives it. Each caller decides which child does what.
+
+A message is a pickle after its length. Every verdict imports this module, so the modules that only
+some functions need are imported there.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import pickle
+import signal
+import sys
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+if TYPE_CHECKING:
+    from subprocess import Popen
+
+#: Maximum number of processes that share work by a fork. Each one needs its own read window.
+MAX_PROCESSES: Final = 4
+_LENGTH: Final = 8
+_PIPE_BYTES: Final = 1 << 16
+_LOOK_SECONDS: Final = 0.1
+_PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
+
+
+def count_cores() -> int:
+    """Return the number of cores that this process may run on."""
+    try:
+        return len(os.sched_getaffinity(0))
+    except (AttributeError, OSError):  # only Linux can tell
+        return os.cpu_count() or 1
+
+
+def usable_processes() -> int:
+    """Return the number of processes that may share work by a fork. It is 1 if none is safe."""
+    try:
+        threads = len(os.listdir("/proc/self/task"))  # includes the threads of C libraries
+    except OSError:
+        return 1
+    return min(count_cores(), MAX_PROCESSES) if threads == 1 else 1
+
+
+class Channel:
+    """The two pipes between a parent and a child."""
+
+    def __init__(self, reading: int, writing: int) -> None:
+        self._reading, self._writing = reading, writing
+        self._received = bytearray()
+
+    def send(self, message: object) -> None:
+        """Raises ``BrokenPipeError`` if the other side has ended."""
+        data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+        rest = memoryview(len(data).to_bytes(_LENGTH) + data)
+        while rest:
+            try:
+                rest = rest[os.write(self._writing, rest) :]
+            except BlockingIOError:
+                # Only a parent gets here. Its child may not read until its own message is taken.
+                ready = _wait_for_pipes([self._reading], [self._writing], None)
+                if self._reading in ready and not self._read_more():
+                    raise BrokenPipeError from None
+
+    def receive(self) -> Any:
+        """Wait for the next message. Raises ``EOFError`` if the other side has ended."""
+        return pickle.loads(self._take(int.from_bytes(self._take(_LENGTH))))
+
+    def _take(self, length: int) -> bytearray:
+        while len(self._received) < length:
+            if not self._read_more():
+                raise EOFError
+        taken = self._received[:length]
+        del self._received[:length]
+        return taken
+
+    def _read_more(self) -> bool:
+        more = os.read(self._reading, _PIPE_BYTES)
+        self._received += more
+        return bool(more)
+
+
+class Child(Channel):
+    """A child as its parent sees it. Call :meth:`end` or :func:`end_children` at the end."""
+
+    def __init__(self, reading: int, writing: int, pid: int, spawned: Popen[bytes] | None) -> None:
+        super().__init__(reading, writing)
+        os.set_blocking(writing, False)
+        self.pid = pid
+        self._spawned = spawned
+        self._ended = False
+
+    def send(self, message: object) -> None:
+        """If the child has ended, the next :meth:`receive` reports it."""
+        with suppress(BrokenPipeError):
+            super().send(message)
+
+    def receive(self) -> Any:
+        """Wait for the next message. The text of an ``EOFError`` says how the child has ended."""
+        try:
+            return super().receive()
+        except EOFError:
+            raise EOFError(describe_exit(self.end())) from None
+
+    def end(self, *, wait: bool = True) -> int:
+        """Kill the child and close its pipes. The first call that waits returns its exit code."""
+        if self._ended:
+            return 0
+        self._ended = True
+        try:
+            if self._spawned is None:
+                return end_child(self.pid)
+            self._spawned.kill()
+            return self._spawned.wait() if wait else 0
+        finally:
+            os.close(self._reading)
+            os.close(self._writing)
+
+
+def describe_exit(code: int) -> str:
+    """Return the words after "the process" for an exit code, which is negative for a signal."""
+    return f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
+
+
+def wait_for_messages(children: Collection[Child], seconds: float | None = None) -> list[Child]:
+    """Return the children that have sent a message or have ended, or none after ``seconds``."""
+    patience = 0 if any(it._received for it in children) else seconds
+    ready = _wait_for_pipes([it._reading for it in children], [], patience)
+    return [it for it in children if it._received or it._reading in ready]
+
+
+def _wait_for_pipes(
+    reading: Sequence[int], writing: Sequence[int], seconds: float | None
+) -> set[int]:
+    import selectors
+
+    # select() fails for high descriptors, and epoll needs a descriptor of its own.
+    with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
+        for pipe in reading:
+            selector.register(pipe, selectors.EVENT_READ)
+        for pipe in writing:
+            selector.register(pipe, selectors.EVENT_WRITE)
+        return {key.fd for key, _ in selector.select(seconds)}
+
+
+def end_children(children: Collection[Child], grace: float) -> None:
+    """Give children of :func:`start_child` SIGTERM and ``grace`` seconds, and then kill them.
+
+    Even SIGKILL may not end a process that waits for a disk, so this does not wait any longer.
+    """
+    from subprocess import TimeoutExpired
+
+    deadline = time.monotonic() + grace
+    spawned = [it._spawned for it in children if it._spawned is not None]
+    try:
+        for process in spawned:
+            process.terminate()
+        for process in spawned:
+            with suppress(TimeoutExpired):
+                process.wait(max(deadline - time.monotonic(), 0))
+    finally:
+        for child in children:
+            child.end(wait=False)
+
+
+def end_child(child: int) -> int:
+    """Kill a forked child, wait for it, and return its exit code."""
+    with suppress(ProcessLookupError, ChildProcessError):  # the caller may ignore SIGCHLD
+        os.kill(child, signal.SIGKILL)
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    return 0
+
+
+def python_command(module: str, function: str) -> list[str]:
+    """Return the command that calls a function of ours in a new interpreter.
+
+    The child searches where this process does, because a program may have extended ``sys.path``.
+    But the current folder can be an unpacked ticket with a file such as ``ast.py``, which Python
+    would import in place of its own. So that folder stays only if we were imported from there.
+    """
+    home = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    path = [
+        entry
+        for entry in sys.path
+        if isinstance(entry, str) and (_is_same(entry, home) or not _is_same(entry, os.curdir))
+    ]
+    program = f"import sys; sys.path[:0] = {path!a}; from {module} import {function}; {function}()"
+    return [sys.executable, "-P", "-c", program]
+
+
+def _is_same(entry: str, folder: str) -> bool:
+    try:
+        return os.path.samefile(entry or os.curdir, folder)
+    except OSError:
+        return False
+
+
+def start_child(module: str, function: str) -> Child:
+    """Call a function in a new interpreter. It must begin with :func:`connect_to_parent`."""
+    import subprocess
+
+    with ExitStack() as theirs, ExitStack() as ours:
+        (reading, writing), (stdin, stdout) = _open_pipes(ours, theirs)
+        process = subprocess.Popen(
+            [*python_command(module, function), str(os.getpid())],
+            stdin=stdin,
+            stdout=stdout,
+            env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},  # NumPy would start threads
+            process_group=0,  # only the parent receives Ctrl-C
+        )
+        ours.pop_all()
+        return Child(reading, writing, process.pid, process)
+
+
+def connect_to_parent(grace: float = 0) -> Channel:
+    """Return the channel of a started child. For ``grace``, see :func:`end_with_parent`."""
+    end_with_parent(int(sys.argv[-1]), grace)
+    parent = Channel(os.dup(0), os.dup(1))
+    os.dup2(2, 1)  # printed text must not mix with the messages
+    return parent
+
+
+def fork_child(work: Callable[[Channel], object], children: ExitStack) -> Child:
+    """Call ``work`` in a copy of this process, which ends when ``children`` is closed.
+
+    The copy never prints an error, and never runs the parent's signal handlers or cleanup code.
+    """
+    with ExitStack() as theirs, ExitStack() as ours:
+        (reading, writing), their_pipes = _open_pipes(ours, theirs)
+        parent = os.getpid()
+        # Signals wait until the child has its own handlers, and the parent knows of the child.
+        ending = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, ending)
+        theirs.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+        if not (pid := os.fork()):
+            try:
+                ours.close()
+                _drop_handlers()
+                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+                end_with_parent(parent)
+                work(Channel(*their_pipes))
+            finally:
+                os._exit(0)
+        ours.pop_all()
+        child = Child(reading, writing, pid, None)
+        children.callback(child.end)
+        return child
+
+
+def _drop_handlers() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends this process
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(number, signal.SIG_DFL)
+
+
+def _open_pipes(ours: ExitStack, theirs: ExitStack) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return the reading and the writing end of the parent, and those of the child."""
+    if not hasattr(os, "fork"):  # Windows also cannot wait for several pipes
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    answers = os.pipe()
+    ours.callback(os.close, answers[0])
+    theirs.callback(os.close, answers[1])
+    orders = os.pipe()
+    theirs.callback(os.close, orders[0])
+    ours.callback(os.close, orders[1])
+    return (answers[0], orders[1]), (orders[0], answers[1])
+
+
+def end_with_parent(parent: int, grace: float = 0) -> None:
+    """End this process when the process ``parent`` ends, even if that one is killed.
+
+    With ``grace``, it first gets SIGTERM and that many seconds. Without, Linux already kills it
+    when the parent's *thread* that started it ends. If a system has neither that signal nor a
+    thread to spare, the process ends when its next message fails.
+    """
+    if (grace or not _ask_for_signal(signal.SIGKILL)) and not _watch_parent(parent, grace):
+        _ask_for_signal(signal.SIGTERM)
+    if os.getppid() != parent:  # it has ended before this call
+        os._exit(1)
+
+
+def _ask_for_signal(number: int) -> bool:
+    import ctypes
+
+    prctl = getattr(ctypes.CDLL(None), "prctl", None)  # only Linux has it
+    return prctl is not None and not prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
+
+
+def _watch_parent(parent: int, grace: float) -> bool:
+    import threading
+
+    from cursus.host.threads import start_thread
+
+    def watch() -> NoReturn:
+        while os.getppid() == parent:
+            time.sleep(_LOOK_SECONDS)
+        if grace:
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+            time.sleep(grace)
+        os._exit(1)
+
+    return start_thread(watch) is not None

@@ -29,6 +29,7 @@ MAX_PROCESSES: Final = 4
 _LENGTH: Final = 8
 _PIPE_BYTES: Final = 1 << 16
 _LOOK_SECONDS: Final = 0.1
+_KILL_SECONDS: Final = 1
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 
 
@@ -153,18 +154,19 @@ def _wait_for_pipes(
 def end_children(children: Collection[Child], grace: float) -> None:
     """Give children of :func:`start_child` SIGTERM and ``grace`` seconds, and then kill them.
 
-    Even SIGKILL may not end a process that waits for a disk, so this does not wait any longer.
+    Even SIGKILL may not end a process that waits for a disk, so this does not wait for ever.
     """
-    from subprocess import TimeoutExpired
+    from subprocess import Popen, TimeoutExpired
 
-    deadline = time.monotonic() + grace
     spawned = [it._spawned for it in children if it._spawned is not None]
     try:
-        for process in spawned:
-            process.terminate()
-        for process in spawned:
-            with suppress(TimeoutExpired):
-                process.wait(max(deadline - time.monotonic(), 0))
+        for stop, seconds in ((Popen.terminate, grace), (Popen.kill, _KILL_SECONDS)):
+            deadline = time.monotonic() + seconds
+            for process in spawned:
+                stop(process)
+            for process in spawned:
+                with suppress(TimeoutExpired):
+                    process.wait(max(deadline - time.monotonic(), 0))
     finally:
         for child in children:
             child.end(wait=False)

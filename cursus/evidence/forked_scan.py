@@ -11,13 +11,11 @@ process with one thread, so all other processes scan alone. The broker does not 
 
 from __future__ import annotations
 
-import os
-import pickle
-import signal
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from typing import BinaryIO, Final, NoReturn
+from contextlib import ExitStack, contextmanager
+from typing import Final
 
+from cursus.host.processes import Channel, Child, fork_child, usable_processes
 from cursus.replay import startup
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
@@ -26,8 +24,6 @@ from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import survey
 
-#: Maximum number of processes, including the parent. Each one needs its own read window.
-MAX_PROCESSES: Final = 4
 #: Minimum number of bytes for each process. With fewer bytes, a fork takes longer than it saves.
 MIN_SHARE: Final = 32 << 20
 #: The parent scans all smaller segments, because sending a result takes about as long as the scan.
@@ -39,15 +35,6 @@ def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0
     found = survey(evidence)
     with scanning(evidence, list(found.segments), usable_processes()) as scans:
         return startup.judge(evidence, found, scans, config, as_of)
-
-
-def usable_processes() -> int:
-    """Return the number of processes that may share work. It is 1 if a fork is not safe."""
-    try:
-        threads = len(os.listdir("/proc/self/task"))  # includes the threads of C libraries
-    except OSError:
-        return 1
-    return min(len(os.sched_getaffinity(0)), MAX_PROCESSES) if threads == 1 else 1
 
 
 @contextmanager
@@ -83,48 +70,23 @@ def _in_child(
     evidence: Evidence, share: Sequence[SegmentFiles], children: ExitStack
 ) -> Iterator[Scanned]:
     """Start a child that scans ``share``, and return its results."""
+
+    def work(parent: Channel) -> None:
+        for scanned in scan(evidence, share):
+            parent.send(Scanned(scanned.report, list(scanned.rows)))
+
     try:
-        reading, writing = os.pipe()
-        pipe = children.enter_context(os.fdopen(reading, "rb"))
-        with os.fdopen(writing, "wb") as results:
-            child = os.fork()
-            if not child:
-                _work(evidence, share, pipe, results)
-            children.callback(end_child, child)
+        return _received(evidence, share, fork_child(work, children))
     except OSError:  # no more processes or descriptors are allowed
         return scan(evidence, share)
-    return _received(evidence, share, pipe)
 
 
-def _work(
-    evidence: Evidence, share: Sequence[SegmentFiles], pipe: BinaryIO, results: BinaryIO
-) -> NoReturn:
-    """Run the child. It never prints, and never runs the cleanup code of the parent."""
-    try:
-        pipe.close()  # if the parent is killed, the next write then fails and ends this process
-        for scanned in scan(evidence, share):
-            rows = list(scanned.rows)
-            pickle.dump(Scanned(scanned.report, rows), results, pickle.HIGHEST_PROTOCOL)
-            results.flush()
-    finally:
-        os._exit(0)
-
-
-def _received(
-    evidence: Evidence, share: Sequence[SegmentFiles], pipe: BinaryIO
-) -> Iterator[Scanned]:
+def _received(evidence: Evidence, share: Sequence[SegmentFiles], child: Child) -> Iterator[Scanned]:
     for done in range(len(share)):
         try:
-            scanned: Scanned = pickle.load(pipe)
-        except (EOFError, pickle.UnpicklingError):
+            scanned: Scanned = child.receive()
+        except EOFError:
             # If the child has ended because of an error, the same error is now raised here.
             yield from scan(evidence, share[done:])
             return
         yield scanned
-
-
-def end_child(child: int) -> None:
-    """Kill a forked child, and wait for it."""
-    with suppress(ProcessLookupError, ChildProcessError):  # the caller may ignore SIGCHLD
-        os.kill(child, signal.SIGKILL)
-        os.waitpid(child, 0)

@@ -17,14 +17,14 @@ from support.mutated import damage
 from bench import index_data
 
 PROGRAM = """
-import os, pickle, sys
+import os, sys
 from cursus.evidence import forked_scan
 from cursus.evidence.walk import LogDirectory
 from cursus.replay import startup
 
 forked_scan.MIN_SHARE = forked_scan.MIN_SEGMENT = 1
 os.sched_getaffinity = lambda _: {0, 1, 2}
-parent, fork, dump, scan = os.getpid(), os.fork, pickle.dump, LogDirectory.scan
+parent, fork, write, scan = os.getpid(), os.fork, os.write, LogDirectory.scan
 here = []
 
 def counted(self, segment, *arguments, **options):
@@ -34,11 +34,9 @@ def counted(self, segment, *arguments, **options):
 def no_fork():
     raise BlockingIOError
 
-def half_a_result(value, file, protocol):
-    pickle.dump = lambda value, file, protocol: (
-        file.write(pickle.dumps(value, protocol)[:200]), file.flush(), os.kill(os.getpid(), 9)
-    )
-    dump(value, file, protocol)
+def half_a_result(pipe, data):
+    os.write = lambda pipe, data: (write(pipe, data[:200]), os.kill(os.getpid(), 9))
+    return write(pipe, data)
 
 def result(plan, log_dir):
     here.clear()
@@ -52,7 +50,7 @@ descriptors = os.listdir("/proc/self/fd")
 for log_dir in sys.argv[1:]:
     expected, segments = result(startup.plan, log_dir)
     shares = []
-    for os.fork, pickle.dump in ((fork, dump), (fork, half_a_result), (no_fork, dump)):
+    for os.fork, os.write in ((fork, write), (fork, half_a_result), (no_fork, write)):
         found, share = result(forked_scan.plan, log_dir)
         assert found == expected, log_dir
         shares.append(share)

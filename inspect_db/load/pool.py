@@ -10,19 +10,16 @@ from __future__ import annotations
 
 import errno
 import os
-import pickle
-import selectors
-import subprocess
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import Any, Final, NoReturn
+from contextlib import ExitStack, suppress
+from typing import Final, NoReturn
 
 import apsw
 
 from cursus.console.display import safe_text
 from cursus.evidence.walk import LogDirectoryError
-from cursus.host.processes import python_command
+from cursus.host.processes import Child, count_cores, start_child, wait_for_messages
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildError, BuildOptions
 from inspect_db.load.records import RecordHeaders
@@ -42,11 +39,8 @@ def processes(options: BuildOptions, items: Sequence[Item]) -> int:
     """The number of processes that scan, including this one."""
     if options.jobs is not None:
         return max(1, min(options.jobs, len(items)))
-    cores = (
-        len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    )
     enough = sum(item.bytes for item in items) >= SHARED_FROM
-    return min(2, cores, len(items)) if enough and cores > 1 and len(items) > 1 else 1
+    return min(2, count_cores(), len(items)) if enough and items else 1
 
 
 def scan_here(
@@ -73,10 +67,11 @@ def scan_shared(
     jobs: int,
     advanced: Callable[[int], None],
 ) -> Iterator[ScannedItem]:
-    """Scan in ``jobs`` processes, including this one. There must be no open transaction.
+    """Scan in ``jobs`` processes, including this one, or in as many as the system allows.
 
-    ``shards`` is the prefix of the path of each shard. Raises :class:`BuildError` if a worker exits
-    unexpectedly. If a worker reports an error, that error is raised.
+    There must be no open transaction. ``shards`` is the prefix of the path of each shard. Raises
+    :class:`BuildError` if a worker exits unexpectedly. If a worker reports an error, that error is
+    raised.
     """
     headers = RecordHeaders(step=jobs)
     headers.know(connection)
@@ -85,74 +80,15 @@ def scan_shared(
         Setup(evidence.location, f"{shards}-{at}", options, headers.next + at, jobs, handles)
         for at in range(1, jobs)
     ]
-    with _started(setups) as workers:
+    workers: list[Child] = []
+    with ExitStack() as stack:
+        with suppress(OSError):
+            for setup in setups:
+                workers.append(worker := start_child("inspect_db.load.worker", "main"))
+                stack.callback(worker.end)
+                worker.send(setup)
         loader = SegmentLoader(connection, evidence, options, headers)
         yield from _Pool(loader, workers, items, advanced).run()
-
-
-class _Process:
-    """A worker process."""
-
-    def __init__(self, setup: Setup) -> None:
-        self.child = subprocess.Popen(
-            [*python_command("inspect_db.load.worker", "main"), str(os.getpid())],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            process_group=0,  # only the main process receives Ctrl-C
-        )
-        self.items: deque[int] = deque()
-        self.order(setup)
-
-    @property
-    def answers(self) -> int:
-        assert self.child.stdout is not None
-        return self.child.stdout.fileno()
-
-    def order(self, order: Any) -> None:
-        assert self.child.stdin is not None
-        with suppress(BrokenPipeError):  # if the worker has exited, the next read reports it
-            pickle.dump(order, self.child.stdin, pickle.HIGHEST_PROTOCOL)
-            self.child.stdin.flush()
-
-    def answer(self) -> Any:
-        """Read the next answer.
-
-        The data is not buffered, because a selector does not report data in a buffer.
-        """
-        size = int.from_bytes(self._read(4), "big")
-        return pickle.loads(self._read(size))
-
-    def _read(self, length: int) -> bytes:
-        data = bytearray()
-        while len(data) < length:
-            more = os.read(self.answers, length - len(data))
-            if not more:
-                code = self.child.wait()
-                how = f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
-                raise BuildError(f"a process that read segments {how}; no database was made")
-            data += more
-        return bytes(data)
-
-    def end(self) -> None:
-        """Kill the process, and wait until it has exited."""
-        self.child.kill()
-        self.child.wait()
-        for stream in (self.child.stdin, self.child.stdout):
-            with suppress(OSError):
-                if stream is not None:
-                    stream.close()
-
-
-@contextmanager
-def _started(setups: Sequence[Setup]) -> Iterator[list[_Process]]:
-    workers: list[_Process] = []
-    try:
-        for setup in setups:
-            workers.append(_Process(setup))
-        yield workers
-    finally:
-        for worker in workers:
-            worker.end()
 
 
 class _Pool:
@@ -161,13 +97,14 @@ class _Pool:
     def __init__(
         self,
         loader: SegmentLoader,
-        workers: list[_Process],
+        workers: list[Child],
         items: Sequence[Item],
         advanced: Callable[[int], None],
     ) -> None:
         self.loader = loader
         self.connection = loader.connection
-        self.workers = workers
+        #: For each worker, the items that it has not finished.
+        self.workers: dict[Child, deque[int]] = {worker: deque() for worker in workers}
         self.items = items
         self.advanced = advanced
         #: This process scans the items before ``_front``. Workers scan the items from ``_back``
@@ -175,39 +112,36 @@ class _Pool:
         self._front, self._back = 0, len(items)
         self._shards: dict[int, list[str]] = {}
         self._done: dict[int, ScannedItem] = {}
-        self._selector = selectors.DefaultSelector()
         loader.advanced = self._own_advanced
 
     def run(self) -> Iterator[ScannedItem]:
         """Scan all segments. Yield the result of each when its rows are in the database."""
-        with self._selector:
-            for worker in self.workers:
-                self._selector.register(worker.answers, selectors.EVENT_READ, worker)
-            for worker in self.workers:
-                self._hand_out(worker)
-            while self._front < self._back:
-                item = self.items[self._front]
-                self._front += 1
-                self.connection.execute("begin")
-                scanned = self.loader.load(item)
-                self.connection.execute("commit")
-                yield scanned
-            for at in range(self._back, len(self.items)):
-                while at not in self._done:
-                    self._listen(None)
-                for path in self._shards.pop(at, ()):
-                    self._join_shard(path)
-                yield self._done.pop(at)
+        for worker in self.workers:
+            self._hand_out(worker)
+        while self._front < self._back:
+            item = self.items[self._front]
+            self._front += 1
+            self.connection.execute("begin")
+            scanned = self.loader.load(item)
+            self.connection.execute("commit")
+            yield scanned
+        for at in range(self._back, len(self.items)):
+            while at not in self._done:
+                self._listen(None)
+            for path in self._shards.pop(at, ()):
+                self._join_shard(path)
+            yield self._done.pop(at)
 
-    def _hand_out(self, worker: _Process) -> None:
+    def _hand_out(self, worker: Child) -> None:
+        ahead = self.workers[worker]
         while (
             self._front < self._back
-            and len(worker.items) < _AHEAD_ITEMS
-            and sum(self.items[at].bytes for at in worker.items) < _AHEAD
+            and len(ahead) < _AHEAD_ITEMS
+            and sum(self.items[at].bytes for at in ahead) < _AHEAD
         ):
             self._back -= 1
-            worker.items.append(self._back)
-            worker.order(self.items[self._back])
+            ahead.append(self._back)
+            worker.send(self.items[self._back])
 
     def _own_advanced(self, size: int) -> None:
         self.advanced(size)
@@ -218,15 +152,19 @@ class _Pool:
 
         If ``timeout`` is ``None``, wait until there is an answer.
         """
-        for key, _ in self._selector.select(timeout):
-            worker: _Process = key.data
-            answer = worker.answer()
+        for worker in wait_for_messages(self.workers, timeout):
+            try:
+                answer = worker.receive()
+            except EOFError as how:
+                raise BuildError(
+                    f"a process that read segments {how}; no database was made"
+                ) from None
             if isinstance(answer, Advanced):
                 self.advanced(answer.bytes)
             elif isinstance(answer, Shard):
-                self._shards.setdefault(worker.items[0], []).append(answer.path)
+                self._shards.setdefault(self.workers[worker][0], []).append(answer.path)
             elif isinstance(answer, Done):
-                self._done[worker.items.popleft()] = answer.scanned
+                self._done[self.workers[worker].popleft()] = answer.scanned
                 self._hand_out(worker)
             else:
                 _raise(answer)

@@ -1,30 +1,24 @@
 """A worker process of ``pool``, which scans segments.
 
-The parent starts it with ``python -c`` and does not fork, because the parent may have threads and
-has an open database. The worker reads pickled orders from stdin and writes its answers to stdout.
-It writes rows to *shards*, which are small databases with the same tables. The parent copies the
-shards to its database and deletes them. If the parent exits, so does the worker.
+The parent starts a new interpreter and does not fork, because it may have threads and has an open
+database. The worker writes rows to *shards*, which are small databases with the same tables. The
+parent copies the shards to its database and deletes them.
 """
 
 from __future__ import annotations
 
-import ctypes
 import os
-import pickle
-import signal
-import sys
-import threading
-from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from queue import SimpleQueue
-from typing import IO, Any, Final
+from typing import Final
 
 import apsw
 
 from cursus.evidence.collector import collect_rarely
 from cursus.evidence.location import Location
 from cursus.evidence.walk import LogDirectoryError
+from cursus.host.processes import Channel, connect_to_parent
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildOptions
 from inspect_db.load.records import RecordHeaders
@@ -36,7 +30,6 @@ from inspect_db.schema import empty_database
 SHARD_BYTES: Final = 48 << 20
 #: Tables of a shard. They have the same columns as in the database.
 TABLES: Final = ("_record_headers", "_record_rows", "_later_records", "_batches")
-_PR_SET_PDEATHSIG: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,9 +83,9 @@ Answer = Advanced | Shard | Done | Failed
 
 
 class _Worker:
-    def __init__(self, setup: Setup, answers: IO[bytes]) -> None:
+    def __init__(self, setup: Setup, parent: Channel) -> None:
         self.setup = setup
-        self.answers = answers
+        self.parent = parent
         self.headers = RecordHeaders(setup.first_header, setup.step)
         self._shards = 0
         self._in_shard = 0
@@ -107,7 +100,7 @@ class _Worker:
             loader = SegmentLoader(self._new_shard(), evidence, options, self.headers)
 
             def advanced(size: int) -> None:
-                self.answer(Advanced(size))
+                self.parent.send(Advanced(size))
                 self._in_shard += size
                 if self._in_shard >= SHARD_BYTES:
                     self._hand_over(loader.connection)
@@ -119,7 +112,7 @@ class _Worker:
                 self._hand_over(loader.connection)
             finally:
                 loader.connection.close()
-        self.answer(Done(scanned))
+        self.parent.send(Done(scanned))
 
     def _new_shard(self) -> apsw.Connection:
         self._shards += 1
@@ -135,12 +128,7 @@ class _Worker:
     def _hand_over(self, connection: apsw.Connection) -> None:
         connection.execute("commit")
         connection.close()
-        self.answer(Shard(self._path))
-
-    def answer(self, answer: Answer) -> None:
-        data = pickle.dumps(answer, pickle.HIGHEST_PROTOCOL)
-        self.answers.write(len(data).to_bytes(4, "big") + data)
-        self.answers.flush()
+        self.parent.send(Shard(self._path))
 
 
 @cache
@@ -162,54 +150,15 @@ def _failure(error: BaseException) -> Failed:
     return Failed("other", name, message)
 
 
-def _end_with_parent() -> None:
-    # Only Linux has ``prctl``. Elsewhere, the worker exits when it finds one of its pipes closed.
-    if prctl := getattr(ctypes.CDLL(None), "prctl", None):
-        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-
-
-def _orders(stream: IO[bytes]) -> Iterator[Any]:
-    """Yield the orders until the stream ends.
-
-    A thread reads them immediately. Otherwise, the parent and the worker could wait for each other.
-    """
-    received: SimpleQueue[Any] = SimpleQueue()
-
-    def read() -> None:
-        try:
-            while True:
-                received.put(pickle.load(stream))
-        except BaseException as error:
-            received.put(error)
-
-    threading.Thread(target=read, daemon=True).start()
-    while not isinstance(order := received.get(), BaseException):
-        yield order
-    if not isinstance(order, EOFError):
-        raise order
-
-
 def main() -> None:
     """Scan the segments that the parent sends."""
     collect_rarely()
-    parent = int(sys.argv[-1])
-    _end_with_parent()
-    if os.getppid() != parent:
-        os._exit(1)
-    orders = _orders(os.fdopen(os.dup(0), "rb"))
-    answers = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # printed text must not mix with the answers
-    worker: Any = None
+    parent = connect_to_parent()
     try:
-        for order in orders:
-            if worker is None:
-                worker = _Worker(order, answers)
-            else:
-                worker.carry_out(order)
-        os._exit(1)  # the parent has exited
-    except BrokenPipeError:
-        os._exit(1)  # the parent has exited
+        worker = _Worker(parent.receive(), parent)
+        while True:
+            worker.carry_out(parent.receive())
     except BaseException as error:
-        if worker is not None:
-            worker.answer(_failure(error))
-        os._exit(1)
+        with suppress(BrokenPipeError):  # the error may be that the parent has exited
+            parent.send(_failure(error))
+    os._exit(1)

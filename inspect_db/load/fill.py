@@ -144,13 +144,12 @@ class _Fill:
     def update(self) -> BuildResult:
         """Update a copy of the old database. Raises :class:`NotUpdatable`."""
         check(self.target, self.evidence.log_dir, self.options)
-        writing_out = copy_database(self.target, self.unfinished)
-        try:
-            with closing(open_for_writing(self.unfinished)) as connection:
-                names = survey(self.evidence)
-                return self._run(connection, names, from_database(connection, self.evidence, names))
-        finally:
-            writing_out.join()
+        with (
+            copy_database(self.target, self.unfinished),
+            closing(open_for_writing(self.unfinished)) as connection,
+        ):
+            names = survey(self.evidence)
+            return self._run(connection, names, from_database(connection, self.evidence, names))
 
     def _run(self, connection: apsw.Connection, names: Survey, start: Start) -> BuildResult:
         evidence, options = self.evidence, self.options

@@ -21,8 +21,7 @@ import shutil
 import threading
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
@@ -30,6 +29,7 @@ import apsw
 
 from cursus import __version__
 from cursus.evidence.walk import LogDirectory
+from cursus.host.threads import FileThreads
 from cursus.replay.index_check import index_prefix
 from cursus.replay.interfaces import Entry
 from cursus.replay.scan import digest_of_entries
@@ -102,13 +102,12 @@ def _item(evidence: LogDirectory, ids: dict[str, int], files: SegmentFiles) -> I
     return Item(ids[entry.path], files, entry)
 
 
-def copy_database(target: str, unfinished: str) -> threading.Thread:
-    """Copy the old database.
+@contextmanager
+def copy_database(target: str, unfinished: str) -> Iterator[None]:
+    """Copy the old database, so that the block can change the copy.
 
-    If the file system supports it, the copy shares disk blocks with the old database.
-
-    Most of the copy will not change, so a thread immediately begins to write it to disk. The caller
-    must join this thread.
+    If the file system supports it, the copy shares disk blocks with the old database. Most of the
+    copy will not change, so a thread writes it to disk while the block runs.
     """
     with open(target, "rb") as source, open(unfinished, "r+b") as copy:
         left = os.fstat(source.fileno()).st_size
@@ -123,19 +122,18 @@ def copy_database(target: str, unfinished: str) -> threading.Thread:
             copy.seek(0)
             copy.truncate()
             shutil.copyfileobj(source, copy, 1 << 20)
-    thread = threading.Thread(target=_write_out, args=(unfinished,), daemon=True)
-    thread.start()
-    return thread
+    with FileThreads(1) as threads:
+        written = threads.submit(_write_out, unfinished)
+        yield
+    written.result()  # Linux reports a failed write only once, so a later fsync would succeed
 
 
 def _write_out(path: str) -> None:
-    # If this fails, the fsync of the finished database also fails and reports the error.
-    with suppress(OSError):
-        fd = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
 
 
 def check(target: str, log_dir: str, options: BuildOptions) -> None:
@@ -347,7 +345,7 @@ class _Old:
     def _resumed(self, grown: Sequence[tuple[CachedScan, Item]]) -> Iterator[Item]:
         """Add the point from which to continue to each segment that only had records appended."""
         # Most of the time of a small update goes into the digests, which do not hold the GIL.
-        threads = ThreadPoolExecutor(_DIGEST_THREADS)
+        threads = FileThreads(_DIGEST_THREADS)
         try:
             digests = [
                 threads.submit(self._begins_with, item.entry, cached.report.scan.end_position)

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import hashlib
-import os
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from functools import lru_cache, partial
-from threading import Event, Lock
+from concurrent.futures import Future, wait
+from functools import lru_cache
+from threading import Event
 from typing import Final
 
 from cursus import layout
 from cursus.console import progress
+from cursus.host.processes import count_cores
+from cursus.host.threads import FileThreads
 from cursus.replay.interfaces import ByteSource, Evidence, OpenSource
 
 _PIECE: Final = 1 << 20
 _ZEROS: Final = memoryview(bytes(_PIECE))
 #: A smaller file is hashed sooner than a thread has woken.
 _WORTH_A_THREAD: Final = 1 << 18
-_THREADS: Final = min(os.cpu_count() or 1, 4)
+_THREADS: Final = min(count_cores(), 4)
 
 #: A digest, or why the file could not be read.
 Digest = bytes | OSError
@@ -46,7 +47,7 @@ def digests(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str, Di
     """
     begun: deque[tuple[str, Future[Digest]]] = deque()
     stop = Event()
-    with ThreadPoolExecutor(_THREADS) as pool:
+    with FileThreads(_THREADS) as pool:
         try:
             for path in paths:
                 begun.append((path, _begin(pool, evidence, path, stop)))
@@ -58,33 +59,18 @@ def digests(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str, Di
             stop.set()
 
 
-def _begin(pool: ThreadPoolExecutor, evidence: Evidence, path: str, stop: Event) -> Future[Digest]:
+def _begin(pool: FileThreads, evidence: Evidence, path: str, stop: Event) -> Future[Digest]:
     found: Future[Digest] = Future()
     try:
         source = evidence.open(path)  # only one thread may open files of the evidence
     except OSError as error:
         found.set_result(error)
         return found
-    unclaimed = Lock()
-
-    def work() -> None:
-        # A pool that cannot start a thread raises an error, but may still run the job.
-        if unclaimed.acquire(blocking=False):
-            found.set_result(_digest(source, stop, sparse=layout.may_skip_holes(path)))
-
-    try:
-        if source.size >= _WORTH_A_THREAD:
-            pool.submit(work).add_done_callback(partial(_pass_error, found))
-            return found
-    except RuntimeError:
-        pass
-    work()
+    sparse = layout.may_skip_holes(path)
+    if source.size >= _WORTH_A_THREAD:
+        return pool.submit(_digest, source, stop, sparse=sparse)
+    found.set_result(_digest(source, stop, sparse=sparse))
     return found
-
-
-def _pass_error(found: Future[Digest], job: Future[None]) -> None:
-    if (error := job.exception()) is not None:
-        found.set_exception(error)
 
 
 def _result(path: str, found: Future[Digest]) -> tuple[str, Digest]:

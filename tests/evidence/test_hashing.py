@@ -2,7 +2,6 @@
 
 import hashlib
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -34,11 +33,11 @@ def folder(tmp_path):
 
 @pytest.mark.parametrize("threads", [True, False])
 def test_digests_are_those_of_the_content(folder, monkeypatch, threads):
-    def refuse(_pool):
+    def refuse(_thread):
         raise RuntimeError("can't start new thread")
 
     if not threads:
-        monkeypatch.setattr(ThreadPoolExecutor, "_adjust_thread_count", refuse)
+        monkeypatch.setattr(threading.Thread, "start", refuse)
     with LogDirectory.at(str(folder)) as evidence:
         *found, (_, error) = digests(evidence, [*FILES, "absent"])
     assert found == [(it, hashlib.sha256((folder / it).read_bytes()).digest()) for it in FILES]

@@ -17,6 +17,8 @@ EXEMPT = {
     "cursus/storage/locks.py": "locks of files, against other processes",
     "cursus/console/progress.py": "only asks whether it runs in the main thread",
     "cursus/evidence/hashing.py": "hashes the files of a backup, which a broker never does",
+    "cursus/host/threads.py": "the threads of hashing.py",
+    "cursus/host/processes.py": "tells hashing.py the number of cores",
     "cursus/storage/turns.py": "threads take turns on the blocking engine",
     "cursus/storage/owner.py": "only asks which thread is calling",
     "cursus/storage/callers_loop.py": "notes which thread runs it, as every event loop does",

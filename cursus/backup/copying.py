@@ -7,9 +7,9 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_EXCEPTION, wait
 from dataclasses import dataclass
-from threading import Event
+from threading import Event, get_ident
 from typing import Final, Protocol
 
 from cursus import layout
@@ -18,6 +18,7 @@ from cursus.evidence.hashing import digest_of_hole, zeros
 from cursus.findings import Finding
 from cursus.formats.offset_index import without_entries_from
 from cursus.host.attributes import Attributes, no_wider
+from cursus.host.threads import FileThreads
 from cursus.layout import FileKind
 from cursus.storage.durable import FILE_MODE, FileStatus, ReadableFile
 from cursus.storage.errors import reason
@@ -25,6 +26,7 @@ from cursus.storage.errors import reason
 _PIECE: Final = 1 << 20
 #: Some threads compute checksums while others wait for an fsync.
 _THREADS: Final = 4
+_REPORT_SECONDS: Final = 0.1
 
 #: Called with the number of bytes that were copied, and the number of all bytes.
 Progress = Callable[[int, int], None]
@@ -146,42 +148,51 @@ class Copier:
 
     def run(self, progress: Progress) -> dict[str, bytes]:
         """Copy and sync the files. Return the SHA-256 of each."""
-        with ThreadPoolExecutor(_THREADS) as pool:
-            try:
-                try:
-                    working = {pool.submit(self._work, number) for number in range(_THREADS)}
-                except RuntimeError as error:
-                    raise BackupError(f"{error}; raise the limit of processes") from error
+        caller = get_ident()
+        reported = confirmed = time.monotonic()
+
+        def report() -> None:
+            nonlocal reported, confirmed
+            progress(sum(self._done), self._source.size)
+            reported = time.monotonic()
+            if reported - confirmed > 1:
+                self._source.confirm(())
                 confirmed = time.monotonic()
+
+        def advanced() -> None:
+            if self._stop.is_set():
+                raise _StoppedError
+            if get_ident() == caller and time.monotonic() - reported > _REPORT_SECONDS:
+                report()  # no thread could start, so the caller copies
+
+        with FileThreads(_THREADS) as threads:
+            try:
+                working = {threads.submit(self._work, at, advanced) for at in range(_THREADS)}
                 while working:
-                    ended, working = wait(working, 0.1, FIRST_EXCEPTION)
+                    ended, working = wait(working, _REPORT_SECONDS, FIRST_EXCEPTION)
                     for thread in ended:
                         thread.result()
-                    progress(sum(self._done), self._source.size)
-                    if time.monotonic() - confirmed > 1:
-                        self._source.confirm(())
-                        confirmed = time.monotonic()
+                    report()
             finally:
                 self._stop.set()
         return self._digests
 
-    def _work(self, number: int) -> None:
+    def _work(self, number: int, advanced: Callable[[], None]) -> None:
         copied: list[str] = []
         while (taken := self._source.take(copied)) is not None:
             try:
                 with taken.file:
-                    self._digests[taken.path] = self._copy(taken, number)
+                    self._digests[taken.path] = self._copy(taken, number, advanced)
             except OSError as error:
                 self._source.confirm(())  # a lost cut explains a file that has become shorter
                 raise BackupError(f"cannot copy {taken.path}: {reason(error)}") from error
             copied = [taken.path]
 
-    def _copy(self, taken: Taken, number: int) -> bytes:
+    def _copy(self, taken: Taken, number: int, advanced: Callable[[], None]) -> bytes:
         size, digest, position = taken.status.size, hashlib.sha256(), 0
 
         def count(data: bytes | memoryview) -> None:
-            if self._stop.is_set():
-                raise _StoppedError
+            advanced()
             digest.update(data)
             self._done[number] += len(data)
 

@@ -156,6 +156,7 @@ def _run(
     **building: Any,
 ) -> int:
     from cursus import layout
+    from cursus.host.processes import count_cores
     from inspect_db.fleet import board, exports, processes
     from inspect_db.load import BuildOptions
 
@@ -172,7 +173,7 @@ def _run(
     options = BuildOptions(**building, jobs=1)
     tasks = [board.Task(path, options, folder, force, given) for path in typed]
     if scheduler is None:
-        found = processes.locally(tasks, jobs or min(os.cpu_count() or 1, 8), timeout)
+        found = processes.locally(tasks, jobs or min(count_cores(), 8), timeout, say)
     else:
         require("distributed")
         from inspect_db.fleet.cluster import on_cluster
@@ -205,9 +206,27 @@ def _coloured(status: str) -> str:
 def _with_progress(lines: Iterable[Line], total: int) -> Iterable[Line]:
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         return lines
+    from threading import Event
+
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
 
+    from cursus.host.threads import start_thread
+
     columns = ("sources", BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        return list(bar.track(lines, total))
+    # Rich fails if it cannot start its own threads. Without ours, only the clock stands still.
+    bar = Progress(*columns, console=Console(stderr=True), transient=True, auto_refresh=False)
+    over = Event()
+
+    def run_clock() -> None:
+        while not over.wait(0.5):
+            bar.refresh()
+
+    with bar:
+        clock = start_thread(run_clock)
+        try:
+            return list(bar.track(lines, total))
+        finally:
+            over.set()
+            if clock is not None:
+                clock.join()

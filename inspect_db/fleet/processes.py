@@ -1,145 +1,140 @@
 """Run tasks in child processes, so that a crash or a hung disk costs only one line.
 
-:func:`attempt` is the whole task, in a local thread or in a thread of a Dask worker. A child is
-used again for the next task, because starting Python takes longer than most verdicts. It ends when
-its stdin is closed, and so also when its parent is killed.
+A child is used again for the next task, because starting Python takes longer than most verdicts.
+The parent needs no thread. On a cluster, each thread of a Dask worker calls :func:`attempt`.
 """
 
 from __future__ import annotations
 
-import os
-import pickle
-import selectors
 import signal
-import subprocess
 import sys
-import threading
 import time
-from collections.abc import Generator, Sequence
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
-from queue import SimpleQueue
 from typing import Final
 
 from cursus.evidence.collector import collect_rarely
-from cursus.host.processes import python_command
+from cursus.host.processes import (
+    Child,
+    connect_to_parent,
+    end_children,
+    start_child,
+    wait_for_messages,
+)
 from inspect_db.compat import copies
 from inspect_db.fleet.board import Line, Task, examine, unreadable
 
 #: Seconds that a child has to remove its temporary files.
 _GRACE: Final = 5
 
-Child = subprocess.Popen[bytes]
 _idle: Final[list[Child]] = []
-_busy: Final[set[Child]] = set()
 
 
-def locally(tasks: Sequence[Task], jobs: int, timeout: float) -> Generator[Line, None, None]:
-    """Yield the line of each task when it is ready. ``timeout`` is in seconds for each task."""
-    pool = ThreadPoolExecutor(jobs)
-    futures = []
+def locally(
+    tasks: Sequence[Task], jobs: int, timeout: float, warn: Callable[[str], None] = lambda _: None
+) -> Generator[Line, None, None]:
+    """Yield the line of each task when it is ready. ``timeout`` is in seconds for each task.
+
+    If the system starts fewer than ``jobs`` children, those do all the work. If it starts none,
+    this process does, and tells ``warn``.
+    """
+    warned = False
+
+    def examine_here(task: Task, problem: str) -> Line:
+        nonlocal warned
+        if not warned:
+            warned = True
+            warn(f"note: {problem}; the command reads the sources itself, without --timeout")
+        return _examine_and_tidy(task)
+
     try:
-        futures = [pool.submit(attempt, task, timeout) for task in tasks]
-        for future in as_completed(futures):
-            yield future.result()
+        yield from _share_tasks(tasks, jobs, timeout, examine_here)
     finally:
-        pool.shutdown(wait=False, cancel_futures=True)
-        while not all(future.done() for future in futures):  # after Ctrl-C
-            for child in list(_busy):
-                _hang_up(child)
-            time.sleep(0.05)
         end_idle()
 
 
 def attempt(task: Task, timeout: float) -> Line:
     """Carry out a task in a child process. Every failure becomes a line."""
+    (line,) = _share_tasks([task], 1, timeout, unreadable)
+    return line
+
+
+def _share_tasks(
+    tasks: Sequence[Task], jobs: int, timeout: float, without_child: Callable[[Task, str], Line]
+) -> Generator[Line, None, None]:
+    waiting = deque(tasks)
+    busy: dict[Child, tuple[Task, float]] = {}
     try:
-        child = _child()
-    except OSError as error:
-        return unreadable(task, f"no process could be started: {error.strerror}")
-    assert child.stdin is not None
-    assert child.stdout is not None
-    _busy.add(child)
-    try:
-        pickle.dump(task, child.stdin)
-        child.stdin.flush()
-        with selectors.DefaultSelector() as selector:
-            selector.register(child.stdout, selectors.EVENT_READ)
-            answered = selector.select(timeout)
-        if answered:
-            line: Line = pickle.load(child.stdout)
-            _idle.append(child)
-            return line
-        _end(child)
-        return unreadable(task, f"no answer within {timeout:g} s; --timeout sets this limit")
-    except (OSError, EOFError, ValueError, pickle.UnpicklingError):
-        code = _end(child) or 0
-        how = f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
-        return unreadable(task, f"the process that read it {how}")
+        while waiting or busy:
+            try:
+                while waiting and len(busy) < jobs:
+                    child = _take_child()
+                    busy[child] = waiting[0], time.monotonic() + timeout
+                    child.send(waiting.popleft())
+            except OSError as error:
+                if not busy:
+                    problem = f"no process could be started: {error.strerror}"
+                    yield without_child(waiting.popleft(), problem)
+                    continue
+            yield from _collect_lines(busy, timeout)
     finally:
-        _busy.discard(child)
+        end_children(busy, _GRACE)  # after Ctrl-C
+
+
+def _collect_lines(busy: dict[Child, tuple[Task, float]], timeout: float) -> list[Line]:
+    """Wait for an answer or the next deadline. Remove the children that are done from ``busy``."""
+    left = min(deadline for _, deadline in busy.values()) - time.monotonic()
+    lines = []
+    for child in wait_for_messages(busy, min(left, 3600)):  # poll() cannot wait for a month
+        try:
+            lines.append(child.receive())
+            _idle.append(child)
+        except EOFError as how:
+            lines.append(unreadable(busy[child][0], f"the process that read it {how}"))
+        del busy[child]
+    now = time.monotonic()
+    if late := [child for child, (_, deadline) in busy.items() if deadline <= now]:
+        end_children(late, _GRACE)
+        reason = f"no answer within {timeout:g} s; --timeout sets this limit"
+        lines += [unreadable(busy.pop(child)[0], reason) for child in late]
+    return lines
 
 
 def end_idle() -> None:
     """End the children that wait for a task."""
-    with suppress(IndexError):
+    children = []
+    with suppress(IndexError):  # another thread can take the last one
         while True:
-            _end(_idle.pop())
+            children.append(_idle.pop())
+    end_children(children, _GRACE)
 
 
-def _child() -> Child:
+def _take_child() -> Child:
     with suppress(IndexError):
-        while (child := _idle.pop()).poll() is not None:
-            _end(child)
+        while wait_for_messages([child := _idle.pop()], 0):  # it has ended meanwhile
+            child.end()
         return child
-    return subprocess.Popen(
-        python_command(__name__, "serve"),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},
-        process_group=0,  # only the parent receives Ctrl-C
-    )
+    return start_child(__name__, "serve")
 
 
-def _hang_up(child: Child) -> None:
-    assert child.stdin is not None
-    with suppress(OSError):
-        child.stdin.close()
-
-
-def _end(child: Child) -> int | None:
-    """End a child. Even SIGKILL may not end one that waits for a disk, so do not wait for ever."""
-    _hang_up(child)
-    try:
-        child.wait(_GRACE)
-    except subprocess.TimeoutExpired:
-        child.kill()
-    assert child.stdout is not None
-    child.stdout.close()
-    return child.poll()
+def _examine_and_tidy(task: Task) -> Line:
+    line = examine(task)
+    copies.remove_all()
+    return line
 
 
 def serve() -> None:
-    """The main function of a child: answer the tasks that arrive on stdin."""
+    """The main function of a child: answer the tasks that the parent sends."""
+
+    def leave(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a second one would interrupt the cleanup
+        sys.exit(128 + signal.SIGTERM)
+
     collect_rarely()
-    answers = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # printed text must not mix with the answers
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    tasks: SimpleQueue[Task] = SimpleQueue()
-    threading.Thread(target=_listen, args=(tasks,), daemon=True).start()
-    with suppress(BrokenPipeError):
+    signal.signal(signal.SIGTERM, leave)
+    parent = connect_to_parent(_GRACE)
+    with suppress(EOFError, BrokenPipeError):
         while True:
-            line = examine(tasks.get())
-            copies.remove_all()
-            pickle.dump(line, answers)
-            answers.flush()
-
-
-def _listen(tasks: SimpleQueue[Task]) -> None:
-    orders = os.fdopen(os.dup(0), "rb")
-    with suppress(EOFError, pickle.UnpicklingError):
-        while True:
-            tasks.put(pickle.load(orders))
-    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
-    time.sleep(_GRACE)
-    os._exit(1)
+            parent.send(_examine_and_tidy(parent.receive()))
+    leave()

@@ -136,14 +136,15 @@ def test_a_process_that_dies_or_hangs_costs_one_line(monkeypatch):
     def stopped_child():
         assert processes.attempt(task, 300).status == "starts_clean"
         (child,) = processes._idle
-        child.send_signal(signal.SIGSTOP)
+        os.kill(child.pid, signal.SIGSTOP)
         os.waitid(os.P_PID, child.pid, os.WSTOPPED)
-        return child
+        return child.pid
 
     hung = stopped_child()
     assert processes.attempt(task, 0.1).reason.startswith("no answer within 0.1 s")
-    assert hung.wait() == -signal.SIGKILL
-    threading.Timer(0.5, stopped_child().kill).start()
+    with pytest.raises(ProcessLookupError):
+        os.kill(hung, 0)
+    threading.Timer(0.5, os.kill, (stopped_child(), signal.SIGKILL)).start()
     assert processes.attempt(task, 300).reason == "the process that read it was killed by signal 9"
     with closing(processes.locally([task], 1, 300)) as lines:
         assert [line.status for line in lines] == ["starts_clean"]

@@ -46,17 +46,17 @@ async def restarted(client: Client, seconds: float) -> str | None:
 async def _run(
     target: Target, health: str, metrics: str, expected: Expectations, seconds: float
 ) -> Checks:
-    import asyncio
+    from cursus.host.threads import call_in_thread
 
     checks = Checks()
-    await asyncio.to_thread(check_ready, checks, health)
-    await asyncio.to_thread(check_recovery, checks, metrics)
+    await call_in_thread(check_ready, checks, health)
+    await call_in_thread(check_recovery, checks, metrics)
     async with target.client() as client:
         await check_definitions(checks, client, expected)
         if not checks.failed:
             restart = partial(restarted, client, seconds)
             await commit_and_restart(checks, client, restart, [t.topic for t in expected.topics])
-            await asyncio.to_thread(check_ready, checks, health)
+            await call_in_thread(check_ready, checks, health)
     return checks
 
 

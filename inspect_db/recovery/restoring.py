@@ -14,6 +14,7 @@ from cursus.client import Client, CursusError
 from cursus.console.progress import stage, tick
 from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.formats.topic_manifest import TopicDefinition
+from cursus.host.threads import call_in_thread
 from cursus.restore.topics import accessible, admitting, settings_of
 from inspect_db.failure import Failure
 from inspect_db.recovery import checks
@@ -94,8 +95,8 @@ async def _check(
 
     async def check_pages() -> None:
         ready, metrics = broker.pages()
-        await asyncio.to_thread(checks.check_ready, found, ready, client.timeout)
-        await asyncio.to_thread(checks.check_recovery, found, metrics, client.timeout)
+        await call_in_thread(checks.check_ready, found, ready, client.timeout)
+        await call_in_thread(checks.check_recovery, found, metrics, client.timeout)
 
     async def restart() -> None:
         await broker.stop()

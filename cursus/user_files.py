@@ -7,6 +7,7 @@ import os
 from typing import Final
 
 from cursus.formats.typed_text import TOO_LITTLE_MEMORY, decode_typed, encoding_of
+from cursus.system import sync_to_disk
 
 #: Limits for :func:`read_limited`. Our tools write documents that grow with a log directory, such
 #: as ``salvage.json``. Settings and tokens do not grow.
@@ -48,7 +49,7 @@ def sync_folder(folder: int | str | os.PathLike[str]) -> None:
     """
     descriptor = folder if isinstance(folder, int) else os.open(folder, os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync_to_disk(descriptor)
     except OSError as error:
         if error.errno not in NO_FOLDER_SYNC:
             raise

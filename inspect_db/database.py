@@ -16,9 +16,10 @@ from urllib.parse import quote
 
 import apsw
 
+from cursus import layout
 from cursus.console import shell
 from cursus.console.display import safe_text
-from cursus.evidence.files import open_file
+from cursus.evidence.files import read_head
 from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
 from inspect_db.failure import Failure
@@ -53,8 +54,7 @@ def database_version(path: str) -> int | None:
     """
     try:
         # The path may point to a broker's file, so do not change the access time of the file.
-        with open_file(os.path.realpath(path)) as source:
-            head = source.pread(100, 0)
+        head = read_head(path, 100)
     except (OSError, ValueError):
         return None
     if len(head) < 100 or head[:16] != _MAGIC:
@@ -158,7 +158,8 @@ def _checked_version(path: str) -> int:
 
 def read_only_uri(path: str) -> str:
     """The URI with which SQLite opens a file read-only. The path can contain any bytes."""
-    return f"file:{quote(os.fsencode(os.path.abspath(path)))}?mode=ro"
+    # SQLite would take what follows two slashes for a host. Backslashes of Windows are quoted.
+    return f"file:{quote(os.fsencode(layout.absolute(path)))}?mode=ro"
 
 
 def _connect(path: str) -> apsw.Connection:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from cursus.formats import timestamps
 from cursus.replay.partial import REPORTS
+from cursus.system import UNIX
 from inspect_db import sources
 from inspect_db.bootstrap.steps import quote
 from inspect_db.database import built_from, open_database, reading
@@ -71,7 +72,7 @@ def _built(source: sources.Source, stack: ExitStack) -> str:
 
 def evidence_option(database: str) -> str | None:
     """The option that shows the payloads of a database, if its evidence is on this machine."""
-    log_dir = built_from(database)
+    log_dir = built_from(database) if UNIX else None
     if log_dir is None or not (os.path.isdir(log_dir) or sources.archive_on(log_dir)):
         return None
     with reading(database) as rows:
@@ -136,7 +137,8 @@ def listen(host: str, port: int) -> socket.socket:
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
         found = socket.socket(family, kind, protocol)
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if UNIX:  # on Windows, this option takes a port away from a running server
+            found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         found.bind(address)
         found.listen(128)
     except OSError as error:

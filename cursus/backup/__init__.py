@@ -6,3 +6,7 @@ locked directory. ``copying`` copies its files, and ``aside`` gives the finished
 ``replacing`` puts such a copy into service. It keeps the old files with ``archiving``, and keeps
 brokers out with ``guarding``. ``moving`` has their file operations, and ``replace_plan`` the text.
 """
+
+from cursus.system import require_unix
+
+require_unix("a backup", ImportError)

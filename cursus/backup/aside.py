@@ -38,6 +38,7 @@ from cursus.storage.durable import DIRECTORY_MODE, FILE_MODE
 from cursus.storage.errors import reason
 from cursus.storage.locks import FileLock, StorageLockedError
 from cursus.storage.orphan_archive import rename_exclusively
+from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 
 _PREFIX: Final = ".cursus-backup-"
@@ -216,7 +217,7 @@ def _write_list(copy: str, digests: Mapping[str, bytes], attributes: Attributes[
         file.writelines(checksum_list.encode_line(*item) for item in sorted(digests.items()))
         file.flush()
         finish(file.fileno(), file.fileno(), FILE_MODE, time.time_ns(), attributes)
-        os.fsync(file.fileno())
+        sync_to_disk(file.fileno())
 
 
 def _finish_directories(

@@ -20,12 +20,15 @@ import os
 import socket
 import stat
 import struct
+import sys
 from typing import Final, Self
 
 import msgspec
 
 from cursus.storage.durable import FileStatus
 
+#: Only Linux has the abstract namespace.
+AVAILABLE: Final = sys.platform == "linux"
 #: Each side gives up after this many seconds of silence. A command that copies asks every second.
 PATIENCE_SECONDS: Final = 120.0
 _PACKET_BYTES: Final = 1 << 16
@@ -116,7 +119,9 @@ def address(lock: os.stat_result) -> str:
 
 
 def new_socket() -> socket.socket:
-    """Return an unconnected socket. Raises ``OSError`` on systems other than Linux."""
+    """Return an unconnected socket. Raises ``OSError``, always if it is not :data:`AVAILABLE`."""
+    if not AVAILABLE:
+        raise OSError(errno.ENOTSUP, "a backup of a running broker needs Linux")
     return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 

@@ -84,6 +84,11 @@ def is_unused_backup(log_dir: str) -> bool:
 
 
 def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
+    if not channel.AVAILABLE:
+        raise BackupError(
+            f"a process holds {log_dir}, and a backup of a running broker needs Linux. "
+            "Stop the broker first"
+        )
     status = os.fstat(lock.descriptor)
     with ExitStack() as stack, suppress(OSError):
         connection = stack.enter_context(channel.new_socket())

@@ -11,6 +11,9 @@ def main() -> int:
 
     try:
         require_own_files()
+        from cursus.system import require_unix
+
+        require_unix("error: `cursus-storage`", SystemExit)
         from cursus.cli.storage import main as command
 
         return command()

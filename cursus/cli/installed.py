@@ -54,7 +54,7 @@ def main() -> int:
     """Run ``cursus`` and return its exit code. Ctrl-C exits quietly, even during the imports."""
     # Nothing here needs its threads, and NumPy dies at its import where none can start.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    if sys.argv[1:2] == ["serve"]:
+    if sys.argv[1:2] == ["serve"] and hasattr(signal, "SIGHUP"):
         # SIGHUP asks for a reload. It stays pending until the broker can handle it.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     try:

@@ -16,6 +16,7 @@ import click
 from cursus import __version__
 from cursus.cli.commands import Commands
 from cursus.cli.output import ReaderGoneError, silence
+from cursus.system import require_unix
 
 #: The commands and their help lines, by task. Each command has the same name as its module.
 TASKS: Final = {
@@ -44,6 +45,7 @@ _INTERRUPTED, _PIPE_CLOSED = 130, 141
 
 
 def _load(name: str) -> click.Command:
+    require_unix(f"`cursus {name}`", click.ClickException)
     found: click.Command = getattr(import_module(f"cursus.cli.{name}"), name)
     return found
 

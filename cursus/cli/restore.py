@@ -17,6 +17,7 @@ from cursus.cli.signals import cancelled_by_signals
 from cursus.cli.target import REFUSED, Target, run, target_options
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
+from cursus.system import sync_to_disk
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -243,7 +244,7 @@ def _write_positions(
         with unfinished.open("wb") as output:
             output.write(encode([*kept, *positions], [*ends, *plan.last_records], unknown))
             output.flush()
-            os.fsync(output.fileno())
+            sync_to_disk(output.fileno())
         unfinished.replace(file)
     except OSError as error:
         raise click.ClickException(f"cannot write {file}: {error.strerror}") from error

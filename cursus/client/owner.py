@@ -20,6 +20,7 @@ from weakref import WeakSet
 
 from cursus.client.errors import ClientClosed, CursusError, InvalidRequest
 from cursus.client.waiting import running_loop
+from cursus.system import call_at_fork
 
 #: How long the close of a daemon waits for the parent to end.
 _PARENT_SECONDS: Final = 0.5
@@ -198,4 +199,4 @@ def _after_fork() -> None:
         owner._after_fork(parent)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+call_at_fork(after_in_child=_after_fork)

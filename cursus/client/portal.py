@@ -9,7 +9,6 @@ from __future__ import annotations
 import _thread
 import asyncio
 import logging
-import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -22,6 +21,7 @@ from weakref import WeakSet
 from cursus.client import greenlets
 from cursus.client.errors import ClientClosed, InvalidRequest
 from cursus.client.owner import belongs_to_parent
+from cursus.system import call_at_fork
 
 log = logging.getLogger("cursus.client")
 _Result = TypeVar("_Result")
@@ -209,7 +209,7 @@ def _forked() -> None:
         portal.inherited, portal.is_open = True, False
 
 
-os.register_at_fork(after_in_child=_forked)
+call_at_fork(after_in_child=_forked)
 
 
 def _log_elsewhere(record: logging.LogRecord) -> bool:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Final
 
 from cursus.console import progress
+from cursus.system import UNIX
 
 #: Seconds before the line appears, so that a quick command does not flicker.
 DELAY: Final = 0.5
@@ -77,7 +78,7 @@ _line: Final = _Line()
 
 def show_on_terminal(delay: float = DELAY) -> None:
     """Show all later stages if stderr is a terminal. Call it in the main thread of a program."""
-    if sys.stderr is None or not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+    if not UNIX or sys.stderr is None or not sys.stderr.isatty() or os.getenv("TERM") == "dumb":
         return
     import logging
 

@@ -34,7 +34,8 @@ def keep_freed_memory(*, total: int, largest: int) -> None:
     By default, it returns large blocks to the system at once. A scan then causes hundreds of page
     faults for each window, which take a third of its time.
     """
-    with suppress(AttributeError, OSError):  # only glibc has ``mallopt``
+    # Only glibc has ``mallopt``. On Windows, a library without a name is a ``TypeError``.
+    with suppress(AttributeError, OSError, TypeError):
         allocator = ctypes.CDLL(None)
         allocator.mallopt(_M_TRIM_THRESHOLD, total)
         allocator.mallopt(_M_MMAP_THRESHOLD, largest)
@@ -42,5 +43,5 @@ def keep_freed_memory(*, total: int, largest: int) -> None:
 
 def return_freed_memory() -> None:
     """Let the C library return all freed memory to the system."""
-    with suppress(AttributeError, OSError):  # only glibc has ``malloc_trim``
+    with suppress(AttributeError, OSError, TypeError):  # only glibc has ``malloc_trim``
         ctypes.CDLL(None).malloc_trim(0)

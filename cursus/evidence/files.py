@@ -19,12 +19,16 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from cursus import layout
 from cursus.console import progress
+from cursus.system import UNIX
 
 if TYPE_CHECKING:
     from cursus.replay.interfaces import EntryType
 
-DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-FILE_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
+if UNIX:
+    DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    FILE_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
+else:  # Windows opens no directory, and would otherwise read a file as text
+    DIRECTORY_FLAGS = FILE_FLAGS = os.O_RDONLY | vars(os)["O_BINARY"]
 #: Linux only.
 _NOATIME: Final = getattr(os, "O_NOATIME", 0)
 #: A file system that answers every call with EINTR must not cause a hang.
@@ -180,6 +184,15 @@ def open_file(path: str) -> EvidenceFile:
         os.close(fd)
         raise OSError(errno.ESTALE, "was replaced while it was opened")
     return EvidenceFile(fd, after.st_size, path)
+
+
+def read_head(path: str, length: int) -> bytes:
+    """Read the first bytes of a regular file, to recognise it. This works on Windows too.
+
+    Links are followed. Raises ``OSError``, and ``ValueError`` for an invalid path.
+    """
+    with open_file(os.path.realpath(path)) as file:
+        return os.read(file._fd, length)
 
 
 def entry_type(mode: int) -> EntryType:

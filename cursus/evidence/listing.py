@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import stat
 import time
 from dataclasses import dataclass, field
@@ -42,6 +41,7 @@ from cursus.evidence.files import (
 from cursus.findings import Finding, finding
 from cursus.layout import FileKind, Name
 from cursus.replay.interfaces import Entry
+from cursus.system import raise_descriptor_limit
 
 #: Maximum depth of the listing. A broker creates nothing below depth 3.
 MAX_DEPTH: Final = 16
@@ -262,11 +262,4 @@ def _room() -> int:
 
     The function also raises the soft limit of the process for open files.
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = _MOST_HELD if hard == resource.RLIM_INFINITY else min(hard, _MOST_HELD)
-    if soft != resource.RLIM_INFINITY and soft < most:
-        try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
-        except (OSError, ValueError):
-            most = soft
-    return max(most - _RESERVED, 0)
+    return max(raise_descriptor_limit(_MOST_HELD) - _RESERVED, 0)

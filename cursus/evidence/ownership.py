@@ -8,7 +8,6 @@ topic. That is not enough to delete something, so every entry that is in doubt i
 from __future__ import annotations
 
 import os
-import pwd
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -25,6 +24,10 @@ from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
 from cursus.replay.survey import guard
+from cursus.system import UNIX
+
+if UNIX:
+    import pwd
 
 _TOPICS: Final = frozenset({FileKind.TOPIC_DIRECTORY, FileKind.RAFT_DIRECTORY})
 #: Kinds that also match the names of other programs' files, such as ``partition_manager.log``.

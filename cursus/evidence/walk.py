@@ -17,7 +17,7 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from operator import attrgetter
 from typing import Final, Self
 
@@ -48,6 +48,7 @@ from cursus.replay.interfaces import (
     UnreadableError,
     Visit,
 )
+from cursus.system import require_unix
 
 _PATH: Final = attrgetter("path")
 #: Files that a running broker replaces as a whole. The newer file can be used instead of the listed
@@ -137,6 +138,7 @@ class LogDirectory:
         Without ``walk``, nothing is listed, because the caller knows the paths. ``held`` means that
         the caller holds the lock of the directory.
         """
+        require_unix("reading a log directory", partial(LogDirectoryError, "log_dir_unreadable"))
         path = log_dir if isinstance(log_dir, str) else log_dir.path
         if not path.strip():
             raise LogDirectoryError("log_dir_blank", "the log directory is not given")

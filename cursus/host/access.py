@@ -7,7 +7,6 @@ can show one owner for everything.
 from __future__ import annotations
 
 import os
-import pwd
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,6 +15,10 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.shell import quote
+from cursus.system import UNIX
+
+if UNIX:
+    import pwd
 
 #: What a broker needs of a file that it appends to, and of a folder, as flags of ``os.access``.
 WRITE: Final = os.R_OK | os.W_OK

@@ -5,3 +5,6 @@ sockets, the clock and the disk, so the same broker can run in a simulation.
 """
 
 import cursus.compatibility  # noqa: F401  # finds the modules that this package once had
+from cursus.system import require_unix
+
+require_unix("the broker", ImportError)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import gc
-import resource
 import sys
 import time
 from collections.abc import Coroutine
@@ -13,6 +12,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from cursus.evidence.collector import collect_rarely, keep_freed_memory, return_freed_memory
+from cursus.system import raise_descriptor_limit
 
 #: Seconds after which a waiting thread demands the interpreter lock. This wait starts again after
 #: each system call of the event loop. It must therefore be shorter than one request, or a busy loop
@@ -59,19 +59,11 @@ def _trim_heap() -> None:
 
 def _prepare() -> None:
     collect_rarely()
-    _raise_descriptor_limit()
+    # Many systems set the soft limit to 1,024 only for programs that use ``select``.
+    raise_descriptor_limit(_DESCRIPTORS)
     keep_freed_memory(total=128 << 20, largest=32 << 20)
     with suppress(AttributeError, OSError):  # only glibc has ``mallopt``
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
-
-
-def _raise_descriptor_limit() -> None:
-    """Raise the soft limit. Many systems set it to 1,024 only for programs that use ``select``."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS)
-    if 0 <= soft < wanted:
-        with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def opened() -> None:

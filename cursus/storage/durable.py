@@ -34,6 +34,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol, Self
 
 from cursus.host.birth import read_birth_ns
+from cursus.system import sync_to_disk
 
 Kind = Literal[
     "create",
@@ -279,7 +280,7 @@ class AppendFile:
         size = self.size
         self._begin("fsync")
         try:
-            os.fsync(self._descriptor)
+            sync_to_disk(self._descriptor)
         except BaseException:
             self._failed = True
             raise
@@ -413,7 +414,7 @@ class Durable:
         self._observer(Operation("fsync", path))
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            sync_to_disk(descriptor)
         finally:
             os.close(descriptor)
 
@@ -428,7 +429,7 @@ class Durable:
         self._observer(Operation("sync_directory", path))
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            sync_to_disk(descriptor)
         except OSError as error:  # a share that cannot do this says only "Invalid argument"
             text = f"fsync of the directory failed: {error.strerror}"
             raise OSError(error.errno, text, path) from error

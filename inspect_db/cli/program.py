@@ -20,6 +20,7 @@ import click
 from cursus import __version__
 from cursus.cli.commands import Commands
 from cursus.evidence.collector import collect_rarely
+from cursus.system import require_unix
 from inspect_db.cli import completion
 from inspect_db.cli.options import ONE_COPY
 from inspect_db.cli.output import say
@@ -64,9 +65,16 @@ CLOSED_PIPE: Final = 141
 TERMINATED: Final = 143
 #: Commands that can run for hours. They need the normal garbage collector.
 _STAY: Final = frozenset({"fleet", "serve", "shell", "watch"})
+#: Commands that can work with a built database alone, and so on Windows.
+_READING: Final = frozenset(
+    {"diff", "digest", "findings", "inventory", "metadata", "queries", "query", "serve", "shell"}
+    | {"verdict"}
+)
 
 
 def _load(name: str) -> click.Command:
+    if name not in _READING:
+        require_unix(f"`inspect-db {name}`", Failure)
     module = import_module(f"inspect_db.cli.{name.replace('-', '_')}")
     found: click.Command = module.command
     return found

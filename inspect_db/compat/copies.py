@@ -38,7 +38,8 @@ def copy_of(original: str, write: Callable[[str, str], None]) -> str:
     original = os.path.realpath(original)
     with _lock:
         found = os.stat(original)
-        stamp = (found.st_dev, found.st_ino, found.st_size, found.st_ctime_ns)
+        # On Windows, ``st_ctime_ns`` is the time of creation.
+        stamp = (found.st_dev, found.st_ino, found.st_size, found.st_ctime_ns, found.st_mtime_ns)
         if known := _copies.get(original):
             if known.stamp == stamp and os.path.exists(known.path):
                 return known.path

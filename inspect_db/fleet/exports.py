@@ -26,6 +26,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.evidence.identity import is_inside
+from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.database import reading
@@ -151,7 +152,7 @@ def _publish(folder: str, aside: str, key: str, objection: str) -> None:
 
     for name in _names(aside):
         with open(os.path.join(aside, name), "rb") as file:
-            os.fsync(file.fileno())
+            sync_to_disk(file.fileno())
     sync_folder(aside)
     with _locked(folder, fcntl.LOCK_EX):
         _move_ready(folder)

@@ -21,6 +21,7 @@ import apsw
 from cursus.evidence.identity import is_inside
 from cursus.evidence.looking import Looks, until_certain
 from cursus.evidence.walk import LogDirectoryError
+from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.database import NO_TEMPORARY_SPACE, built_from, is_database_file
@@ -192,7 +193,7 @@ def _remove_abandoned(target: str) -> None:
 
 def _publish(unfinished: str, target: str) -> None:
     with open(unfinished, "rb") as file:
-        os.fsync(file.fileno())
+        sync_to_disk(file.fileno())
     for suffix in ("-journal", "-wal", "-shm"):
         with suppress(FileNotFoundError):
             os.unlink(target + suffix)

@@ -23,6 +23,7 @@ from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry
 from cursus.replay.plan import Plan
 from cursus.restore.topics import settings_of
+from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
 from inspect_db.recovery.result import Group, Topic
@@ -44,7 +45,7 @@ def seal(log_dir: str) -> None:
             with open(path, "r+b") as file:
                 if entry.kind is FileKind.SEGMENT_INDEX:
                     file.truncate(_used_by_index(file))
-                os.fsync(file.fileno())
+                sync_to_disk(file.fileno())
 
     for_each_file(settle, entries)
     for entry in entries:

@@ -29,6 +29,7 @@ from typing import Final
 from cursus import layout
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes, Direct
+from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
 from inspect_db.recovery.route import Beside
@@ -177,5 +178,5 @@ def write(path: str, data: bytes) -> None:
     with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        sync_to_disk(file.fileno())
     sync_folder(os.path.dirname(path))

@@ -18,6 +18,7 @@ from typing import IO, Final
 from cursus import layout
 from cursus.evidence.identity import is_inside
 from cursus.formats import salvage_report
+from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
 
@@ -95,7 +96,7 @@ def write(
             counts[folder] += line.count(b"\n")
         for file in files.values():
             file.flush()
-            os.fsync(file.fileno())
+            sync_to_disk(file.fileno())
     for folder in files:
         os.rename(target / folder / (name + _UNFINISHED), target / folder / name)
         sync_folder(target / folder)

@@ -30,6 +30,7 @@ from cursus import layout
 from cursus.console.display import safe_text
 from cursus.evidence.files import names_in
 from cursus.evidence.location import Location
+from cursus.system import UNIX, require_unix
 from inspect_db.failure import Failure
 from inspect_db.sources import folders, split_parts
 from inspect_db.sources.file_types import ARCHIVES, file_type
@@ -58,6 +59,8 @@ def opened(named: Named | Source) -> Iterator[Source]:
     with ExitStack() as stack:
         for path in paths:
             _refuse_pipe(path)
+            if not UNIX and not _is_database(path):
+                require_unix(f"{path} is not a database, and other evidence", Failure)
         if len(paths) == 1:
             yield _source(_resolved(paths[0], stack), stack)
             return
@@ -214,7 +217,7 @@ def _followed(place: Place, stack: ExitStack) -> Place:
 
 def _existing(path: str) -> str:
     """The longest beginning of an absolute path that exists."""
-    while not os.path.lexists(path):
+    while not os.path.lexists(path) and path != os.path.dirname(path):  # a drive can be missing
         path = os.path.dirname(path)
     return path
 
@@ -263,6 +266,12 @@ def _type_of(location: Location) -> str | None:
         return file_type(location.path)
     except (OSError, ValueError) as error:
         raise Failure(f"{location.name}: {getattr(error, 'strerror', None) or error}") from None
+
+
+def _is_database(path: str) -> bool:
+    with suppress(OSError, ValueError):
+        return file_type(path) == "database"
+    return False
 
 
 def _is_archive(path: str) -> bool:

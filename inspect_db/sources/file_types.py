@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import re
 from typing import Final
 
-from cursus.evidence.files import open_file
+from cursus.evidence.files import read_head
 
 ARCHIVES: Final = ("tar", "gz", "bz2", "xz", "zst", "zip")
 _SIGNATURES: Final = {
@@ -36,8 +35,7 @@ def is_tar_header(block: bytes) -> bool:
 
 def file_type(path: str) -> str | None:
     """``database``, ``json``, the format of an archive, or ``None``. Raises ``OSError``."""
-    with open_file(os.path.realpath(path)) as file:
-        head = file.pread(512, 0)
+    head = read_head(path, 512)
     if is_tar_header(head):
         return "tar"
     return next((name for name, sign in _SIGNATURES.items() if re.match(sign, head, re.S)), None)

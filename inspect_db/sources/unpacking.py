@@ -6,7 +6,6 @@ Python version. Symbolic links are created last, so no file is ever written thro
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shutil
@@ -16,6 +15,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
+
+from cursus.system import UNIX
+
+if UNIX:
+    import fcntl
 
 #: Limits of one archive. Sizes include holes: each active partition has an index of 10 MiB.
 MAX_ENTRIES: Final = 250_000

@@ -109,7 +109,7 @@ def owner_step(target: Target) -> Step | None:
     """The step that applies the positions of all groups, or ``None`` if no group has any."""
     command = _lines(target).positions
     text = "So that the groups repeat nothing, the application's owner restores their offsets."
-    text += about_owner_access(target.settings)
+    text += warn_of_address(target.settings) + about_owner_access(target.settings)
     return None if command is None else Step(text, command, owner=True)
 
 
@@ -179,6 +179,15 @@ def addresses(settings: Mapping[str, Any]) -> tuple[str, str]:
     return broker, pages
 
 
+def warn_of_address(settings: Mapping[str, Any]) -> str:
+    """The warning that :func:`addresses` may lead to another broker, with a space before it."""
+    if not settings:
+        return " Add --broker HOST:PORT, or this goes to your default broker, often localhost:9000."
+    if "broker_port" not in settings:
+        return " Check the port in --broker: --config has no broker_port."
+    return ""
+
+
 def _about_new_broker(target: Target) -> str:
     text = "Start the current broker, and create topics and groups. Read the file first."
     if target.has_records:
@@ -190,7 +199,7 @@ def _about_new_broker(target: Target) -> str:
 
 
 def _about_access(target: Target) -> str:
-    text = ""
+    text = warn_of_address(target.settings)
     if target.settings.get("use_tls"):
         text += " From here on, add --ca if the certificate is from a private authority."
     if target.settings.get("enable_sasl"):

@@ -116,7 +116,10 @@ def lines(
     # The notice about another release is the first line of the verdict.
     if told := [item for item in found.incidents if item.kind != "other_release"]:
         yield from ("", "What happened")
-        yield from (f"  {safe_text(item.text)}" for item in told)
+        for item in told:
+            # Beside a worse incident, the signs of a crash only distract.
+            brief = item.kind == "crash" and len(told) > 1 and not everything
+            yield f"  {safe_text(item.text.partition('. ')[0] + '.' if brief else item.text)}"
     if found.impact:
         yield from ("", "Impact, after the way out")
         if sum(item.measure in _TOTALS for item in found.impact) > 1:

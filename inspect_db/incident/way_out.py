@@ -90,6 +90,20 @@ def with_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]
     return (structs.replace(steps[0], text=text), *steps[1:])
 
 
+def add_after_stop(step: Step, steps: Sequence[Step]) -> list[Step]:
+    """Begin a route with ``step``, which needs a stopped broker.
+
+    In a recovery, it joins the first step, so that ``recover`` has the same numbers. That route is
+    only for a directory that no broker is using, so the command that stops one can be mere text.
+    """
+    stop = next((it for it in steps if it.command == STOP.command), STOP)
+    rest = [it for it in steps if it != stop]
+    if route.NEW_BACKUP not in rest:
+        return with_starts([stop, step, *rest])
+    text = f"{stop.text.removesuffix(':')} with `{stop.command}`. {step.text}"
+    return [structs.replace(step, text=text), *rest]
+
+
 def elsewhere(*, restored: bool) -> Step:
     """The route for an archive, whose commands depend on the paths of the broker's machine."""
     if restored:
@@ -176,9 +190,10 @@ def _archiving(at: CommandContext, topic: str, records: int, size: int) -> tuple
     folder = at.place(need, above_first=places.can_rename(real, os.path.dirname(real)))
     copied = not places.can_rename(at.log_dir, folder)
     saved, target = new_paths(real, folder, (f"{topic[:100]}-saved", "orphans"))
+    # Outside a terminal, its JSON has a problem for each record. Errors go to stderr.
     move = (
         f"cursus-storage orphan archive --log-dir {quote(at.log_dir)} "
-        f"--archive-dir {quote(target)} --topic={quote(topic)}{' --copy' * copied}"
+        f"--archive-dir {quote(target)} --topic={quote(topic)}{' --copy' * copied} >/dev/null"
     )
     return quote(saved), quote(os.path.join(target, topic)), move
 
@@ -214,7 +229,7 @@ def move_groups(
         f"backup proves, before consumers start.{route.about_connecting(at.settings)}",
         " && ".join(commands),
         owner=True,
-        without=f"Without this step, groups read up to {counted(again, 'more record')} again.",
+        without=route.state_cost(again),
     )
 
 
@@ -319,8 +334,8 @@ def _owners_steps(at: CommandContext, beside: route.Beside) -> Iterator[Step]:
     for file in [both] if _is_file(both) else [beside.positions, *dated]:
         if (seen := _is_file(file)) is False or (file == beside.positions and _moves_nobody(file)):
             continue
-        warning = route.UNKNOWN_DELETION * (file != beside.positions)
-        step, more = route.owners_step(file, at.settings, _FROM_START, warning), ""
+        origin = "partly from earlier commits" * (file != beside.positions)
+        step, more = route.owners_step(file, at.settings, _FROM_START, origin), ""
         if not (seen and os.access(file, os.R_OK)):
             more = " This account cannot read the file, so use the one that ran the recovery."
         if seen is None:

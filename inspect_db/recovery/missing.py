@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from cursus import restore
@@ -74,9 +74,7 @@ def _groups(report: Report, sent: restore.Plan) -> Iterator[Missing]:
     inexact = [item for item in report.groups if item.group not in exact]
     if inexact:
         earlier = {item.group for item in sent.dated}
-        text = _about_offsets(len(inexact), len(earlier))
-        if earlier and (rest := [item.group for item in inexact if item.group not in earlier]):
-            text += f" ({listed(rest)})"
+        text = _about_offsets([item.group for item in inexact], earlier)
         if sent.unproven:
             text += f" ({UNPROVEN_NAME} repeats less, but {UNPROVEN_RISK})"
         yield Missing("positions", len(inexact), text, tuple(_reasons(inexact)))
@@ -85,13 +83,17 @@ def _groups(report: Report, sent: restore.Plan) -> Iterator[Missing]:
         yield Missing("groups", None, _NO_TRACE, tuple(filter(None, why)))
 
 
-def _about_offsets(inexact: int, earlier: int) -> str:
+def _about_offsets(inexact: Sequence[str], earlier: Collection[str]) -> str:
     """``earlier`` of the ``inexact`` groups can continue from an earlier commit."""
-    some = f"{counted(earlier, 'group')} may repeat records"
-    lost = f"{counted(inexact - earlier, 'group')} must read everything again"
-    if not earlier:
-        return lost
-    return some if earlier == inexact else f"{some}, and {lost}"
+    fates = {
+        "may repeat records": [name for name in inexact if name in earlier],
+        "must read everything again": [name for name in inexact if name not in earlier],
+    }
+    return ", and ".join(
+        f"{counted(len(names), 'group')} {fate} ({listed(names)})"
+        for fate, names in fates.items()
+        if names
+    )
 
 
 def _reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:

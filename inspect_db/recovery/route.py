@@ -15,19 +15,17 @@ from cursus.formats import positions
 from cursus.formats.salvage_report import DatedPositions
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
-from cursus.replay.limited import listed
-from inspect_db.bootstrap.steps import about_owner_access, addresses, quote
+from inspect_db.bootstrap.steps import about_owner_access, addresses, quote, warn_of_address
 from inspect_db.incident.result import Step
 
 # Nothing in a log directory says how its broker is run.
 STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
 START: Final = Step("Start the broker, for example:", "systemctl start cursus")
 START_APPLICATIONS: Final = Step("Start the applications.")
-_BUILT: Final = Step("Already done.")
-NEW_BACKUP: Final = Step("Take a new backup: older ones cannot repair this directory.")
-UNKNOWN_DELETION: Final = (
-    " A later deletion of a group would be unknown, so remove deleted groups from the file."
-)
+BUILT: Final = Step("Already done.")
+NEW_BACKUP: Final = Step("Take a backup: older ones cannot repair this directory.")
+#: Earlier offsets would revive such a group, or make a new one of its name skip records.
+_IF_DELETED: Final = " If you have since deleted a group, first remove it from the file."
 #: Lines of JSON with binary values need a third more than the log, and so does a new log for the
 #: short records of older releases.
 _GROWTH: Final = 1.35
@@ -155,7 +153,7 @@ def list_steps(
     settings: Mapping[str, Any],
     offsets: Offsets,
     *,
-    build: Step = _BUILT,
+    build: Step = BUILT,
     older_release: bool = False,
     config: str | None = None,
 ) -> list[Step]:
@@ -170,9 +168,8 @@ def list_steps(
     owners = []
     if again := offsets.exact + offsets.earlier:
         file = os.path.join(beside.salvage, offsets.file_name)
-        without = f"Without this step, groups read up to {counted(again, 'more record')} again."
-        warning = about_earlier(offsets.dated) if offsets.earlier and offsets.dated else ""
-        owners.append(owners_step(file, settings, without, warning))
+        origin = _name_origin(offsets)
+        owners.append(owners_step(file, settings, state_cost(again), origin))
     return [STOP, build, replace, *after_replace(owners, older_release=older_release)]
 
 
@@ -183,10 +180,14 @@ def after_replace(owners: Iterable[Step], *, older_release: bool = False) -> lis
     return [current if older_release else START, *owners, START_APPLICATIONS, NEW_BACKUP]
 
 
-def owners_step(file: str, settings: Mapping[str, Any], without: str, warning: str = "") -> Step:
-    """The step that applies a file of positions. ``without`` says what it prevents."""
+def owners_step(file: str, settings: Mapping[str, Any], without: str, origin: str = "") -> Step:
+    """The step that applies a file of positions. ``without`` says what it prevents.
+
+    ``origin`` ends the first sentence if some offsets are not exact.
+    """
+    earlier = f" {origin}.{_IF_DELETED}" if origin else "."
     return Step(
-        f"Before consumers start, the application's owner restores their offsets.{warning}"
+        f"Before consumers start, the application's owner restores their offsets{earlier}"
         + about_connecting(settings),
         reset_command(file, settings),
         owner=True,
@@ -194,13 +195,19 @@ def owners_step(file: str, settings: Mapping[str, Any], without: str, warning: s
     )
 
 
-def about_earlier(dated: DatedPositions) -> str:
-    """The warning about offsets that are not exact, with a space before it."""
-    copied = [item.group for item in dated.groups if item.group not in dated.last_readable]
-    sources = [f"the backup of {dated.date} for {listed(copied)}"] * bool(copied)
-    if dated.last_readable:
-        sources.append(f"the last readable commit for {listed(dated.last_readable)}")
-    return f" This uses {', and '.join(sources)}.{UNKNOWN_DELETION}"
+def state_cost(records: int) -> str:
+    """What it costs to skip the owner's step."""
+    return f"Skipping this step repeats up to {counted(records, 'more record')}."
+
+
+def _name_origin(offsets: Offsets) -> str:
+    """Where the offsets that are not exact come from. It is empty if all are exact."""
+    if not (offsets.earlier and (dated := offsets.dated)):
+        return ""
+    copied = any(item.group not in dated.last_readable for item in dated.groups)
+    sources = [f"the {dated.date} backup"] * copied
+    sources += ["the last readable commits"] * bool(dated.last_readable)
+    return f"{'partly ' * bool(offsets.exact)}from {' and '.join(sources)}"
 
 
 def reset_command(file: str, settings: Mapping[str, Any]) -> str:
@@ -210,9 +217,4 @@ def reset_command(file: str, settings: Mapping[str, Any]) -> str:
 
 def about_connecting(settings: Mapping[str, Any]) -> str:
     """What the owner must check or add in a command for the running broker."""
-    guess = ""
-    if not settings:
-        guess = " The broker's address is a guess, so you may have to add --broker."
-    elif "broker_port" not in settings:
-        guess = " The broker's address is a guess, because --config has no broker_port."
-    return guess + about_owner_access(settings)
+    return warn_of_address(settings) + about_owner_access(settings)

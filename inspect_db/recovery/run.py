@@ -214,7 +214,10 @@ def _notes(report: Report, sent: restore.Plan) -> Iterator[str]:
             yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in report.partitions):
         yield f"{counted(count, 'committed record')} came from the transaction journal"
-    yield from (text for text in sent.notes if text not in said and text not in report.unknown)
+    said.update(report.unknown)
+    files = (item.doubtful_file for item in report.partitions if item.doubtful_file)
+    counted_in = tuple(f"/{os.path.dirname(file)}" for file in files)
+    yield from (text for text in sent.notes if not (text in said or text.endswith(counted_in)))
 
 
 def _steps(

@@ -10,10 +10,12 @@ from cursus.console.display import safe_text
 from cursus.console.terminal import Command, counted, fits_one_screen
 from cursus.formats import access
 from inspect_db.recovery.result import Missing, Result
-from inspect_db.recovery.route import Beside
+from inspect_db.recovery.route import BUILT, STOP, Beside
 
 _MOST_DETAILS: Final = 3
 _OF_RECORDS: Final = frozenset({"lost", "possibly_lost", "doubtful", "left_out"})
+#: Other lines name these topics and groups. Why offsets were lost changes no step.
+_WITHOUT_DETAILS: Final = frozenset({"settings", "positions", "groups"})
 #: In the text of a step, this precedes a command that a person must adapt.
 EXAMPLE: Final = " For example: "
 
@@ -83,7 +85,11 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
     more = f" and {counted(rest, 'more note' if notes else 'note')}" if rest else ""
     report = near(Beside(result.new_dir).report)
     yield f"Details{more}: {report}. Salvage: {near(result.salvage)}."
-    for number, step in enumerate(result.steps, 1):
+    # The source was not in use. Only the operator knows whether that will last.
+    done = 2 if result.steps[:2] == (STOP, BUILT) else 0
+    if done:
+        yield "1-2. Done, if applications and broker are stopped."
+    for number, step in enumerate(result.steps[done:], done + 1):
         text, lead, pattern = step.text.partition(EXAMPLE)
         yield f"{number}. {' '.join(filter(None, (text, step.without, lead.strip())))}"
         if command := step.command or pattern:
@@ -91,7 +97,7 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
 
 
 def _sentence(item: Missing, details: int) -> str:
-    if not (details and item.details) or item.kind == "settings":
+    if not (details and item.details) or item.kind in _WITHOUT_DETAILS:
         return item.text
     rest = len(item.details[details:])
     return f"{item.text}: {'; '.join(item.details[:details])}{f' (and {rest:,} more)' * bool(rest)}"

@@ -55,7 +55,10 @@ def test_zeros_after_the_last_commit_repeat_nothing(tmp_path):
     mishap, operator = after("zero_tail", tmp_path, day=1, seed=1)
     verdict, again = follow(mishap, operator)
     (step,) = (item for item in verdict["way_out"] if item["owner"])
-    assert (again, "later deletion of a group would be unknown" in step["text"]) == (set(), True)
+    assert (again, "deleted a group, first remove it from the file" in step["text"]) == (
+        set(),
+        True,
+    )
     exact = json.loads((tmp_path / "logs-recovered-salvage/positions.json").read_text())
     assert exact["unknown"]
     assert exact["unknown"].keys().isdisjoint(item["group"] for item in exact["positions"])

@@ -2,6 +2,9 @@
 
 import json
 import shutil
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 from support.rides import ACTIVE, FIRST, SECOND, assessed, copy, figures, files, follow, kinds, zero
@@ -150,3 +153,14 @@ def test_without_a_manifest_a_copy_does_not_become_a_topic(logs):
     assert kinds(assessed(logs)) == ["missing", "orphan"]
     report = salvage_with_report(str(logs), "saved")
     assert [item.topic for item in report.topics] == ["carts", "payments", "rides"]
+
+
+def test_the_step_that_moves_a_folder_prints_no_line_for_each_record(logs, history):
+    copy(history / "new" / "rides", logs / "spare.bak")
+    commands = (step["command"] or "" for step in assessed(logs)["way_out"])
+    (move,) = (command for command in commands if "orphan archive" in command)
+    shell = ["sh", "-c", f"{Path(sys.executable).parent}/{move}"]
+    done = subprocess.run(shell, capture_output=True, text=True, check=True)
+    assert (done.stdout, done.stderr, (logs / "spare.bak").exists()) == ("", "", False)
+    again = subprocess.run(shell, capture_output=True, text=True, check=False)
+    assert (again.returncode, again.stderr[:7]) == (1, "error: ")

@@ -28,11 +28,11 @@ def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs,
     zero(logs / SECOND, 1, 1)
     zero(logs / CARTS, 4, 4)  # version 3 of a, so its versions 4 and 5 are left out
     audit, view, notify, billing = 8 - 4, 10 - 1 - 2, 13 - 10 - 1, 15 - 10 - 1
-    said = f"Without this step, groups read up to {audit + view + notify + billing} more records"
-    assert owners(assessed(logs)["way_out"])["without"] == f"{said} again."
+    said = f"Skipping this step repeats up to {audit + view + notify + billing} more records."
+    assert owners(assessed(logs)["way_out"])["without"] == said
     assert run(["recover", str(logs), "-o", str(tmp_path / "new"), "--allow-missing"]) == 0
     steps = json.loads((tmp_path / "new-report.json").read_text())["steps"]
-    assert owners(steps)["without"] == f"{said} again."
+    assert owners(steps)["without"] == said
 
 
 def test_the_verdict_says_once_what_depends_on_the_step_for_the_offsets(logs, capsys):
@@ -42,7 +42,7 @@ def test_the_verdict_says_once_what_depends_on_the_step_for_the_offsets(logs, ca
     assert run(["verdict", str(logs)]) == 5
     out = capsys.readouterr().out
     impact = out[out.index("Impact") : out.index("Way out")]
-    assert out.count(f"up to {13 + 15} more records again") == 1
+    assert out.count(f"up to {13 + 15} more records") == 1
     assert "Offsets change" in impact
     assert "Without step 5" in out.splitlines()[-1]
     assert "repeats no record" not in out
@@ -62,13 +62,17 @@ def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, his
 
 
 @pytest.mark.parametrize(
-    ("settings", "guessed"),
-    [({}, True), ({"log_retention_hours": 1}, True), ({"broker_port": 9400}, False)],
+    ("settings", "ending"),
+    [
+        ({}, "Add --broker HOST:PORT, or this goes to your default broker, often localhost:9000."),
+        ({"log_retention_hours": 1}, "Check the port in --broker: --config has no broker_port."),
+        ({"broker_port": 9400}, "restores their offsets."),
+    ],
 )
-def test_the_step_says_if_the_address_is_a_guess(settings, guessed):
+def test_the_step_says_if_the_address_is_a_guess(settings, ending):
     steps = route.list_steps("/logs", route.Beside("/new"), settings, route.Offsets(exact=1))
     (step,) = (step for step in steps if step.owner)
-    assert ("address is a guess" in step.text) is guessed
+    assert step.text.endswith(ending)
 
 
 def test_the_printed_commands_can_be_pasted_and_pass_the_configuration_on(

@@ -277,7 +277,7 @@ def test_a_backup_from_before_a_recovery_does_not_open_a_topic(recover, source, 
 def test_the_offsets_of_a_backup_get_a_step(recover, source, original, out):
     shutil.rmtree(source / layout.INTERNAL_TOPIC)
     said = recover("--fill-from", original)[1]
-    assert '1 group may repeat records ("mail").' in said
+    assert '1 group may repeat records ("mail")' in said
     assert "backup. If you have since deleted a group, first remove it from the file." in said
     assert "1-2. Done, if applications and broker are stopped.\n3. Archive and replace" in said
     steps = json.loads((out / "new-report.json").read_bytes())["steps"]

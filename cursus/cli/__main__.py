@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 
@@ -9,6 +10,8 @@ def main() -> int:
     """Run the command. Ctrl-C exits quietly, even during the imports."""
     from cursus.cli.installed import require_own_files
 
+    # Nothing here needs its threads, and NumPy dies at its import where none can start.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
         require_own_files()
         from cursus.system import require_unix

@@ -22,6 +22,7 @@ from cursus.host.threads import FileThreads
 from cursus.layout import FileKind
 from cursus.storage.durable import FILE_MODE, FileStatus, ReadableFile
 from cursus.storage.errors import reason
+from cursus.system import sync_to_disk
 
 _PIECE: Final = 1 << 20
 #: Some threads compute checksums while others wait for an fsync.
@@ -210,7 +211,7 @@ class Copier:
             copy.truncate(size)
             status, original = taken.status, taken.file.descriptor
             finish(copy.fileno(), original, status.mode, status.mtime_ns, self._attributes)
-            os.fsync(copy.fileno())
+            sync_to_disk(copy.fileno())
         if not position:
             self._done[number] += size
             return digest_of_hole(size)

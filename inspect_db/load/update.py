@@ -35,6 +35,7 @@ from cursus.replay.interfaces import Entry
 from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import Survey
+from cursus.system import sync_to_disk
 from inspect_db.database import SCHEMA_VERSION, DatabaseFileError, database_version, open_database
 from inspect_db.load.assessed import TABLES as ASSESSED
 from inspect_db.load.digests import BlockDigester, digest_up_to, read_blocks
@@ -131,7 +132,7 @@ def copy_database(target: str, unfinished: str) -> Iterator[None]:
 def _write_out(path: str) -> None:
     fd = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(fd)
+        sync_to_disk(fd)
     finally:
         os.close(fd)
 

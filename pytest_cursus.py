@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from fnmatch import fnmatch
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,17 +23,24 @@ if TYPE_CHECKING:
     from inspect_db.fixtures import Fixture
     from inspect_db.opened import Database
 
-_FOLDERS = pytest.StashKey[list[Path]]()
-#: The cases that become tests.
-_SELECTED = pytest.StashKey[list[Path]]()
+#: The real path of each case, and the path by which it was found.
+_FOLDERS = pytest.StashKey[dict[Path, Path]]()
+#: The cases that the command line names by their ID or their ``case.json``.
+_NAMED = pytest.StashKey[list[Path]]()
+_UPDATED = "cursus_updated"
 _NOT_CHECKED = "cursus_not_checked"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add ``--cursus-cases`` and the setting ``cursus_cases``."""
+    """Add ``--cursus-cases``, ``--cursus-update`` and the setting ``cursus_cases``."""
     text = "run one test for each Cursus regression case in this directory"
     parser.getgroup("cursus").addoption(
         "--cursus-cases", action="append", default=[], metavar="DIR", help=f"{text} (repeatable)"
+    )
+    parser.getgroup("cursus").addoption(
+        "--cursus-update",
+        action="store_true",
+        help="show the differences of Cursus cases, and rewrite the expected values that differ",
     )
     parser.addini("cursus_cases", text, type="paths")
 
@@ -40,31 +48,81 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Find the cases. A directory without cases is an error, because it would pass in silence."""
-    given = [config.invocation_params.dir / path for path in config.getoption("cursus_cases")]
-    config.stash[_FOLDERS] = []
-    if roots := given or config.getini("cursus_cases"):
+    config.stash[_FOLDERS] = {}
+    if roots := _find_roots(config):
         _require_inspector()
         from inspect_db.failure import Failure
         from inspect_db.fixtures.case import folders
 
         try:
-            found = [folder.resolve() for root in roots for folder in folders(root)]
+            found = {folder.resolve(): folder for root in roots for folder in folders(root)}
         except Failure as error:
             raise pytest.UsageError(f"Cursus cases: {error}") from None
-        config.stash[_FOLDERS] = list(dict.fromkeys(found))
-    # pytest refuses `DIR::NAME` as an argument, but that is the ID of a case.
-    named = {word: case for word in config.args if (case := _case_with_id(config, word))}
+        config.stash[_FOLDERS] = found
+    # pytest refuses these arguments, because no collector of its own knows them.
+    named = {word: case for word in config.args if (case := _find_named_case(config, word))}
     if named:
         _require_inspector()
         config.args[:] = [word for word in config.args if word not in named]
-    config.stash[_SELECTED] = list(dict.fromkeys(named.values())) or config.stash[_FOLDERS]
+    config.stash[_NAMED] = list(named.values())
+    if config.getoption("cursus_update") and not (roots or named):
+        raise pytest.UsageError("--cursus-update needs --cursus-cases or the setting cursus_cases")
 
 
-def _case_with_id(config: pytest.Config, word: str) -> Path | None:
-    """pytest prints IDs relative to the working directory in some places, and else to its root."""
+def _find_roots(config: pytest.Config) -> list[Path]:
+    given = [config.invocation_params.dir / path for path in config.getoption("cursus_cases")]
+    return [Path(os.path.abspath(root)) for root in given or config.getini("cursus_cases")]
+
+
+def _find_named_case(config: pytest.Config, word: str) -> Path | None:
+    """The case with this ID, which is ``DIR::NAME``, or with this ``case.json``."""
     above, _, name = word.partition("::")
+    path = config.invocation_params.dir / word
+    if path.name == "case.json" and path.parent.resolve() in config.stash[_FOLDERS]:
+        return path.parent.resolve()
+    # pytest prints IDs relative to the working directory in some places, and else to its root.
     found = (base / above / name for base in (config.invocation_params.dir, config.rootpath))
     return next((it.resolve() for it in found if name and os.path.isfile(it / "case.json")), None)
+
+
+def _select_cases(config: pytest.Config, items: list[pytest.Item]) -> list[Path]:
+    """The cases that the arguments name. If they name none, a folder of tests brings them all."""
+    cases, here = config.stash[_FOLDERS], config.invocation_params.dir
+    words = config.args if config.args_source is config.ArgsSource.ARGS else []
+    places = [Path(os.path.abspath(here / word)) for word in words if "::" not in word]
+    roots = {root.resolve() for root in _find_roots(config)}
+    named, selected = bool(config.stash[_NAMED]), list(config.stash[_NAMED])
+    for place in places:
+        real = place.resolve()
+        if real in roots:  # which may be the folder of the tests as well
+            of_cases = not any(item.path.is_relative_to(place) for item in items)
+        else:
+            of_cases = real in cases or not roots.isdisjoint(real.parents)
+        below = [it for it in cases if it.is_relative_to(real) or cases[it].is_relative_to(place)]
+        named |= of_cases and bool(below)
+        selected += (case for case in below if not _is_ignored(config, case, place))
+    if named:
+        return list(dict.fromkeys(selected))
+    if words and all(map(os.path.isfile, places)) and not config.getoption("cursus_cases"):
+        return []
+    return [case for case in cases if not _is_ignored(config, case, config.rootpath)]
+
+
+def _is_ignored(config: pytest.Config, case: Path, start: Path) -> bool:
+    """Do ``--ignore`` or ``--ignore-glob`` hide something on the way from ``start`` to a case?
+
+    pytest's own hook would also apply ``norecursedirs``, which projects use to keep pytest out of
+    the data of their cases.
+    """
+    here = config.invocation_params.dir
+    ignored = {(here / path).resolve() for path in config.getoption("ignore") or ()}
+    patterns = [os.path.abspath(here / it) for it in config.getoption("ignore_glob") or ()]
+    return bool(ignored or patterns) and any(
+        path.resolve() in ignored or any(fnmatch(str(path), it) for it in patterns)
+        for folder in (case, config.stash[_FOLDERS][case])
+        for path in (folder, *folder.parents)
+        if not start.resolve().is_relative_to(path.resolve())
+    )
 
 
 def _require_inspector() -> None:
@@ -79,9 +137,10 @@ def _require_inspector() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before -k and --deselect choose among the tests
 def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
-    """Add the cases, wherever they are and whichever other tests were collected."""
+    """Add the cases, wherever they are."""
     root = session.config.rootpath
-    for folder in session.config.stash[_SELECTED]:
+    selected = _select_cases(session.config, items)
+    for folder in selected:
         above = folder.parent
         place = above.relative_to(root) if above.is_relative_to(root) else above
         item = CaseItem.from_parent(
@@ -89,17 +148,25 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
         )
         session.ihook.pytest_itemcollected(item=item)
         items.append(item)
-    if session.config.stash[_SELECTED]:
+    if selected:
         # The terminal counts the tests in the reports of collectors.
-        cases: list[Any] = items[-len(session.config.stash[_SELECTED]) :]
+        cases: list[Any] = items[-len(selected) :]
         session.ihook.pytest_collectreport(report=pytest.CollectReport("", "passed", None, cases))
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Name the members of each case that passed without being compared."""
-    for report in terminalreporter.stats.get("passed", ()):
-        if members := dict(getattr(report, "user_properties", ())).get(_NOT_CHECKED):
+    """Show what was updated, and name the members that passed without being compared."""
+    updated = 0
+    for report in (it for kind in ("passed", "failed") for it in terminalreporter.getreports(kind)):
+        # These properties are all that a worker of xdist sends back.
+        told = dict(getattr(report, "user_properties", ()))
+        if lines := told.get(_UPDATED):  # also if `-W error` then failed the case
+            updated += 1
+            terminalreporter.write_line(f"{report.nodeid}: updated\n{lines}")
+        if report.passed and (members := told.get(_NOT_CHECKED)):
             terminalreporter.write_line(f"{report.nodeid}: not checked: {members}")
+    if terminalreporter.config.getoption("cursus_update"):
+        terminalreporter.write_line(f"Cursus cases updated: {updated}")
 
 
 class CaseItem(pytest.Item):
@@ -109,10 +176,13 @@ class CaseItem(pytest.Item):
         """Fail with the differences, and without a traceback."""
         from cursus.console.display import safe_text
         from inspect_db.fixtures.checking import check
+        from inspect_db.fixtures.updating import update_case
 
-        outcome = check(self.path)
+        outcome = (update_case if self.config.getoption("cursus_update") else check)(self.path)
         if not outcome.passed:
             pytest.fail("\n".join(outcome.lines()), pytrace=False)
+        if outcome.changes:
+            self.user_properties.append((_UPDATED, "\n".join(f"  {it}" for it in outcome.lines())))
         if outcome.members:  # not a warning, which fails a true case under `-W error`
             self.user_properties.append((_NOT_CHECKED, safe_text(", ".join(outcome.members))))
         if outcome.sentences:
@@ -141,11 +211,13 @@ class CaseCopy:
 
 
 @pytest.fixture
-def cursus_case(request: pytest.FixtureRequest) -> Iterator[Callable[[str | Path], CaseCopy]]:
+def cursus_case(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Callable[[str | Path], CaseCopy]]:
     """A function that returns a fresh copy of a Cursus case, with ``log_dir`` and ``database``.
 
     It takes the name of a case in ``--cursus-cases``, or the path of a case. A relative path begins
-    at the root directory of pytest.
+    at the root directory of pytest. The test fails if a file of the case is missing.
     """
     from tempfile import TemporaryDirectory
 
@@ -160,8 +232,13 @@ def cursus_case(request: pytest.FixtureRequest) -> Iterator[Callable[[str | Path
         if not folder.is_dir():
             pytest.fail(f"no case {case} in --cursus-cases, and no folder {folder}", pytrace=False)
         fixture = fixtures.load(folder)
-        scratch = closing.enter_context(TemporaryDirectory(prefix="cursus-case-"))
-        return CaseCopy(fixture, fixtures.materialise(fixture, Path(scratch)), closing)
+        base = tmp_path_factory.getbasetemp()  # where pytest removes what a killed run has left
+        scratch = closing.enter_context(TemporaryDirectory(prefix="cursus-case-", dir=base))
+        try:
+            return CaseCopy(fixture, fixtures.materialise(fixture, Path(scratch)), closing)
+        except fixtures.FixtureError as error:
+            reason = str(error)
+        pytest.fail(reason, pytrace=False)
 
     with ExitStack() as closing:
         yield copy

@@ -109,27 +109,37 @@ def new(
 @command.command("check")
 @click.argument("directory", metavar="DIR", type=PATH)
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
-def check(directory: str, as_json: bool) -> int:
+@click.option(
+    "--update",
+    is_flag=True,
+    help="Show the differences, and rewrite the expected values that differ.",
+)
+def check(directory: str, as_json: bool, update: bool) -> int:
     """Run every regression case in DIR, at any depth.
 
     Each case is examined in a fresh copy and compared with its case.json. The exit code is 0 if
     all cases pass, and 1 otherwise. A draft fails until it has been reviewed.
 
+    With --update, a case that was rewritten counts as passed. A draft, and a case whose files have
+    changed or are missing, stay as they are and fail.
+
     \b
     Example:
       inspect-db fixture check fixtures
+      inspect-db fixture check fixtures/lost-commits --update
     """
-    from inspect_db.fixtures import case, checking
+    from inspect_db.fixtures import case, checking, updating
 
     outcomes = []
     root = Path(directory)
     for folder in case.folders(root):
-        outcome = checking.check(folder)
+        outcome = updating.update_case(folder) if update else checking.check(folder)
         if folder != root.resolve():
             outcome = replace(outcome, name=folder.relative_to(root).as_posix())
         outcomes.append(outcome)
         if not as_json:
-            click.echo(f"{'passed' if outcome.passed else 'FAILED'}  {safe_text(outcome.name)}")
+            word = "updated" if outcome.changes else "passed" if outcome.passed else "FAILED"
+            click.echo(f"{word}  {safe_text(outcome.name)}")
             for line in outcome.lines():
                 click.echo(f"  {line}")
             for text in outcome.sentences:
@@ -137,6 +147,7 @@ def check(directory: str, as_json: bool) -> int:
             if outcome.members:
                 click.echo(f"  not checked: {safe_text(', '.join(outcome.members))}")
     failed = sum(not outcome.passed for outcome in outcomes)
+    updated = sum(bool(outcome.changes) for outcome in outcomes)
     if as_json:
         cases = [
             {
@@ -144,12 +155,16 @@ def check(directory: str, as_json: bool) -> int:
                 "passed": outcome.passed,
                 "differences": outcome.differences,
                 "not_checked": outcome.not_checked,
+                **({"changes": outcome.changes, "refusal": outcome.refusal} if update else {}),
             }
             for outcome in outcomes
         ]
-        write_json({"passed": len(outcomes) - failed, "failed": failed, "cases": cases})
+        counts = {"passed": len(outcomes) - failed, "failed": failed}
+        write_json(counts | ({"updated": updated} if update else {}) | {"cases": cases})
     else:
+        rewritten = f"{updated} updated, " if update else ""
         click.echo(
-            f"{counted(len(outcomes), 'case')}: {len(outcomes) - failed} passed, {failed} failed"
+            f"{counted(len(outcomes), 'case')}: {len(outcomes) - failed - updated} passed, "
+            f"{rewritten}{failed} failed"
         )
     return 1 if failed else 0

@@ -91,7 +91,8 @@ def _select_cases(config: pytest.Config, items: list[pytest.Item]) -> list[Path]
     words = config.args if config.args_source is config.ArgsSource.ARGS else []
     places = [Path(os.path.abspath(here / word)) for word in words if "::" not in word]
     roots = {root.resolve() for root in _find_roots(config)}
-    named, selected = bool(config.stash[_NAMED]), list(config.stash[_NAMED])
+    selected = config.stash[_NAMED].copy()
+    named = bool(selected)
     for place in places:
         real = place.resolve()
         if real in roots:  # which may be the folder of the tests as well

@@ -72,4 +72,4 @@ def test_a_case_is_compared_in_the_columns_that_it_was_written_for(query, rows, 
     outcome = check_fixture(fixtures.Fixture(CASE.name, CASE.folder, case, CASE.as_of))
     assert outcome.passed is holds
     if holds and "query" in query:
-        assert "the column outcome of queries[0]" in outcome.not_checked
+        assert "further columns of queries[0] (initialisation, outcome" in outcome.not_checked[0]

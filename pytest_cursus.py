@@ -136,6 +136,13 @@ def _require_inspector() -> None:
             )
 
 
+def _require_system(what: str) -> None:
+    """On Windows, fail only the tests that need a log directory, so that all others still run."""
+    from cursus.system import require_unix
+
+    require_unix(what, lambda sentence: pytest.fail.Exception(sentence, pytrace=False))
+
+
 @pytest.hookimpl(tryfirst=True)  # before -k and --deselect choose among the tests
 def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
     """Add the cases, wherever they are."""
@@ -175,6 +182,7 @@ class CaseItem(pytest.Item):
 
     def runtest(self) -> None:
         """Fail with the differences, and without a traceback."""
+        _require_system("a Cursus case")
         from cursus.console.display import safe_text
         from inspect_db.fixtures.checking import check
         from inspect_db.fixtures.updating import update_case
@@ -223,6 +231,7 @@ def cursus_case(
     from tempfile import TemporaryDirectory
 
     _require_inspector()
+    _require_system("a Cursus case")
     from inspect_db import fixtures
 
     def copy(case: str | Path) -> CaseCopy:

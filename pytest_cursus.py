@@ -1,14 +1,16 @@
-"""The pytest plugin: regression cases as tests (docs/regression-cases.md).
+"""The pytest plugin: regression cases as tests, and a broker for the tests of an application.
+
+See docs/regression-cases.md and docs/testing-applications.md.
 
 pytest loads this module in every project that has Cursus installed, and such a project can have
 its own ``inspect_db.py``. So this module is outside of our packages, and imports them only when a
-case is used.
+case or a broker is used.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
@@ -20,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
+    from cursus.testing import Broker
     from inspect_db.fixtures import Fixture
     from inspect_db.opened import Database
 
@@ -29,6 +32,8 @@ _FOLDERS = pytest.StashKey[dict[Path, Path]]()
 _NAMED = pytest.StashKey[list[Path]]()
 _UPDATED = "cursus_updated"
 _NOT_CHECKED = "cursus_not_checked"
+_BROKER = pytest.StashKey["Broker"]()
+_SHOWN_LOG_LINES = 200
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -48,6 +53,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Find the cases. A directory without cases is an error, because it would pass in silence."""
+    config.addinivalue_line(
+        "markers", "cursus_broker(case=None, **settings): how the fixture cursus_broker starts"
+    )
     config.stash[_FOLDERS] = {}
     if roots := _find_roots(config):
         _require_inspector()
@@ -252,3 +260,67 @@ def cursus_case(
 
     with ExitStack() as closing:
         yield copy
+
+
+class _BrokerPlugin:
+    @pytest.fixture
+    def cursus_broker(
+        self, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+    ) -> Iterator[Broker]:
+        """A running Cursus broker with ``address``, ``log_dir``, ``stop``, ``kill``, ``restart``.
+
+        ``@pytest.mark.cursus_broker(case=NAME, SETTING=VALUE)`` gives it a case and settings.
+        """
+        yield from _run_broker(request, tmp_path_factory.getbasetemp())
+
+
+def _run_broker(request: pytest.FixtureRequest, temporary: Path) -> Iterator[Broker]:
+    from tempfile import TemporaryDirectory
+
+    _require_inspector()
+    _require_system("the fixture cursus_broker")
+    from cursus.testing import Broker, BrokerFailure
+
+    settings: dict[str, Any] = {}
+    for mark in reversed(list(request.node.iter_markers("cursus_broker"))):  # the nearest wins
+        if mark.args:
+            pytest.fail("the mark cursus_broker takes keywords, such as case=NAME", pytrace=False)
+        settings |= mark.kwargs
+    with ExitStack() as closing:
+        if (case := settings.pop("case", None)) is None:
+            # If pytest is killed, a later run removes what is in this folder.
+            scratch = TemporaryDirectory(prefix="broker-", dir=temporary)
+            log_dir = Path(closing.enter_context(scratch), "log_dir")
+        else:
+            copy = request.getfixturevalue("cursus_case")(case)
+            log_dir = copy.log_dir
+            # The files of a case date from 1970, so retention would delete them.
+            never = {"log_retention_check_interval_ms": 1 << 40}
+            settings = never | copy.fixture.config.to_settings() | settings
+        try:
+            broker = closing.enter_context(Broker(log_dir, **settings))
+        except BrokerFailure as error:
+            text = "\n\n".join([str(error), *getattr(error, "__notes__", ())])
+            raise pytest.fail.Exception(f"cursus_broker: {text}", pytrace=False) from None
+        request.node.stash[_BROKER] = broker
+        yield broker
+
+
+@pytest.hookimpl(trylast=True)  # after pytest has collected the fixtures of all plugins
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Offer ``cursus_broker``, unless it would hide the one of a plugin that was loaded earlier."""
+    place: Any = session if pytest.version_tuple >= (8, 1) else ""
+    others = session._fixturemanager.getfixturedefs("cursus_broker", place) or ()
+    if all("cursus_broker" in other.argnames for other in others):  # such a one extends ours
+        session.config.pluginmanager.register(_BrokerPlugin())
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+    """Show the end of the broker's log after a failure."""
+    outcome = yield
+    if _BROKER in item.stash and (report := outcome.get_result()).failed:
+        lines = item.stash[_BROKER].log.splitlines()
+        if (omitted := len(lines) - _SHOWN_LOG_LINES) > 0:
+            lines[:omitted] = [f"(the first {omitted:,} of {len(lines):,} lines are left out)"]
+        report.sections.append(("Captured log of cursus_broker", "\n".join(lines)))

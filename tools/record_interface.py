@@ -60,7 +60,7 @@ PYTHON = """
     cursus.storage.errors cursus.storage.blocking_log cursus.storage.log_settings:LogSettings
     cursus.formats.record:Record cursus.replay.startup:plan
     cursus.replay.plan:Plan cursus.replay.startup_config:StartupConfig cursus.wire.batch
-    cursus.wire.command cursus.wire.connection cursus.wire.frame:Command
+    cursus.wire.command cursus.wire.connection cursus.wire.frame:Command cursus.testing
     inspect_db inspect_db.opened inspect_db.failure inspect_db.models inspect_db.values:from_name
     inspect_db.load:BuildOptions
 """

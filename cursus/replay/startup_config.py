@@ -48,6 +48,11 @@ class StartupConfig:
         """Take the effective values of a broker, including its default limits."""
         return cls(**{name: getattr(config, key) for name, key in _KEYS.items()})
 
+    def to_settings(self) -> dict[str, int]:
+        """Return the values that are set, by their keys in the configuration of a broker."""
+        found = {key: getattr(self, name) for name, key in _KEYS.items()}
+        return {key: value for key, value in found.items() if value is not None}
+
     def exceeded_default(self, partitions: Mapping[str, int]) -> str:
         """Like :meth:`exceeded_limit`, but with a broker's default for each limit that is unset."""
         unset = {n: getattr(DEFAULTS, key) for n, key in _KEYS.items() if getattr(self, n) is None}

@@ -1,14 +1,16 @@
-"""A broker that serves only the process that started it, as ``inspect-db recover`` needs.
+"""A broker that belongs to the process that started it: for ``inspect-db recover``, or a test.
 
-Its standard streams are a socket to that process, and each side sends lines of JSON::
+Its stdin and stdout are a socket to that process, and each side sends lines of JSON::
 
-    to the broker     {"settings": {"log_dir": ...}, "principal": ..., "token": ...}
-    when it serves    {"ports": [client port, health port, metrics port]}
-    when it cannot    {"problem": text}, also if it later fails to write
+    to ``serve``         {"settings": {"log_dir": ...}, "principal": ..., "token": ...}
+    to ``serve_test``    {"settings": {...}, "log_dir": ..., "ports": [client, health, metrics]}
+    to both              {"parent": process ID}, in the same line
+    when it serves       {"ports": [client port, health port, metrics port]}
+    when it cannot       {"problem": text}
 
-It reads no variable and no configuration file, and listens on free ports of 127.0.0.1. The token is
-the only login, and also the first part of the path of each page, because metrics contain names.
-The broker ends at once when the socket closes, so it does not outlive a parent that was killed.
+It reads no variable and no configuration file, and listens on 127.0.0.1. The broker ends at once
+when the socket closes, so it does not outlive a parent that was killed. ``private_child`` is the
+other side.
 """
 
 from __future__ import annotations
@@ -21,22 +23,29 @@ import os
 import re
 import socket
 import sys
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
-from threading import Thread
-from typing import Final
+from typing import Any, Final
 
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from cursus.broker.runtime import Diagnostics
+from cursus.host.processes import end_with_parent
+from cursus.host.threads import start_thread
 from cursus.server import interpreter, listener, logs
-from cursus.server.process import FatalError, Process
+from cursus.server.private_child import PROCESS_LIMIT
+from cursus.server.process import CONFIGURATION_LINE, FatalError, Process
+from cursus.server.readiness import describe_refusal
 from cursus.server.security import EVERYTHING
 from cursus.server.tls import Certificate
-from cursus.settings.load import Loaded
-from cursus.settings.table import Config, User
+from cursus.settings.load import Loaded, load_exactly
+from cursus.settings.table import Config, ConfigError, User
 from cursus.storage import episode
 
+_HOST: Final = "127.0.0.1"
 #: How a log line says that a usual broker waits for the end of a problem. This one is killed.
 _OUTLOOK: Final = re.compile("; (they resume when|the broker keeps trying).*")
 
@@ -59,16 +68,15 @@ def _say(parent: socket.socket, **message: object) -> None:
 
 
 def serve() -> None:
-    """Run the broker until SIGTERM. If it cannot serve, it tells the parent why."""
-    parent = socket.socket(fileno=0)
-    with parent.makefile("rb") as lines:
-        if not (line := lines.readline()):
-            return
-    Thread(target=_end_with, args=(parent,), daemon=True).start()
-    order = json.loads(line)
+    """Run the broker of a recovery until SIGTERM, on ports that it chooses.
+
+    The token is the only login, and also the first part of the path of each page, because metrics
+    contain names. The parent also hears of a problem if the broker later fails to write.
+    """
+    parent, order = _take_order()
     config = Config(
         **order["settings"],
-        host="127.0.0.1",
+        host=_HOST,
         broker_port=0,
         health_check_port=0,
         exporter_port=0,
@@ -79,13 +87,45 @@ def serve() -> None:
     for log in (episode.log, listener.log):
         log.addHandler(_Problems(parent))
     guard = partial(_below, order["token"])
-    try:
+    with _ending(parent):
         process = Process(Loaded(config, {}), Certificate(config), guard=guard)
-        interpreter.run(_run(process, parent), in_bulk=True)
-    except FatalError as error:
-        _say(parent, problem=str(error))
+        interpreter.run(_run(process, parent, _describe_briefly), in_bulk=True)
+
+
+def serve_test() -> None:
+    """Run the broker of a test until SIGTERM. It behaves and logs as ``cursus serve`` does."""
+    parent, order = _take_order()
+    # A test can fork, and its copy keeps the socket open. Without grace, the broker would end with
+    # the thread that started it.
+    end_with_parent(order["parent"], grace=0.1)
+    clients, health, metrics = order["ports"]
+    config = replace(
+        load_exactly(order["settings"]),
+        log_dir=order["log_dir"],
+        host=_HOST,
+        broker_port=clients,
+        health_check_port=health,
+        exporter_port=metrics,
+    )
+    logs.set_up(config.log_level, config.log_format)
+    # The whole configuration would fill the screen of a failed test.
+    logging.getLogger("cursus").addFilter(lambda line: line.msg != CONFIGURATION_LINE)
+    with _ending(parent):
+        process = Process(Loaded(config, {}), Certificate(config))
+        interpreter.run(_run(process, parent, describe_refusal))
+
+
+def _take_order() -> tuple[socket.socket, Any]:
+    """Wait for the parent's order. From then on, this process ends with the parent."""
+    parent = socket.socket(fileno=0)
+    parent.setblocking(True)  # the parent may have a default timeout for its sockets
+    with parent.makefile("rb") as lines:
+        if not (line := lines.readline()):
+            sys.exit(0)
+    if not start_thread(partial(_end_with, parent)):
+        _say(parent, problem=PROCESS_LIMIT)
         sys.exit(1)
-    os._exit(0)  # all files are closed, and the parent would wait while Python frees its objects
+    return parent, json.loads(line)
 
 
 def _end_with(parent: socket.socket) -> None:
@@ -94,13 +134,31 @@ def _end_with(parent: socket.socket) -> None:
     os._exit(1)
 
 
-async def _run(process: Process, parent: socket.socket) -> None:
+@contextmanager
+def _ending(parent: socket.socket) -> Iterator[None]:
+    """End the process after the block. If the broker cannot run, tell the parent why."""
+    try:
+        yield
+    except (FatalError, ConfigError) as error:
+        logging.getLogger("cursus").critical("%s", error)
+        _say(parent, problem=str(error))
+        sys.exit(1)
+    os._exit(0)  # all files are closed, and the parent would wait while Python frees its objects
+
+
+def _describe_briefly(found: Diagnostics) -> str:
+    return f"{found.path}: {found.reason}" if found.path else found.reason
+
+
+async def _run(
+    process: Process, parent: socket.socket, describe: Callable[[Diagnostics], str]
+) -> None:
     async def tell() -> None:
         await process.settled.wait()
         if (found := process.readiness.diagnostics) is None:
-            _say(parent, ports=process.ports)
+            _say(parent, ports=process.ports or [])  # a test can switch the metrics off
         else:
-            _say(parent, problem=f"{found.path}: {found.reason}" if found.path else found.reason)
+            _say(parent, problem=describe(found))
 
     telling = asyncio.create_task(tell())
     try:

@@ -53,6 +53,7 @@ _NOT_OPENED: Final = (LogDirectoryError, OSError, RuntimeError, ValueError)
 
 #: Seconds between two log lines about the progress of the startup check.
 PROGRESS_SECONDS = 5.0
+CONFIGURATION_LINE: Final = "configuration:\n%s"
 
 
 class FatalError(Exception):
@@ -116,7 +117,7 @@ class Process:
 
     def _say_configuration(self) -> None:
         log.info("Cursus %s, process %d", __version__, os.getpid())
-        log.info("configuration:\n%s", json.dumps(shown(self.config), indent=2))
+        log.info(CONFIGURATION_LINE, json.dumps(shown(self.config), indent=2))
         for key, source in self._loaded.sources.items():
             if source != "default":
                 log.info("%s comes from %s", key, source)

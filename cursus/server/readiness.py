@@ -76,13 +76,18 @@ def diagnostic_checks(found: Diagnostics) -> dict[str, str]:
     The result of the failed check contains the step, code and cause of the failure.
     """
     *good, failed = _UP_TO[found.step]
-    where = f" at {found.path}" if found.path else ""
-    if found.position is not None:
-        where += f", byte {found.position}"
-    text = f"step {found.step} {found.step_name}: {found.code}{where}: {found.reason}"
+    text = describe_refusal(found)
     if failed == "topic_metadata":
         text = f"manifest load failure: {text}"
     return {**dict.fromkeys(good, OK), failed: text}
+
+
+def describe_refusal(found: Diagnostics) -> str:
+    """Return the step, code, place and cause of the failure, in one line."""
+    where = f" at {found.path}" if found.path else ""
+    if found.position is not None:
+        where += f", byte {found.position}"
+    return f"step {found.step} {found.step_name}: {found.code}{where}: {found.reason}"
 
 
 def _joined(problems: Iterator[str]) -> str:

@@ -8,6 +8,7 @@ syntax error gives a line and a column, and never quotes the file.
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -86,6 +87,16 @@ def read(path: str) -> Node:
         return _json(text) if path.lower().endswith(".json") else _yaml(text)
     except RecursionError:
         raise ConfigError("the values are nested too deeply") from None
+
+
+def from_python(value: object) -> Node:
+    """Take a value as if a JSON file contained it. A path is text. Raises :class:`ConfigError`."""
+    try:
+        return _json(json.dumps(value, default=os.fspath))
+    except (TypeError, ValueError, RecursionError):
+        raise ConfigError(
+            "give text, a path, a number, a bool, or a list or dict of them"
+        ) from None
 
 
 def _unique(pairs: Iterable[tuple[str, Node]]) -> dict[str, Node]:

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -83,6 +84,27 @@ def load(
     if config.tls_cert_path and sources["use_tls"] == "default":
         warnings.append("tls_cert_path is set, but without use_tls no connection is encrypted")
     return Loaded(config, MappingProxyType(sources), tuple(warnings))
+
+
+def load_exactly(settings: Mapping[str, object]) -> Config:
+    """Load settings that a program gives by their keys, with values as in a file.
+
+    Nothing is ignored or corrected, because no person reads a warning. Raises :class:`ConfigError`.
+    """
+    values = {}
+    for key, given in settings.items():
+        if key not in SETTINGS:
+            close = get_close_matches(key, SETTINGS, 1)
+            advice = f"did you mean {close[0]}?" if close else "see docs/broker-reference.md"
+            raise ConfigError(f"{key} is not a setting; {advice}")
+        with about(key):
+            value = from_node(SETTINGS[key], document.from_python(given))
+        if value is None or corrected(key, value) != value:
+            raise ConfigError(f"{key} cannot be {given!r}")
+        values[key] = _usable(key, value, [])
+    config = _together(Config(**values))
+    _check(config)
+    return config
 
 
 def load_to_predict(file: str, *, strict: bool = False) -> Loaded:

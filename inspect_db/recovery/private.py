@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import json
 import os
 import secrets
-import socket
-import subprocess
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from msgspec import structs
@@ -18,7 +15,13 @@ from msgspec import structs
 from cursus.client import Client
 from cursus.client.address import Address, dial
 from cursus.client.link import Link
-from cursus.host.processes import python_command
+from cursus.host.threads import call_in_thread
+from cursus.server.private_child import (
+    PROCESS_LIMIT,
+    PrivateChild,
+    describe_start_error,
+    encode_order,
+)
 from inspect_db.failure import Failure
 from inspect_db.recovery.workshop import Workshop
 
@@ -75,98 +78,75 @@ class PrivateBroker:
         }
         self.principal = f"recover-{secrets.token_hex(8)}"
         self._token = secrets.token_hex(32)
-        self._child: subprocess.Popen[bytes] | None = None
-        self._line: socket.socket | None = None
-        self._next: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._child: PrivateChild | None = None
+        self._next: PrivateChild | None = None
+        #: ``None`` unless the broker serves, because another program may get its ports next.
         self._ports: list[int] | None = None
-        self._heard = b""
-        self._last_words = ""
         self._problem: str | None = None
         self._listening: asyncio.Task[None] | None = None
         self.failed = False
 
-    def prepare(self) -> None:
-        """Let the process for the next :meth:`start` load its code meanwhile."""
-        if self._next is not None:
-            return
-        line, theirs = socket.socketpair()
-        with theirs, ExitStack() as undo:
-            undo.enter_context(line)
-            child = subprocess.Popen(
-                python_command("cursus.server.private", "serve"),
-                stdin=theirs.fileno(),
-                stdout=theirs.fileno(),
-                stderr=theirs.fileno(),  # a file would lose the cause if the disk is full
-                pass_fds=[self._workshop.lock],  # the next run waits until this broker has ended
-                start_new_session=True,  # Ctrl-C reaches only the command
-            )
-            self._next = child, line
-            undo.pop_all()
+    def _spawn(self) -> PrivateChild:
+        # Its stderr is the socket, because a file would lose the cause if the disk is full. With
+        # the lock, the next run waits until this broker has ended.
+        return PrivateChild("serve", pass_fds=[self._workshop.lock])
 
     @contextmanager
     def prepared(self) -> Iterator[None]:
-        """Call :meth:`prepare`. No unused process outlives the block."""
+        """Let the next process load its code meanwhile. If unused, it ends with the block."""
         try:
-            self.prepare()
+            with suppress(OSError):  # the start tries again
+                self._next = self._next or self._spawn()
             yield
         finally:
             if self._next is not None:
-                (child, line), self._next = self._next, None
-                child.kill()
-                child.wait()
-                line.close()
+                child, self._next = self._next, None
+                child.close()
 
     async def start(self) -> None:
         """Return when the broker serves. Raises :class:`Failure`."""
-        loop = asyncio.get_running_loop()
-        self.prepare()
-        assert self._next is not None
-        (self._child, self._line), self._next = self._next, None
-        self._line.setblocking(False)
-        order = {"settings": self._settings, "principal": self.principal, "token": self._token}
+        try:
+            child = self._child = self._next or self._spawn()
+        except OSError as error:
+            self._problem = describe_start_error(error)
+            raise self.failure("did not start") from None
+        self._next = None
+        child.line.setblocking(False)
+        order = encode_order(settings=self._settings, principal=self.principal, token=self._token)
         with suppress(ConnectionError):
-            await loop.sock_sendall(self._line, json.dumps(order).encode() + b"\n")
-        while self._ports is None and await self._hear():
+            await asyncio.get_running_loop().sock_sendall(child.line, order)
+        while child.ports is None and await self._hear():
             pass
-        if self._ports is None or self._problem is not None:
+        if child.ports is None or self._problem is not None:
             raise self.failure("did not start")
+        self._ports = child.ports
         self._listening = asyncio.create_task(self._listen())
 
     async def _hear(self) -> bool:
         """Take what the broker says next. Return False if it has ended or has a problem."""
-        assert self._line is not None
+        assert self._child is not None
         more = b""
         with suppress(ConnectionError):
-            more = await asyncio.get_running_loop().sock_recv(self._line, 1 << 16)
-        *lines, self._heard = (self._heard + (more or b"\n")).split(b"\n")
-        for line in filter(None, lines):
-            said = None
-            with suppress(ValueError):
-                said = json.loads(line)
-            match said:
-                case {"ports": ports}:
-                    self._ports = ports
-                case {"problem": problem}:
-                    self._problem = self._problem or problem
-                case _:
-                    self._last_words = line.decode(errors="replace")
-        return bool(more) and self._problem is None
+            more = await asyncio.get_running_loop().sock_recv(self._child.line, 1 << 16)
+        well = self._child.hear(more)
+        self._problem = self._problem or self._child.problem
+        return well and self._problem is None
 
     async def _listen(self) -> None:
         while await self._hear():
             pass
         self.failed = self.failed or self._ports is not None
         if self._problem is None:
-            self._ports = None  # it has ended, and another program may get its ports next
+            self._ports = None
 
     async def stop(self) -> None:
         """Shut the broker down in order. Raises :class:`Failure`."""
         assert self._child is not None
         assert self._listening is not None
         self._ports = None
-        self._child.terminate()
+        self._child.process.terminate()
         await self._listening
-        if self._problem is not None or await asyncio.to_thread(self._child.wait) != 0:
+        if self._problem is not None or await call_in_thread(self._child.process.wait) != 0:
             raise self.failure("did not shut down in order")
         await self.close()
 
@@ -175,7 +155,6 @@ class PrivateBroker:
         self._ports = None
         if self._child is not None:
             self._child.kill()
-            self._child.wait()
 
     async def close(self) -> None:
         """Kill the broker, and close the socket to it."""
@@ -183,13 +162,16 @@ class PrivateBroker:
         if self._listening is not None:
             self._listening.cancel()
             await asyncio.wait([self._listening])
-        if self._line is not None:
-            self._line.close()
+        if self._child is not None:
+            self._child.close()
 
     def failure(self, what: str | None = None) -> Failure:
         """An error with the broker's problem, or else with the last line that it has printed."""
         what = what or ("cannot continue" if self._problem else "has ended")
-        cause = self._problem or self._last_words or "it may have run out of memory"
+        last_words = self._child.last_words if self._child else ""
+        cause = self._problem or last_words or "it may have run out of memory"
+        if "can't start new thread" in cause:
+            cause = PROCESS_LIMIT
         place = os.path.dirname(os.path.dirname(self._workshop.log_dir))
         return Failure(
             f"the private broker {what}: {cause}. The recovery was working in {place}, and has "

@@ -70,6 +70,7 @@ ALLOWED["cursus.host"] = {"cursus.layout", "cursus.formats", "cursus.settings"}
 for _part in ("evidence", "storage", "broker", "backup", "server", "cli"):
     ALLOWED[f"cursus.{_part}"] = ALLOWED[f"cursus.{_part}"] | {"cursus.host"}
 ALLOWED["inspect_db"] |= {"cursus.host"}
+ALLOWED["cursus.testing"] = {"cursus.settings", "cursus.host", "cursus.server"}
 for _part in set(ALLOWED) - {"cursus", "cursus.catalogue", "cursus.layout"}:
     ALLOWED[_part] = ALLOWED[_part] | {"cursus.catalogue", "cursus.console"}
 ALLOWED["cursus.console"] = set()
@@ -143,6 +144,7 @@ def upward(sources: Mapping[str, str]) -> list[tuple[str, str]]:
             allowed |= TALKING
         elif module.startswith("inspect_db.recovery.") and module != "inspect_db.recovery.route":
             allowed |= TALKING | {"cursus.restore"}
+            imported = imported - {"cursus.server.private_child"}  # it imports no broker
         found += [(module, name) for name in sorted(imported) if part_of(name) not in allowed]
     return found
 

@@ -26,6 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("docs/*.md"), ROOT / "README.md"])
 #: These pages are run by tests of their own, against a broker.
 ELSEWHERE = dict.fromkeys(("client.md", "events.md"), "tests/system/test_guide.py")
+ELSEWHERE["testing-applications.md"] = "tests/system/test_broker_fixture.py"
 BLOCK = re.compile(r"^```(sh|python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 #: The pages show this path in place of the temporary directory.
 SHOWN = "/srv/cursus"

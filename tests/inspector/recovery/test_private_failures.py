@@ -9,6 +9,7 @@ import pytest
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
+from cursus.server import private_child
 from inspect_db.cli.program import run
 from inspect_db.recovery import private
 
@@ -66,7 +67,7 @@ def errors_of_recovery(tmp_path, capsys):
 )
 def test_a_disk_problem_is_named(fault, cause, errors_of_recovery, monkeypatch, tmp_path):
     program = [sys.executable, "-c", BROKER.format(fault)]
-    monkeypatch.setattr(private.children, "command", lambda *_: program)
+    monkeypatch.setattr(private_child, "python_command", lambda *_: program)
     errors = errors_of_recovery()
     assert cause in errors
     assert f"was working in {tmp_path}," in errors
@@ -83,3 +84,11 @@ def test_a_broker_that_cannot_be_reached(silent, errors_of_recovery, monkeypatch
     monkeypatch.setattr(private, "_DIAL_SECONDS", 0.05)
     why = os.strerror(errno.ETIMEDOUT if silent else errno.ENETUNREACH)
     assert f"cannot be reached on 127.0.0.1 ({why})" in errors_of_recovery()
+
+
+def test_the_limit_of_processes_is_named(errors_of_recovery, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+
+    monkeypatch.setattr(private_child, "python_command", refuse)
+    assert "did not start: the account has reached its limit of processes" in errors_of_recovery()

@@ -411,11 +411,10 @@ def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
 
 #: Runs the command, and sends it a signal before the n-th call of a function.
 KILLER = """
-import os, pkgutil, sys
+import os, pkgutil, subprocess, sys
 from inspect_db.cli import program
-from inspect_db.recovery import private
 place, name, nth, number = sys.argv[1:5]
-owner, calls, popen = pkgutil.resolve_name(place), [], private.subprocess.Popen
+owner, calls, popen = pkgutil.resolve_name(place), [], subprocess.Popen
 real = getattr(owner, name)
 def call(*args, **options):
     calls.append(1)
@@ -427,7 +426,7 @@ def start(*args, **options):
     print(child.pid, flush=True)
     return child
 setattr(owner, name, call)
-private.subprocess.Popen = start
+subprocess.Popen = start
 del sys.argv[1:5]
 program.main()
 """

@@ -75,7 +75,7 @@ def test_no_seed_breaks_a_law(block: int) -> None:
 
 def test_a_seed_gives_the_same_trace_in_any_process(size) -> None:
     """Whatever the order in which Python hashes text."""
-    script = "from simulation.run import simulate; print(simulate(5).trace)"
+    script = "from campaigns.simulation.run import simulate; print(simulate(5).trace)"
     traces = [simulate(5).trace]
     for seed in ("1", "2")[: size(1, 2)]:
         found = subprocess.run(

@@ -21,7 +21,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.limited import listed
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.plan import Plan
-from cursus.replay.readable import readable_records
+from cursus.replay.readable import find_foreign_folders, readable_records
 from cursus.settings.table import DEFAULTS
 
 #: The number of topics that get a line of their own.
@@ -159,8 +159,27 @@ def _records(plan: Plan | None) -> Counter[str]:
     return Counter({topic: readable_records(plan, its) for topic, its in keys.items()})
 
 
+def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[str, int]]:
+    """The records of each topic, also in a renamed folder, and those of each copied folder."""
+    counts, copies = _records(old), {}
+    known = {layout.INTERNAL_TOPIC, *old.manifest.by_name, *(new.manifest.by_name if new else ())}
+    present = {topic for topic, _ in old.partitions}
+    for folder, topic in sorted(find_foreign_folders(old).items()):
+        if folder in known or topic not in known:
+            continue
+        count = counts.pop(folder, 0)
+        if topic == layout.INTERNAL_TOPIC:
+            continue
+        if topic in present:
+            copies[f"{folder}, a copy of {topic}"] = count
+        else:
+            counts[topic] = count
+            present.add(topic)
+    return counts, copies
+
+
 def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
-    before, after = _records(old), _records(new)
+    (before, copies), after = _count_by_contents(old, new), _records(new)
     yield (
         f"Now: {counted(before.total(), 'readable record')} in {counted(len(before), 'topic')}. "
         f"Afterwards: {after.total():,} in {counted(len(after), 'topic')}."
@@ -172,8 +191,9 @@ def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
             f"{name}: {before[name]:,} now, "
             + (f"{after[name]:,} afterwards" if name in after else "the topic is gone afterwards")
             for name in shrinking
-        ],
-        [before[name] - after[name] for name in shrinking],
+        ]
+        + [f"{name}: {it:,} now, the folder is gone afterwards" for name, it in copies.items()],
+        [*(before[name] - after[name] for name in shrinking), *copies.values()],
     )
     yield from _settings(old, new)
     groups = new.consumers.groups if new else {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -25,6 +26,16 @@ def readable_records(plan: Plan, keys: Iterable[PartitionKey]) -> int:
             if (found := partitions.get(key)) and found.live and not found.log.damaged:
                 count += len(found.transactions.missing(staged))
     return count
+
+
+def find_foreign_folders(plan: Plan) -> dict[str, str]:
+    """The folders with records of another topic, each with the most common such name."""
+    named: dict[str, Counter[str]] = {}
+    for item in plan.findings:
+        if item.code == "record_identity_mismatch" and "found_topic" in item.detail:
+            folder = item.path.partition("/")[0]
+            named.setdefault(folder, Counter())[str(item.detail["found_topic"])] += 1
+    return {folder: counts.most_common(1)[0][0] for folder, counts in named.items()}
 
 
 def in_oldest_segments(partition: Partition, segments: int) -> int:

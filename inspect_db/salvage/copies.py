@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final
 
 from cursus import layout
 from cursus.evidence.strays import topic_in
@@ -17,6 +15,7 @@ from cursus.replay import startup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
+from cursus.replay.readable import find_foreign_folders
 from cursus.replay.survey import guard
 from inspect_db import sources
 from inspect_db.failure import Failure
@@ -24,8 +23,6 @@ from inspect_db.judging import examined
 from inspect_db.renames import Rename, alone, rotated
 from inspect_db.salvage.definitions import declared_topics
 from inspect_db.salvage.log import Log
-
-_FOREIGN: Final = "record_identity_mismatch"
 
 
 @dataclass(frozen=True)
@@ -91,18 +88,13 @@ def copied_folders(evidence: Evidence, plan: Plan) -> Iterator[Copy]:
 
     Each is read without the directory's manifest, which would pass for a proof about the copy.
     """
-    named: dict[str, Counter[str]] = {}
-    for item in plan.findings:
-        if item.code == _FOREIGN and "found_topic" in item.detail:
-            folder = item.path.partition("/")[0]
-            named.setdefault(folder, Counter())[str(item.detail["found_topic"])] += 1
+    named = find_foreign_folders(plan)
     for (folder, _), found in plan.partitions.items():
         # After damage, a scan looks only for records with the name of the folder.
         if found.log.damaged and folder in plan.topics.undeclared and folder not in named:
-            named[folder] = Counter([topic_in(evidence, folder) or folder])
+            named[folder] = topic_in(evidence, folder) or folder
     declared = declared_topics(evidence, plan) if named else None
-    for folder, counts in sorted(named.items()):
-        topic = counts.most_common(1)[0][0]
+    for folder, topic in sorted(named.items()):
         if folder in {topic, layout.INTERNAL_TOPIC, *(declared or ())}:
             continue
         # Without a manifest, only the original beside it shows that a folder is a spare one.

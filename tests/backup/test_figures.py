@@ -149,3 +149,31 @@ def test_the_records_of_overlapping_segments_count_once(topic, number):
     first, second = sorted(Path("log", topic).glob("partition_0_*.log"))[number : number + 2]
     first.write_bytes(first.read_bytes() + second.read_bytes())
     assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in replace()
+
+
+@pytest.mark.parametrize("manifest", [True, False])
+@pytest.mark.parametrize(
+    ("topic", "change"),
+    [
+        ("orders", os.rename),
+        (layout.INTERNAL_TOPIC, os.rename),
+        (layout.INTERNAL_TOPIC, shutil.copytree),
+    ],
+)
+def test_a_folder_counts_as_the_topic_that_its_records_name(topic, change, manifest):
+    with BlockingRuntime.start("log") as runtime:
+        runtime.storage.register_group("audit", "orders", 2)
+        runtime.storage.commit_offsets("audit", "orders", {0: 3})
+    change(f"log/{topic}", f"log/{topic}-backup")
+    if not manifest:
+        os.unlink(f"log/{layout.MANIFEST}")
+    said = replace()
+    assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in said
+    assert " now, " not in said
+
+
+def test_a_copied_folder_is_named_but_not_added_to_its_topic():
+    shutil.copytree("log/orders", "log/orders.bak")
+    said = replace()
+    assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in said
+    assert "orders.bak, a copy of orders: 30 now, the folder is gone afterwards" in said

@@ -363,11 +363,16 @@ class Mishap:
         return Accident(story, ("different_times",), lambda seen: seen.shows_loss(part[:-1]))
 
     def leave_orphan(self):
-        """The deletion of a topic has stopped after the manifest."""
+        """The deletion of a topic has stopped after the manifest.
+
+        Without the manifest, a topic that was created after the last backup has the same bytes.
+        """
         self.replace(self.pick(["trial/"]), 0)
-        return Accident(
-            "left the folder trial", ("orphan",), lambda seen: not seen.declares("trial")
-        )
+
+        def shows(seen):
+            return MANIFEST in seen.files and not seen.declares("trial")
+
+        return Accident("left the folder trial", ("orphan",), shows, harmless=True)
 
     # -- lost files ------------------------------------------------------------------------
 

@@ -143,7 +143,7 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
         has_markers = found.markers or commits.get(key)
         loss.beyond = UNKNOWN if has_markers else Count(max(0, certain_end - loss.end - due), None)
     if stale and checked and not (loss.beyond.low or loss.holes or loss.filled):
-        loss.beyond = Count(_unwritten(checked, commits), None)
+        loss.beyond = Count(count_unwritten(checked, commits), None)
     # Offsets that only a group mentions may never have had a record.
     loss.markers += Count(0, unproven)
     return loss
@@ -204,7 +204,7 @@ def _beyond(log: Log, loss: Loss, *, stale: bool) -> Count:
     return UNKNOWN if ahead or loss.end > own_end else Count()
 
 
-def _unwritten(checked: Partition, commits: Commits) -> int:
+def count_unwritten(checked: Partition, commits: Commits) -> int:
     """The records of the commits that follow the last commit of the same ID in the log."""
     if checked.log.damaged or not checked.log.is_whole:
         return 0

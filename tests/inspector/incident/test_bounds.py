@@ -3,10 +3,11 @@
 import shutil
 
 import pytest
-from support.rides import ACTIVE, CARTS, PAYMENTS, assessed, figures, kinds, swap, zero
+from support.rides import ACTIVE, CARTS, PAYMENTS, assessed, figures, kinds, swap, work, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.machine import this_machine
 from cursus.formats.consumer_keys import group_key, partition_of
 from cursus.formats.record import Record
 
@@ -110,3 +111,69 @@ def test_a_repaired_last_record_is_no_lost_end(logs):
     data[len(data) // 10 * 9 + 3] ^= 2  # the length of the last ride
     (logs / ACTIVE).write_bytes(data)
     assert ("rides", "possibly_missing") not in figures(assessed(logs))
+
+
+def lose_offsets(logs):
+    shutil.rmtree(logs / layout.INTERNAL_TOPIC)
+
+
+def zero_offsets(logs):
+    for path in (logs / layout.INTERNAL_TOPIC).glob("*.log"):
+        if path.stat().st_size:
+            zero(path, 0, 0)
+
+
+@pytest.mark.parametrize("running", [True, False])
+@pytest.mark.parametrize("accident", [lose_offsets, zero_offsets])
+def test_lost_offsets_do_not_hide_a_copy_of_a_running_broker(logs, history, accident, running):
+    """The journal shows that rides was copied early. Nothing would show that of carts."""
+    with BlockingRuntime.start(str(logs)) as runtime:
+        work(runtime.storage, 30, 44)
+    swap(logs, history, "rides")
+    if running:
+        (logs / "payments" / layout.hwm(0)).write_text("2")
+    accident(logs)
+    document = assessed(logs)
+    assert ("rides", "possibly_missing") in figures(document)
+    assert ((None, "possibly_missing") in figures(document)) == running
+    if running:
+        (text,) = (it["text"] for it in document["incidents"] if it["kind"] == "different_times")
+        assert 'rides/0 ends at offset 20, but group "billing" has committed 22' in text
+
+
+def is_open_ended(logs):
+    (logs / "carts" / layout.hwm(0)).write_text("2")  # the mark of a broker at work
+    document = assessed(logs)
+    return "different_times" in kinds(document), (None, "possibly_missing") in figures(document)
+
+
+def test_an_offset_after_the_damage_shows_a_copy_of_a_running_broker(logs, history):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        for offset in (24, 25):
+            runtime.storage.commit_offsets("notify", "rides", {0: offset})
+    for path in (logs / layout.INTERNAL_TOPIC).glob("*.log"):
+        if b'"offset":24' in (data := path.read_bytes()):
+            place = data[: data.index(b'"offset":24')].count(b"CDM2") - 1
+            zero(path, place, place)
+    assert is_open_ended(logs) == (False, False)
+    swap(logs, history, "rides")
+    assert is_open_ended(logs) == (True, True)
+
+
+def test_an_earlier_commit_in_the_journal_shows_a_copy_of_a_running_broker(logs, history):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        state = {"id": "bill", "producer": "txn-bill", "state": "open", "revision": 99}
+        state["epoch"] = runtime.storage.next_transaction_epoch("bill")
+        state["created_at"] = state["updated_at"] = this_machine().moment()
+        runtime.storage.journal_append(state)
+    lose_offsets(logs)
+    assert is_open_ended(logs) == (False, False)
+    swap(logs, history, "payments")
+    assert is_open_ended(logs) == (True, True)
+
+
+def test_older_offsets_and_an_older_topic_may_be_a_copy_of_a_running_broker(logs, history):
+    swap(logs, history, "payments")
+    assert (None, "possibly_missing") not in figures(assessed(logs))
+    swap(logs, history, layout.INTERNAL_TOPIC)
+    assert (None, "possibly_missing") in figures(assessed(logs))

@@ -1,0 +1,74 @@
+"""The intact logs that end too early, if the consumer metadata has a loss.
+
+The startup check compares logs with the offsets of groups, so that loss hides an older log. Other
+files may still show it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
+
+from cursus import layout
+from cursus.console.terminal import counted
+from cursus.replay import release
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.losses import select_faults
+from cursus.replay.plan import Plan
+from cursus.replay.suspects import Part, in_doubt, names, overlap
+from inspect_db.incident import causes, history
+from inspect_db.incident.losses import count_unwritten
+from inspect_db.incident.result import Incident
+from inspect_db.salvage import Directory
+
+_Signs = Iterator[tuple[PartitionKey, str]]
+
+
+def find_short_logs(salvage: Directory, plan: Plan) -> dict[PartitionKey, str]:
+    """Each log with a sign of its missing end. The text continues the name of the partition."""
+    grave = (item for item in select_faults(plan.findings) if not release.is_of_format(item))
+    faulty = in_doubt(grave, plan)
+    if layout.INTERNAL_TOPIC not in names(faulty):
+        return {}
+    signs = _compare_with_journal(plan)
+    if causes.was_running(plan):
+        # Otherwise a lost deletion of the group is the simpler explanation of its offset.
+        signs = chain(_compare_with_groups(salvage), _compare_with_commits(salvage), signs)
+    return {key: text for key, text in signs if not overlap([Part(*key)], faulty)}
+
+
+def name_short_logs(plan: Plan, found: Mapping[PartitionKey, str]) -> Iterator[Incident]:
+    """A truncation also makes a log short, so only the marks of a broker at work give a name."""
+    for (topic, partition), sign in islice(found.items(), 1):
+        if plan.release.age == "current" and causes.was_running(plan):
+            yield causes.describe("different_times", f"{topic}/{partition} {sign}")
+
+
+def _compare_with_journal(plan: Plan) -> _Signs:
+    for name, commits in plan.journal.commits.items():
+        group = plan.consumers.groups.get(name)
+        deleted = plan.consumers.deleted.get(name, -1) >= commits.epoch
+        if not deleted and (group is None or group.epoch <= (commits.epoch or 1)):
+            yield from _compare_offsets(plan, name, commits.offsets)
+
+
+def _compare_with_groups(salvage: Directory) -> _Signs:
+    """The offsets that are readable after the damage."""
+    for group in (life.group for life in salvage.positions.lives):
+        offsets = {(name, at): to for name, its in group.offsets.items() for at, to in its.items()}
+        yield from _compare_offsets(salvage.plan, group.group, offsets)
+
+
+def _compare_offsets(plan: Plan, group: str, offsets: Mapping[PartitionKey, int]) -> _Signs:
+    for key, offset in offsets.items():
+        if key in plan.partitions and offset > (end := plan.partitions[key].log.next_offset):
+            text = f'ends at offset {end}, but group "{group}" has committed {offset}'
+            yield key, f"{text}. A truncation or deletion of the topic would look the same"
+
+
+def _compare_with_commits(salvage: Directory) -> _Signs:
+    """The startup check looks only for the last commit of each transactional ID."""
+    commits = history.commits(salvage.evidence, salvage.plan)
+    for key, found in salvage.plan.partitions.items():
+        if key in commits and (count := count_unwritten(found, commits)):
+            yield key, f"lacks {counted(count, 'record')} of finished commits"

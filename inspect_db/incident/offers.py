@@ -37,6 +37,11 @@ _THEN: Final = {
     f"only those that you need, with {_SEND}:",
     "settings": "This command saves them in salvage.json:",
 }
+_PRECEDING: Final = (
+    "They end before the directory's log begins, so they can be from a deleted topic of this name, "
+    "and no recovery takes them. If you send them, they follow the newer records, and groups read "
+    f"them again. Save them, and send only those that you need, with {_SEND}:"
+)
 
 
 def offers(
@@ -140,8 +145,9 @@ def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
 
 def _whole_salvage(copy: Copy, found: Sequence[Leftover], at: CommandContext, number: int) -> Offer:
     text = (
-        f"{copy.label} is from another history, as before a recovery, so it is unknown whether the "
-        "directory has all its records."
+        f"{copy.label} is from another history, as before a recovery, which renumbers records. So "
+        "it is unknown whether the directory has all its records. After a recovery, take a new "
+        "backup and name that."
     )
     if absent := sorted(item.topic for item in found if item.kind == "absent"):
         text += f" The directory lacks {listed(absent)}."
@@ -173,6 +179,8 @@ def _of(item: Leftover, plan: Plan, at: CommandContext, number: int) -> Offer:
             )
         except places.NoPlace as error:
             then = f"{error} {AGAIN}"
+        if item.precedes_log and command:
+            then = _PRECEDING
         if item.may_have_expired:
             known = "" if at.config else " (--config may tell, and then permits a recovery)"
             then = f"Retention may have removed them{known}. {then}"

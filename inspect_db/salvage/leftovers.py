@@ -41,6 +41,8 @@ class Leftover:
     group: str | None = None
     #: The copy has records before the start of a log of this topic.
     may_have_expired: bool = False
+    #: The logs share no record, because those of the directory begin after the end of the copy's.
+    precedes_log: bool = False
 
     def __str__(self) -> str:
         return f"{self.copy.label} has {self.text}"
@@ -66,8 +68,9 @@ def of_topic(
         # A longer copy is a problem of its partition, and an undecided expiry only a note.
         deliberate = relation == "same" or comparison.is_past
         kind, expired = _KINDS.get(relation, "other_history"), comparison.begins_earlier(topic)
+        precedes = expired and relation == "unproven" and comparison.has_moved_past(topic)
         expired &= relation == "same"
-        yield Leftover(kind, copy, topic, text, deliberate, count, may_have_expired=expired)
+        yield Leftover(kind, copy, topic, text, deliberate, count, None, expired, precedes)
 
 
 def of_settings(copy: Copy, topic: str) -> Leftover:

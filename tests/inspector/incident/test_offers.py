@@ -4,7 +4,7 @@ import os
 import time
 
 import pytest
-from support.rides import FIRST, assessed, copy, follow, work
+from support.rides import FIRST, SECOND, assessed, copy, follow, work
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
@@ -84,8 +84,19 @@ def test_a_backup_from_before_a_recovery_gets_one_offer_for_everything(logs, his
     (offer,) = assessed(new, history / "old")["offers"]
     assert (offer["kind"], offer["records"]) == ("other_history", 20 + 10 + 10)
     assert "unknown whether the directory has all its records" in offer["text"]
+    assert "renumbers records" in offer["text"]
+    assert "take a new backup" in offer["text"]
     assert 'The directory lacks "carts".' in offer["text"]
     follow({"way_out": [offer]})
     (saved,) = tmp_path.glob("*-from-copy-1")
     lines = {path.name: len(path.read_bytes().splitlines()) for path in saved.glob("*.jsonl")}
     assert lines == {"rides-0.jsonl": 20, "payments-0.jsonl": 10, "carts-0.jsonl": 10}
+
+
+def test_a_backup_that_ends_before_the_log_begins_has_a_price(logs, history):
+    for name in (FIRST, SECOND):
+        (logs / name).unlink()
+        (logs / name).with_suffix(".index").unlink()
+    (offer,) = assessed(logs, history / "old")["offers"]
+    assert (offer["topic"], offer["records"]) == ("rides", 20)
+    assert "they follow the newer records, and groups read them again" in offer["text"]

@@ -63,8 +63,8 @@ def _risks(old: Plan | None, new: Plan | None) -> tuple[Risk, ...]:
     return risks(after, {"the current directory": before})
 
 
-def steps(found: Replacement) -> Iterator[str]:
-    """What is left to do."""
+def steps(found: Replacement, *, executing: bool = False) -> Iterator[str]:
+    """What is left to do. While ``executing``, it omits what the command line says itself."""
     paths, archive = found.paths, found.archive
     if short_lived := mounts.archive_warning(paths.archive, paths.log_dir):
         fresh = found.stage == "beginning" and not (archive and archive.whole)
@@ -74,24 +74,23 @@ def steps(found: Replacement) -> Iterator[str]:
     if archive is not None and archive.whole:
         rest = "" if found.archive_only else f" The command will delete them in {paths.log_dir}."
         yield f"{paths.archive} already has identical copies of all old files.{rest}"
-    elif archive is not None:
+    elif archive is not None and not executing:
         files = counted(len(moving.files_of(archive.unit)), "file")
         verb = "copy" if found.archive_only else "move"
         yield f"The command will {verb} {files} from {paths.log_dir} to {paths.archive}."
     if found.archive_only:
         return
-    subject = "The command" if archive is None else "It"
     if paths.source is None:
-        yield f"{subject} will leave {paths.log_dir} empty."
-    else:
-        yield f"{subject} will copy {paths.source} into {paths.log_dir}."
+        yield f"The command will leave {paths.log_dir} empty."
+    elif not executing:
+        yield f"The command will copy {paths.source} into {paths.log_dir}."
     if found.litter:
-        yield f"It will not touch what is not Cursus data: {listed(found.litter)}."
+        yield f"The command will not touch what is not Cursus data: {listed(found.litter)}."
     if found.left_out:
-        yield f"It will not copy what no broker reads: {listed(found.left_out)}."
+        yield f"The command will not copy what no broker reads: {listed(found.left_out)}."
 
 
-def consequences(found: Replacement, now_ns: int) -> Iterator[str]:
+def consequences(found: Replacement, now_ns: int, *, executing: bool = False) -> Iterator[str]:
     """What the broker will no longer serve. ``now_ns`` is in nanoseconds since 1970."""
     if found.old is not None and not found.archive_only:
         yield from _given_up(found.old, found.new)
@@ -99,7 +98,7 @@ def consequences(found: Replacement, now_ns: int) -> Iterator[str]:
         if new.verdict == "starts_with_damage" or signs_of_loss(new.findings):
             verdict = f"inspect-db verdict {quote(new.log_dir)}"
             yield f"Data is missing in {new.log_dir}. See `{verdict}`."
-        yield from _expiring(new, found, now_ns)
+        yield from _expiring(new, found, now_ns, executing=executing)
 
 
 def result(found: Replacement, *, repeated: bool) -> Iterator[str]:
@@ -116,7 +115,7 @@ def result(found: Replacement, *, repeated: bool) -> Iterator[str]:
     elif corrections or found.placed.closed:
         yield "Done. The old files are in the archive."
     else:
-        yield "Done. You can start the broker."
+        yield "Done. Start the broker."
     yield from corrections
 
 
@@ -180,10 +179,10 @@ def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[
 
 def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
     (before, copies), after = _count_by_contents(old, new), _records(new)
-    yield (
-        f"Now: {counted(before.total(), 'readable record')} in {counted(len(before), 'topic')}. "
-        f"Afterwards: {after.total():,} in {counted(len(after), 'topic')}."
+    topics = f" Topics: {len(before):,} now, {len(after):,} afterwards." * (
+        len(before) != len(after)
     )
+    yield f"Readable records: {before.total():,} now, {after.total():,} afterwards.{topics}"
     shrinking = [name for name in before if name not in after or after[name] < before[name]]
     shrinking.sort(key=lambda name: (after[name] - before[name], name))
     yield from _table(
@@ -204,9 +203,9 @@ def _given_up(old: Plan, new: Plan | None) -> Iterator[str]:
         for name, group in old.consumers.groups.items()
         if name in groups and groups[name].offsets != group.offsets
     ):
-        yield f"Groups whose offsets are lost or change: {listed(moved)}."
+        yield f"Group offsets lost or changed: {listed(moved)}."
     if new is not None and before:
-        yield f"Whatever {new.log_dir} lacks will remain only in the archive."
+        yield f"Only the archive keeps what {new.log_dir} lacks."
 
 
 def _settings(old: Plan, new: Plan | None) -> Iterator[str]:
@@ -223,14 +222,15 @@ def _settings(old: Plan, new: Plan | None) -> Iterator[str]:
         yield f"Topics that get another policy: {listed(names)}."
 
 
-def _expiring(new: Plan, found: Replacement, now_ns: int) -> Iterator[str]:
+def _expiring(new: Plan, found: Replacement, now_ns: int, *, executing: bool) -> Iterator[str]:
     config = found.config or DEFAULTS
     expiring = forecast.expiring(new, found.incoming, config, now_ns)
     seconds = -(-forecast.first_pass_ms(config) // 1000)
     span = counted(seconds, "second") if seconds % 60 else counted(seconds // 60, "minute")
     assumed = "this configuration" if found.config else "default settings (see --config)"
     if not expiring:
-        yield f"Retention deletes nothing within {span} of the start, with {assumed}."
+        if not (executing and found.config):  # then it is neither a loss nor an assumption
+            yield f"Retention deletes nothing within {span} of the start, with {assumed}."
         return
     records = counted(expiring.total(), "record")
     yield f"RETENTION DELETES {records} within {span} of the start, with {assumed}:"

@@ -78,7 +78,7 @@ def replace(
             config_file=config_file,
         ) as found:
             repeated = found.stage == "done"
-            plan = [] if repeated else _plan(found)
+            plan = [] if repeated else _plan(found, executing=execute)
             if execute:
                 _announce(plan)
                 begun = found
@@ -110,11 +110,11 @@ def _configuration(file: str) -> Config:
     return loaded.config
 
 
-def _plan(found: Replacement) -> list[str]:
+def _plan(found: Replacement, *, executing: bool) -> list[str]:
     return [
         *replace_plan.access_warnings(found),
-        *replace_plan.steps(found),
-        *replace_plan.consequences(found, time.time_ns()),
+        *replace_plan.steps(found, executing=executing),
+        *replace_plan.consequences(found, time.time_ns(), executing=executing),
     ]
 
 

@@ -134,13 +134,13 @@ def test_markers_after_damage_are_no_records():
         log.write(bytes(60))  # the beginning of the first record
     assert inspect_db(["recover", "log", "-o", "new", "--fill-from=backup"]) == 0
     said = replace(source="new")
-    assert "Now: 50 readable records in 4 topics. Afterwards: 51 in 4 topics." in said
-    assert " now, " not in said
+    assert "Readable records: 50 now, 51 afterwards." in said
+    assert said.count(" now, ") == 1  # no topic shrinks
 
 
 def test_markers_are_no_records_without_a_manifest():
     os.unlink(f"log/{layout.MANIFEST}")
-    assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in replace()
+    assert "Readable records: 51 now, 51 afterwards." in replace()
 
 
 @pytest.mark.parametrize(("topic", "number"), [("orders", 1), ("invoices", 0), ("invoices", 1)])
@@ -148,7 +148,7 @@ def test_the_records_of_overlapping_segments_count_once(topic, number):
     """A merge of two segments has ended before it removed the second."""
     first, second = sorted(Path("log", topic).glob("partition_0_*.log"))[number : number + 2]
     first.write_bytes(first.read_bytes() + second.read_bytes())
-    assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in replace()
+    assert "Readable records: 51 now, 51 afterwards." in replace()
 
 
 @pytest.mark.parametrize("manifest", [True, False])
@@ -168,12 +168,12 @@ def test_a_folder_counts_as_the_topic_that_its_records_name(topic, change, manif
     if not manifest:
         os.unlink(f"log/{layout.MANIFEST}")
     said = replace()
-    assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in said
-    assert " now, " not in said
+    assert "Readable records: 51 now, 51 afterwards." in said
+    assert said.count(" now, ") == 1  # no topic shrinks
 
 
 def test_a_copied_folder_is_named_but_not_added_to_its_topic():
     shutil.copytree("log/orders", "log/orders.bak")
     said = replace()
-    assert "Now: 51 readable records in 4 topics. Afterwards: 51 in 4 topics." in said
+    assert "Readable records: 51 now, 51 afterwards." in said
     assert "orders.bak, a copy of orders: 30 now, the folder is gone afterwards" in said

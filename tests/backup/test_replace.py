@@ -199,16 +199,22 @@ def test_the_plan_names_what_is_given_up_and_changes_nothing():
     status, said = replace(*WHOLE[:-1])
     assert (status, files("."), os.path.exists("archive")) == (0, before, False)
     assert said.splitlines()[2:] == [
-        "Now: 6 readable records in 2 topics. Afterwards: 3 in 1 topic.",
+        "Readable records: 6 now, 3 afterwards. Topics: 2 now, 1 afterwards.",
         "  orders: 5 now, 3 afterwards",
         "  mails: 1 now, the topic is gone afterwards",
-        f"Whatever {os.getcwd()}/backup lacks will remain only in the archive.",
+        f"Only the archive keeps what {os.getcwd()}/backup lacks.",
         "RETENTION DELETES 1 record within 5 minutes of the start, with default settings "
         "(see --config):",
         "  orders: 1",
         "To keep them, raise the broker's retention, or the topic's if it has its own.",
         "Nothing was changed. To do this, add --execute.",
     ]
+
+
+def test_the_execution_repeats_the_warnings_of_the_plan_but_not_its_command_line():
+    planned = replace(*WHOLE[:-1])[1].splitlines()
+    assert [line.split()[3] for line in planned[:2]] == ["move", "copy"]
+    assert replace(*WHOLE)[1].splitlines() == [*planned[2:-1], "Done. Start the broker."]
 
 
 def test_the_plan_names_an_access_list_that_would_be_dropped():
@@ -453,7 +459,7 @@ def test_it_works_on_a_mount_point_and_the_broker_can_write(mount, operator):
             [*unshare, *words], cwd=work, capture_output=True, text=True, check=False
         )
         assert (done.returncode, done.stderr) == (0, "")
-        assert "Now: 4 readable records in 1 topic." in done.stdout
+        assert "Readable records: 4 now, 0 afterwards." in done.stdout
         assert files(f"{work}/archive") == files("log")
 
 

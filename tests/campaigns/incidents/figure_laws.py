@@ -59,10 +59,10 @@ def _records_afterwards(operator, outcome):
     reported = Counter({item["topic"]: item["records"] for item in report["topics"]})
     if reported != served or report["records"] != served.total():
         yield f"recover counts {dict(reported)}, but the broker serves {dict(served)}"
-    planned = _numbers(r"Afterwards: ([\d,]+)", plan)
+    planned = _numbers(r"Readable records: [\d,]+ now, ([\d,]+) afterwards", plan)
     if planned != [served.total()] and (planned or not interrupted):
         yield f"replace counts {planned} records afterwards, but the broker serves {served.total()}"
-    for topic, count in re.findall(r"(\w+): \d+ now, (\d+) afterwards", plan):
+    for topic, count in re.findall(r"^ +(\w+): \d+ now, (\d+) afterwards", plan, re.MULTILINE):
         if int(count) != served[topic]:
             yield f"replace counts {count} of {topic}, but the broker serves {served[topic]}"
 
@@ -72,9 +72,9 @@ def _records_now(mishap, plan):
     ledger = mishap.ledger
     left = (it for it in ledger.removed if it.value.encode() in mishap.traces.log(f"{it.topic}/"))
     written = Counter(entry.topic for entry in {*ledger.records, *mishap.older.records, *left})
-    for topic, count in re.findall(r"^ *(\w+): (\d+) now", plan, re.MULTILINE):
+    for topic, count in re.findall(r"^ +(\w+): (\d+) now", plan, re.MULTILINE):
         if int(count) > written[topic]:
             yield f"replace counts {count} records of {topic} now, but only {written[topic]} exist"
-    for count in _numbers(r"Now: ([\d,]+)", plan):
+    for count in _numbers(r"Readable records: ([\d,]+) now", plan):
         if count > written.total():
             yield f"replace counts {count} records now, but only {written.total()} exist"

@@ -69,9 +69,7 @@ def a_recovery_is_no_better(mishap, unasked, recovered, offers):
 
 
 def both_lists_have_the_same_numbers(verdict, recovery):
-    """Only ``recover`` itself is done by then. Conflict copies add a step that it cannot know."""
-    if any(item["kind"] == "conflict_copies" for item in verdict["incidents"]):
-        return
+    """Only ``recover`` itself is done by then."""
 
     def commands(steps):
         """After an interruption, the new directory can have another name."""
@@ -79,6 +77,8 @@ def both_lists_have_the_same_numbers(verdict, recovery):
         return ["" if it.startswith("inspect-db recover") else it for it in found]
 
     announced, reported = commands(verdict["way_out"]), commands(recovery.report["steps"])
+    if any(item["kind"] == "conflict_copies" for item in verdict["incidents"]):
+        announced, reported = announced[1:], reported[1:]  # the verdict's first step moves them
     if announced != reported:
         yield f"the verdict has the steps {announced}, but recover has {reported}"
 

@@ -63,7 +63,11 @@ def test_other_damage_is_still_recovered(logs):
     document = assessed(logs)
     assert kinds(document) == ["conflict_copies", "damaged_bytes"]
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
-    assert any("cursus replace" in (step["command"] or "") for step in document["way_out"])
+    first, _, third, *_ = document["way_out"]  # `recover` also gives the replacement the number 3
+    assert third["command"].startswith("cursus replace")
+    assert "for example with `systemctl stop cursus`. Exclude the directory" in first["text"]
+    follow({"way_out": [first]})
+    assert kinds(assessed(logs)) == ["damaged_bytes"]
 
 
 @pytest.mark.parametrize("name", ["notes (conflicted copy).txt", "rides/partition_7 2.hwm"])

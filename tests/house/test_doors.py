@@ -182,3 +182,15 @@ def test_names_of_files_are_built_in_one_module(path: Path) -> None:
         assert names_built(path.read_text("utf-8"))
     else:
         assert not names_built(path.read_text("utf-8"))
+
+
+def test_every_sync_goes_through_one_function() -> None:
+    """On macOS, ``os.fsync`` alone is not durable."""
+    found = {
+        path.relative_to(ROOT).as_posix()
+        for path in (*SOURCES, *INSPECTOR)
+        if touches(path.read_text("utf-8")) & {"os.fsync", "os.fdatasync"}
+    }
+    assert found == {"cursus/system.py"}
+    syncing = [path.name for path in GUARDED if "sync_to_disk" in path.read_text("utf-8")]
+    assert syncing == ["durable.py"]

@@ -1,34 +1,162 @@
-"""Databases can be built and updated without the system calls that only Linux has."""
+"""What works on macOS and Windows, in imitations of them (docs/compatibility.md).
 
-import os
-import subprocess
-import sys
-from pathlib import Path
-
-import inspect_db
-from inspect_db import fixtures
-
-#: As ``sitecustomize``, this runs in the worker processes too.
-WITHOUT_LINUX = """
-import ctypes, os
-for name in ("sched_getaffinity", "copy_file_range", "fdatasync", "O_NOATIME"):
-    vars(os).pop(name, None)
-find = ctypes.CDLL.__getitem__
-ctypes.CDLL.__getitem__ = lambda library, name: find(library, name.replace("prctl", "missing"))
+Each imitation is one run of pytest in a user's project, with the tests of ``laptop/``.
 """
 
+import errno
+import fcntl
+import lzma
+import ntpath
+import os
+import resource
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from xml.etree import ElementTree
 
-def test_build_and_update_need_no_linux(tmp_path):
-    fixture = fixtures.load(Path(__file__).parents[2] / "fixtures" / "written-by-244212b")
-    log_dir = fixtures.materialise(fixture, tmp_path)
-    (tmp_path / "sitecustomize.py").write_text(WITHOUT_LINUX)
-    build = [sys.executable, "-m", "inspect_db", "build", log_dir, "-o", tmp_path / "a.db"]
-    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-    for option, records in (("--jobs=2", 4), ("--update", 3)):
-        done = subprocess.run([*build, option], env=environment, capture_output=True, check=True)
-        assert b"Traceback" not in done.stderr
-        with inspect_db.open(tmp_path / "a.db") as database:
-            assert (
-                len(database.sql("select 1 from records where topic = 'parcels'").rows) == records
-            )
-        next(log_dir.glob("parcels/partition_1_*.log")).write_bytes(b"")
+import pytest
+from support.broker_process import BrokerProcess
+from support.other_systems import F_FULLFSYNC, imitation
+
+import inspect_db
+from cursus import layout, system
+from inspect_db import fixtures, sources
+from inspect_db.database import read_only_uri
+
+HERE = Path(__file__).parent
+CASE = HERE.parents[1] / "fixtures" / "written-by-0.6.0"
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A folder with a case, and with its log directory as ``logs`` and ``logs.tar.gz``."""
+    shutil.copytree(CASE, tmp_path / "cases" / CASE.name)
+    fixtures.materialise(fixtures.load(CASE), tmp_path).rename(tmp_path / "logs")
+    shutil.make_archive(str(tmp_path / "logs"), "gztar", tmp_path, "logs")
+    shutil.copy(HERE / "laptop" / "commands.py", tmp_path / "conftest.py")
+    (tmp_path / "pytest.ini").write_text("[pytest]\ncursus_cases = cases\n")
+    return tmp_path
+
+
+def run_tests(project, platform, tests, **variables):
+    """Return the text of each failure by the name of its test, and the names of all tests."""
+    shutil.copy(HERE / "laptop" / tests, project / "test_laptop.py")
+    words = ["-p", "pytest_cursus", "--basetemp=scratch", "--junitxml=report.xml"]
+    variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *words],
+        cwd=project,
+        env=imitation(platform, project) | variables,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=600,
+    )
+    print(done.stdout, done.stderr)
+    assert done.returncode in {0, 1}
+    ran = list(ElementTree.parse(project / "report.xml").iter("testcase"))
+    return {test.get("name"): test[0].text for test in ran if len(test)}, {
+        test.get("name") for test in ran
+    }
+
+
+def test_macos_has_the_three_uses_the_client_and_a_broker(project):
+    failed, ran = run_tests(project, "darwin", "on_macos.py")
+    assert not failed
+    assert {CASE.name, "test_this_is_the_imitation"} < ran
+
+
+def test_windows_has_the_client_and_built_databases_and_refuses_the_rest(project):
+    inspect_db.build(project / "logs", project / "a.db", jobs=1)
+    old = HERE / "databases" / "schema-4" / "offset-goes-backwards.db.xz"
+    (project / "old.db").write_bytes(lzma.decompress(old.read_bytes()))
+    tool = (HERE.parents[1] / "tools" / "record_interface.py").read_text()
+    public = [
+        word.partition(":")[0] for word in tool.split('PYTHON = """')[1].split('"')[0].split()
+    ]
+    with BrokerProcess(project / "served") as broker:
+        variables = {"BROKER_ON_LINUX": broker.address, "PUBLIC_MODULES": " ".join(public)}
+        failed, ran = run_tests(project, "win32", "on_windows.py", **variables)
+    assert "test_this_is_the_imitation" in ran
+    assert set(failed) == {CASE.name, "test_refused_copy", "test_refused_broker"}
+    for text in failed.values():
+        assert "needs Linux or macOS" in text
+        assert "\n" not in text.strip()
+
+
+@pytest.mark.parametrize("path", [r"C:\Users\Zoë\a #1?%41.db", r"\\server\share\a.db"])
+def test_sqlite_gets_a_path_of_windows_as_it_is(path, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # on Linux, the whole path is a name in this folder
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("pragma user_version = 7")
+    monkeypatch.setattr(layout, "os", SimpleNamespace(path=ntpath))
+    with closing(sqlite3.connect(read_only_uri(path), uri=True)) as connection:
+        assert connection.execute("pragma user_version").fetchall() == [(7,)]
+
+
+def test_two_slashes_before_a_database_name_no_host(tmp_path):
+    sqlite3.connect(tmp_path / "a.db").close()
+    with closing(sqlite3.connect(read_only_uri(f"/{tmp_path}/a.db"), uri=True)) as connection:
+        assert connection.execute("pragma database_list").fetchone()[2] == str(tmp_path / "a.db")
+
+
+def test_the_search_for_an_archive_ends_on_a_missing_drive(monkeypatch):
+    asked = []
+
+    def lexists(path):
+        assert path not in asked
+        asked.append(path)
+        return False
+
+    paths = SimpleNamespace(lexists=lexists, dirname=ntpath.dirname, abspath=ntpath.abspath)
+    for module in (sources, layout):
+        monkeypatch.setattr(module, "os", SimpleNamespace(path=paths))
+    assert sources.archive_on(r"Q:\cases\a.db") is None
+
+
+@pytest.mark.parametrize(
+    ("answer", "calls", "raised"),
+    [
+        (None, [F_FULLFSYNC], False),
+        (errno.ENOTSUP, [F_FULLFSYNC, "fsync"], False),
+        (errno.ENOTTY, [F_FULLFSYNC, "fsync"], False),
+        (errno.EINVAL, [F_FULLFSYNC, "fsync"], False),
+        (errno.EIO, [F_FULLFSYNC], True),
+        (errno.ENOSPC, [F_FULLFSYNC], True),
+        (errno.EDQUOT, [F_FULLFSYNC], True),
+    ],
+)
+def test_only_an_unknown_full_sync_falls_back(answer, calls, raised, monkeypatch):
+    made, error = [], None
+
+    def control(_descriptor, request):
+        made.append(request)
+        if answer:
+            raise OSError(answer, os.strerror(answer))
+
+    monkeypatch.setattr(system, "_FULL_FSYNC", F_FULLFSYNC)
+    monkeypatch.setattr(fcntl, "fcntl", control)
+    monkeypatch.setattr(os, "fsync", lambda _: made.append("fsync"))
+    try:
+        system.sync_to_disk(-1)
+    except OSError as failure:
+        error = failure.errno
+    assert (made, error) == (calls, answer if raised else None)
+
+
+@pytest.mark.parametrize(("most", "expected"), [(1 << 20, 65_536), (10_240, 8192), (256, 256)])
+def test_a_refused_limit_of_open_files_is_halved(most, expected, monkeypatch):
+    limits = [(256, resource.RLIM_INFINITY)]
+
+    def set_limit(_which, new):
+        if new[0] > most:
+            raise ValueError("current limit exceeds maximum limit")
+        limits.append(new)
+
+    monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
+    monkeypatch.setattr(resource, "setrlimit", set_limit)
+    assert system.raise_descriptor_limit(65_536) == limits[-1][0] == expected

@@ -18,7 +18,6 @@ from cursus.host.processes import describe_exit
 from cursus.server.private_child import PrivateChild, describe_start_error, encode_order
 from cursus.settings.load import load_exactly
 from cursus.settings.table import Config, ConfigError
-from cursus.system import require_unix
 
 __all__ = ["Broker", "BrokerFailure"]
 
@@ -58,7 +57,6 @@ class Broker:
     metrics_url: str
 
     def __init__(self, log_dir: str | os.PathLike[str], /, **settings: object) -> None:
-        require_unix("a broker", BrokerFailure)
         self.log_dir = Path(log_dir).absolute()
         self._settings: dict[str, object] = dict(_DEFAULTS)
         self._config = _check_settings(self._settings | settings)

@@ -56,7 +56,7 @@ def test_sql_forensics(run, logs, syncs):
     asked = "select count(payload(file_id, position)) as n from records where topic = 'parcels'"
     for source, count in (("a.db --evidence logs", 3), (HERE / "logs.tar.gz", 4)):
         assert succeed(run, f"inspect-db query {source} --csv --sql", asked) == f"n\n{count}\n"
-    assert "STARTS CLEAN" in succeed(run, "inspect-db fleet verdict", HERE / "logs")
+    assert "starts_clean" in succeed(run, "inspect-db fleet verdict", HERE / "logs")
     succeed(run, "inspect-db export a.db -o tables")
     assert list(Path("tables").rglob("*.parquet"))
 
@@ -75,6 +75,16 @@ def test_a_new_regression_case(run, logs, cursus_case):
     assert cursus_case("written-by-0.6.0").database.sql(COUNT).rows == [(4,)]
 
 
+def test_a_case_is_updated(run):
+    case = shutil.copytree(HERE / "cases", "cases") + "/written-by-0.6.0"
+    file = Path(case, "case.json")
+    right = file.read_text()
+    file.write_text(right.replace('"journal_frames": 1', '"journal_frames": 7'))
+    assert run("inspect-db fixture check", case)[0] == 1
+    succeed(run, "inspect-db fixture check --update", case)
+    assert json.loads(file.read_text())["inspector"]["facts"]["journal_frames"] == 1
+
+
 def test_a_broker_its_client_and_its_backup(run, cursus_broker, syncs):
     log_dir, address = cursus_broker.log_dir, cursus_broker.address
     with Client(address) as client, Producer(client) as producer:
@@ -82,7 +92,7 @@ def test_a_broker_its_client_and_its_backup(run, cursus_broker, syncs):
         before = syncs.read_text()
         producer.send("bills", "42 EUR")
         assert syncs.read_text() != before
-    code, _, err = run("cursus backup", log_dir, "copy")
+    code, _, err = run("cursus backup -o copy --log-dir", log_dir)
     assert code == 1
     assert "a backup of a running broker needs Linux. Stop the broker first" in err
     assert "a backup of a running broker needs Linux" in cursus_broker.log
@@ -95,7 +105,7 @@ def test_a_broker_its_client_and_its_backup(run, cursus_broker, syncs):
     assert "bills" in succeed(run, "cursus topic list --broker", address)
 
     cursus_broker.stop()
-    succeed(run, "cursus backup", log_dir, "copy")
+    succeed(run, "cursus backup -o copy --log-dir", log_dir)
     assert "bills/partition_0" in succeed(run, "inspect-db inventory copy")
 
 

@@ -130,4 +130,4 @@ def test_commands_use_the_threads_and_processes_that_they_get(room, python, unli
     assert "bytes of logs read" in errors  # the update was no full build
     assert errors.count("without --timeout") == (room == 0)
     assert recover == 1  # its private broker needs a process with threads
-    assert errors.splitlines()[-1].startswith("error: ")
+    assert "limit of processes" in errors.splitlines()[-1]

@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+from support.database_help import log_dir
 from support.rides import ACTIVE, CARTS, PAYMENTS, assessed, figures, kinds, swap, work, zero
 
 from cursus import layout
@@ -177,3 +178,9 @@ def test_older_offsets_and_an_older_topic_may_be_a_copy_of_a_running_broker(logs
     assert (None, "possibly_missing") not in figures(assessed(logs))
     swap(logs, history, layout.INTERNAL_TOPIC)
     assert (None, "possibly_missing") in figures(assessed(logs))
+
+
+def test_older_offsets_explain_the_short_log_of_a_topic_that_was_truncated_since():
+    document = assessed(log_dir("damaged-older-offsets"))
+    assert ("visits", "possibly_missing") in figures(document)
+    assert (None, "possibly_missing") not in figures(document)

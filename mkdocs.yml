@@ -58,6 +58,7 @@ nav:
   - Program:
       - docs/client.md
       - docs/events.md
+      - docs/testing-applications.md
       - docs/shell.md
       - docs/coming-from-cursus-client.md
       - docs/embedding.md

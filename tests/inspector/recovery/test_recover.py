@@ -389,7 +389,7 @@ def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
 
     def look(broker):
         port, _, metrics = broker._ports
-        seen["words"] = broker._child.args
+        seen["words"] = broker._child.process.args
         seen["token"] = broker._token
         with pytest.raises(HTTPError, match="404") as refused:
             build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{metrics}/metrics")
@@ -397,7 +397,7 @@ def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
         no_login = pytest.raises(CursusError, match=r"(?i)authenticat|log ?in")
         with no_login, sync.Client(f"127.0.0.1:{port}") as client:
             client.topics()
-        broker._child.kill()
+        broker._child.process.kill()
 
     async def check(broker, client, *_):
         await asyncio.to_thread(look, broker)

@@ -191,7 +191,7 @@ def test_imports_inside_replay_go_down_only() -> None:
 #: The layers of ``inspect_db`` from the bottom up, as in docs/design.md. A module belongs to the
 #: longest name that matches it, and may import its own layer and those below.
 INSPECTOR_ORDER = (
-    "failure values children aggregate_gaps schema incident.result",
+    "failure values aggregate_gaps schema incident.result",
     "sources reading",
     "database compat load.intervals load.offset_runs load.partition_offsets",
     "judging sql digest dump",

@@ -145,12 +145,14 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
             decoy.accept()
 
     assert (status, errors) == (3, "")
-    assert said.splitlines()[:3] == [
-        f"RECOVERED, BUT SOMETHING IS MISSING: {out}/new",
-        "It has 41 records, 1 snapshot, 4 topics and 4 groups.",
-        "It lacks the records of 3 offsets, so later ones move down: "
-        "orders partition 0, old offsets 10 to 12.",
-    ]
+    # Whether the screen has room for the details depends on the length of the paths.
+    assert said.startswith(
+        f"RECOVERED, BUT SOMETHING IS MISSING: {out}/new\n"
+        "It has 41 records, 1 snapshot, 4 topics and 4 groups.\n"
+        "It lacks the records of 3 offsets, so later ones move down"
+    )
+    missing = json.loads((out / "new-report.json").read_bytes())["missing"]
+    assert missing[0]["details"] == ["orders partition 0, old offsets 10 to 12"]
     assert "Producer and transactional IDs begin anew" in said
     assert f"cursus replace --log-dir {source} --with {out}/new --archive" in said
     assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said

@@ -41,7 +41,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.failure import Failure
-from inspect_db.incident import causes, conflicts, machine, overdue, text
+from inspect_db.incident import causes, conflicts, machine, overdue, overtaken, text
 from inspect_db.incident.result import Assessment, Impact, Incident, Offer
 from inspect_db.judging import Judgement, examined, judge
 from inspect_db.sources import Source
@@ -81,6 +81,8 @@ def assessed(
         found, offers, behind = _explained(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
+        if not (found.impact or offers):  # which would say more about the same records
+            offers = tuple(overtaken.offer_backup(plan))
         if not evidence.location.is_copy:
             here = list(machine.offers(evidence, plan, settings or {}, config_file))
             if denial := machine.explain_denial(plan, found, here):

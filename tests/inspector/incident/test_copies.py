@@ -242,6 +242,18 @@ def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, bac
     assert not save(logs, backup, settings=week)[0].complete
 
 
+def test_unread_records_that_no_named_copy_has_are_counted(logs, capsys):
+    assert assessed(logs)["offers"] == []
+    remove(logs, FIRST, SECOND)  # notify is at 13, billing at 15, and the log begins at 20
+    for copies in ([], [copy(logs, logs.parent / "too late")]):
+        document = assessed(logs, *copies)
+        assert (document["verdict"], document["way_out"]) == ("starts_clean", [])
+        assert offered(document) == [("overtaken_groups", None, None)]
+    assert run(["verdict", str(logs), "--strict"]) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert 'Groups "billing", "notify" will miss up to 7 unread records of "rides/0".' in said
+
+
 @pytest.mark.parametrize("command", ["verdict", "recover -o new", "salvage -o new"])
 def test_a_pattern_after_fill_from_gets_the_right_form(logs, backup, command, capsys):
     assert run([*command.split(), str(logs), "--fill-from", str(backup), str(backup)]) in {1, 2}

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable
-from functools import cache
+from functools import cache, lru_cache
 from html import escape
 from importlib import resources
 from pathlib import Path
@@ -225,6 +225,7 @@ def occasions() -> dict[str, str]:
     return {query_name(it.name): head for head, found in by_occasion().items() for it in found}
 
 
+@lru_cache(maxsize=512)  # Datasette asks for all queries many times in one request
 def form_sql(query: NamedQuery, given: Given | None = None) -> str:
     """The SQL of a query, adapted for use in a form.
 
@@ -254,6 +255,7 @@ def _plain(item: Parameter) -> str:
     return value
 
 
+@lru_cache(maxsize=512)
 def _help(query: NamedQuery) -> str:
     advice = re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(query.how_to_read))
     lines = [f"<p>{escape(query.question)}</p>", f"<p>{advice}</p>"]

@@ -243,16 +243,20 @@ def cursus_case(
     from inspect_db import fixtures
 
     def copy(case: str | Path) -> CaseCopy:
-        named = [folder for folder in request.config.stash[_FOLDERS] if folder.name == case]
+        if not isinstance(case, str | os.PathLike):
+            pytest.fail(f"a case is named by a text or a path, not by {case!r}", pytrace=False)
+        known = request.config.stash[_FOLDERS]
+        named = [folder for folder in known if folder.name == case]
         folder = named[0] if named else request.config.rootpath / case
         if len(named) > 1:
             pytest.fail(f"several cases are named {case}; give a path", pytrace=False)
         if not folder.is_dir():
-            pytest.fail(f"no case {case} in --cursus-cases, and no folder {folder}", pytrace=False)
-        fixture = fixtures.load(folder)
+            where = f"among the {len(known):,} of --cursus-cases or the setting cursus_cases"
+            pytest.fail(f"no case {case} {where}, and no folder {folder}", pytrace=False)
         base = tmp_path_factory.getbasetemp()  # where pytest removes what a killed run has left
         scratch = closing.enter_context(TemporaryDirectory(prefix="cursus-case-", dir=base))
         try:
+            fixture = fixtures.load(folder)
             return CaseCopy(fixture, fixtures.materialise(fixture, Path(scratch)), closing)
         except fixtures.FixtureError as error:
             reason = str(error)

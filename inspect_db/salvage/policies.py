@@ -50,8 +50,9 @@ def with_risks(report: Report, sources: Mapping[str, access.Policies]) -> Report
     """Add what the law on access needs now, and again when a restore changes settings."""
     saved = access.policies(item.definition for item in report.topics if item.definition)
     topics = [item.topic for item in report.topics]
+    # Also for a topic that has left no file, because a file of expectations can create it.
     differing = {
-        name: {it: theirs[it] for it in topics if it in theirs and theirs[it] != saved.get(it)}
+        name: {topic: policy for topic, policy in theirs.items() if policy != saved.get(topic)}
         for name, theirs in sources.items()
     }
     others = {name: theirs for name, theirs in differing.items() if theirs}

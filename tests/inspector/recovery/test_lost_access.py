@@ -91,6 +91,17 @@ def test_a_copy_that_is_stricter_than_the_result_is_named_first(logs, tmp_path, 
     assert [item["kind"] for item in saved["access"]] == ["wider_access", "lost_compaction"]
 
 
+def test_expectations_do_not_silently_open_a_topic_that_only_a_copy_has(logs, tmp_path, capsys):
+    backup = shutil.copytree(logs, tmp_path / "backup")
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("news", {"partitions": 1})
+        runtime.storage.delete_topic("pay")
+    (old := tmp_path / "old.json").write_text('{"topics": [{"topic": "pay", "partitions": 1}]}')
+    words = ["-o", tmp_path / "new", "--fill-from", backup, "--expect", old]
+    run(["recover", str(logs), *map(str, words)])
+    assert capsys.readouterr().out.startswith('ACCESS WIDENS: "pay" will admit clients')
+
+
 def test_a_damaged_manifest_can_deny_what_a_copy_grants(logs, tmp_path):
     alter(logs, auth_policy="open")
     backup = shutil.copytree(logs, tmp_path / "backup")

@@ -131,6 +131,9 @@ def of_group(
         if not reader.exact:
             most = unread(plan, key, start, loss)
             again[topic] = again.get(topic, Count()) + Count(0, most)
+        elif restored and start and loss is not None and loss.beyond:
+            # The lost end of the log may have had these records, and the group may have read them.
+            again[topic] = again.get(topic, Count()) + Count(0, _count_due(plan, key))
     for topic, lost in never.items():
         yield from row("read_again", again.get(topic, Count()), topic=topic, group=reader.name)
         yield from row("never_read", lost, topic=topic, group=reader.name)
@@ -138,12 +141,7 @@ def of_group(
 
 def unread(plan: Plan, key: PartitionKey, start: int, loss: Loss | None) -> int:
     """An upper bound of the records from the offset ``start`` on, with the decided commits."""
-    due = sum(
-        (item.topic, item.partition) == key
-        for state in plan.journal.transactions.values()
-        if state.state == "committing"
-        for item in state.messages
-    )
+    due = _count_due(plan, key)
     found = plan.partitions.get(key)
     index = found.transactions if found else None
     later = index.count_markers() - index.count_markers(start) if index else 0
@@ -153,3 +151,13 @@ def unread(plan: Plan, key: PartitionKey, start: int, loss: Loss | None) -> int:
         return due
     readable = in_oldest_segments(found, len(found.log.segments))
     return max(0, min(readable, found.log.next_offset - start - later)) + due
+
+
+def _count_due(plan: Plan, key: PartitionKey) -> int:
+    """The records of the commits that the journal shows as decided, but not finished."""
+    return sum(
+        (item.topic, item.partition) == key
+        for state in plan.journal.transactions.values()
+        if state.state == "committing"
+        for item in state.messages
+    )

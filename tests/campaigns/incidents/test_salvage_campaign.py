@@ -52,6 +52,11 @@ def test_the_bounds_hold_after_two_accidents(seed):
 
 
 @pytest.mark.full_size
+def test_a_commit_that_is_finished_again_in_a_lost_log_is_announced():
+    assert advice.run([300105])[1] == []
+
+
+@pytest.mark.full_size
 def test_if_several_topics_are_behind_any_other_may_be_too():
     assert advice.run([615], only=ONLY)[1] == []
 

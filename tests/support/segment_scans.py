@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,8 @@ from cursus.formats import offset_index
 from cursus.formats.offset_index import Prefix
 from cursus.formats.record import Record, encode_frame
 from cursus.replay.checks.consumer_state import Snapshots
+from cursus.replay.checks.settling import named_epochs
+from cursus.replay.checks.transaction_records import Marker, OpenRecords
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.startup import plan
 from support.sources import Positioned
@@ -64,7 +66,21 @@ def ref(size: int, **changes: Any) -> SegmentRef:
 
 def judged_by(kind: type[LogDirectory], log_dir: Path, as_of: int = 0) -> Any:
     with kind.at(str(log_dir)) as evidence:
-        return plain(plan(evidence, as_of=as_of))
+        judged = plan(evidence, as_of=as_of)
+    named = named_epochs(judged.journal)
+    for partition in judged.partitions.values():
+        settle_the_rest(partition.transactions, named)
+    return plain(judged)
+
+
+def settle_the_rest(index, named):
+    """A finished transaction stays an object if a batch ends between two of its records."""
+    for name, epoch in sorted((index.open.keys() & index.markers.keys()) - index.reused):
+        if index.is_committed((name, epoch)) and epoch not in named.get(name, ()):
+            del index.open[name, epoch]
+            offset = np.uint64(index.markers.pop((name, epoch)).offset)
+            index.settled_offsets = np.sort(np.append(index.settled_offsets, offset))
+            index.settled_epochs[name] = max(epoch, index.settled_epochs.get(name, epoch))
 
 
 def plain(value: Any) -> Any:
@@ -73,6 +89,8 @@ def plain(value: Any) -> Any:
         return value.tolist()
     if isinstance(value, Snapshots):  # where a run ends depends on the batches
         return plain(sorted(value.rows(), key=lambda row: (row.path, row.position)))
+    if isinstance(value, Marker | OpenRecords):  # each scan numbers its batches in its own way
+        value = replace(value, batch=0)
     if is_dataclass(value) and not isinstance(value, type):
         return {item.name: plain(getattr(value, item.name)) for item in fields(value)}
     if isinstance(value, dict):

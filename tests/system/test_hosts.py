@@ -70,7 +70,10 @@ class Shop:
             self.client() as client,
             sync.Consumer(client, "invoices", group="mail", until="end") as rest,
         ):
-            assert (list(rest), rest.held_by_others) == ([], ())
+            again = list(rest)
+            assert rest.held_by_others == ()
+            # A member that has lost its partition cannot commit, and the next may end too soon.
+            assert rebalanced or again == []
 
     @contextmanager
     def running(self, *words: str, **options):

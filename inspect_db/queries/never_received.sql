@@ -4,7 +4,8 @@
 -- answer: group_name partition first_offset last_offset reason certainty
 -- how to read: Each row is a range of offsets, which can include transaction markers. The `reason` is
 --   `not_assigned` (the group does not read this partition), `retention` (the log now starts later),
---   `beyond_end` (the group will skip new records), `no_log`, or a kind of the table `damage`.
+--   `beyond_end` (the group will skip new records), `no_log`, `no_registration` (it is unknown which
+--   partitions the group reads), or a kind of the table `damage`.
 --   `records` counts those that can still be read. Each `ended_epoch` of the group has a row without
 --   offsets, because no file shows how many records a truncation or deletion of the topic removed.
 --   The answer goes by the commits of the group: a consumer can have fetched records without
@@ -14,7 +15,8 @@
 -- if commits are missing: What the group got between two distant commits is unknown
 -- parameter group: Name of the group; all groups that are not deleted if omitted.
 with recursive readers as materialized (
-    select group_name, topic, partition_count, epoch, state,
+    -- The count is 0 if the registration is lost, and only commits show the group.
+    select group_name, topic, nullif(partition_count, 0) as partition_count, epoch, state,
         case
             when disputed then ' The group has two offset histories.'
             when doubt is not null then ' Damage may hide a later commit.'
@@ -42,10 +44,11 @@ positions as materialized (
             where (d.topic, d.partition) = (p.topic, p.partition) and d.first_offset < p.base_offset
         ), 0, p.base_offset) as log_start
     from subscriptions as g
-    cross join partitions as p on p.topic = g.topic and p.partition < g.partition_count
+    cross join partitions as p on p.topic = g.topic
     left join committed_offsets as c
         on (c.group_name, c.topic, c.partition) = (g.group_name, g.topic, p.partition)
     where p.base_offset is not null
+      and coalesce(p.partition < g.partition_count, c.committed_offset is not null)
 ),
 -- Find the commit that passed the present log start, by halving the revisions. Each row has the
 -- offset at the revision `middle`.
@@ -165,6 +168,12 @@ ranges (group_name, topic, partition, first_offset, bound, past, records, reason
         select 1 from topics as t
         where t.topic = g.topic and t.missing_partitions = 0 and t.declared_partitions < g.partition_count
     )
+    union all
+    select group_name, topic, null, null, null, null, null, 'no_registration', 'unknown',
+        'The registration of the group is lost, so the answer covers only the partitions in which '
+        || 'it has committed.'
+    from readers
+    where state = 'live' and partition_count is null
     union all
     select group_name, topic, null, null, null, null, null, 'group_' || state, 'unknown',
         'The group has no current offsets. The query topic_history shows where it stood.'

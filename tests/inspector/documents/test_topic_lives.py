@@ -202,8 +202,10 @@ def test_damaged_offsets_make_nothing_certain_that_is_wrong(seed, world):
     logs = [it for it in sorted(log_dir.glob("__consumer_offsets/*.log")) if it.stat().st_size]
     for path in random.sample(logs, 3):
         data = path.read_bytes()
+        # A record ends with zeros, so a cut among these would change nothing.
+        cut = min(random.randrange(len(data)), len(data.rstrip(b"\0")) - 1)
         path.unlink()
-        path.write_bytes(data[: random.randrange(len(data))].ljust(len(data), b"\0"))
+        path.write_bytes(data[:cut].ljust(len(data), b"\0"))
     with built(log_dir) as database:
         for topic in world.logs:
             answer = database.query("topic_history", topic=topic)
@@ -225,6 +227,33 @@ def with_readers(world, *groups):
     for group in groups:
         world.register(group, "orders")
         world.read(group, 0, 5)
+
+
+def test_a_lost_registration_does_not_mean_that_a_group_reads_no_partition(world):
+    world.create("orders", 2)
+    with_readers(world, "billing")
+    world.delete_group("billing")
+    world.register("billing", "orders")
+    logs = sorted(world.directory.glob("__consumer_offsets/*.log"))
+    sizes = {path: path.stat().st_size for path in logs}
+    # The records of other groups date the damage, which proves that the commit is later.
+    with_readers(world, *"abcdefgh")
+    world.read("billing", 0, 5)
+    world.send("orders", 0, 60)
+    world.retain("orders", 0)
+    log_dir = world.close()
+    for kind in (b"group_tombstone", b"group_registration"):
+        path = [it for it in logs if kind in it.read_bytes()[: sizes[it]]][-1]
+        data = path.read_bytes()
+        at = data.rindex(kind, 0, sizes[path])
+        path.write_bytes(data[:at] + b"\0" + data[at + 1 :])
+    with built(log_dir) as database:
+        rows = database.query("never_received", group="billing").dicts()
+        assert not any("does not read" in note for note in database.query("unread").notes)
+    assert [(it["reason"], it["first_offset"], it["certainty"]) for it in rows][:2] == [
+        ("retention", 5, "probably"),
+        ("no_registration", None, "unknown"),
+    ]
 
 
 def events_of(world, **options):

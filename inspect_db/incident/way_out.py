@@ -211,9 +211,13 @@ def move_groups(
     at: CommandContext,
     moves: Mapping[str, Mapping[PartitionKey, int]],
     new: Sequence[str],
+    to_end: Sequence[str],
     again: int,
 ) -> Step:
-    """Commit the offsets in ``moves``. The groups in ``new`` are registered first."""
+    """Commit the offsets in ``moves``. The groups in ``new`` are registered first.
+
+    The groups in ``to_end`` had read beyond the end of a log, and move to that end.
+    """
     client, commands = addresses(at.settings)[0], []
     for group, offsets in moves.items():
         if group in new:
@@ -224,9 +228,17 @@ def move_groups(
             f"--to {offset} --execute -- {quote(group)}"
             for (topic, partition), offset in sorted(offsets.items())
         ]
+    text = (
+        f"The application's owner moves {listed(moves)} to the offsets that the files or a "
+        "backup prove, before consumers start."
+    )
+    if to_end:
+        text += (
+            f" This puts {listed(to_end)} at the end of a log that has lost records. If that log "
+            "has got new records since the loss, leave out its reset, which would skip them."
+        )
     return Step(
-        f"The application's owner moves {listed(moves)} to the offsets that the journal or a "
-        f"backup proves, before consumers start.{route.about_connecting(at.settings)}",
+        text + route.about_connecting(at.settings),
         " && ".join(commands),
         owner=True,
         without=route.state_cost(again),

@@ -62,7 +62,7 @@ def test_if_several_topics_are_behind_any_other_may_be_too():
 
 
 @pytest.mark.full_size
-@pytest.mark.parametrize("accident", ["empty_disk", "diverge", "truncate_topic"])
+@pytest.mark.parametrize("accident", ["diverge", "truncate_topic"])
 def test_the_law_about_copies_notices_an_offer_that_is_not_made(accident, monkeypatch):
     assert advice.run([10], only={accident})[1] == []
     accept = Operator.accept
@@ -71,10 +71,18 @@ def test_the_law_about_copies_notices_an_offer_that_is_not_made(accident, monkey
 
 
 @pytest.mark.full_size
+def test_the_law_about_copies_notices_an_empty_disk_that_is_not_filled(monkeypatch):
+    assert advice.run([10], only={"empty_disk"})[1] == []
+    follow = Operator.follow
+    monkeypatch.setattr(Operator, "follow", lambda operator, _: follow(operator, []))
+    assert "no command gets" in advice.run([10], only={"empty_disk"})[1][0]
+
+
+@pytest.mark.full_size
 def test_a_deletion_is_deliberate_although_the_topic_was_once_truncated():
     assert advice.run([20446])[1] == []
 
 
 @pytest.mark.full_size
-def test_a_group_without_its_registration_is_offered_if_the_directory_is_kept():
+def test_a_group_without_its_registration_keeps_its_offsets_if_the_directory_is_kept():
     assert advice.run([20113])[1] == []

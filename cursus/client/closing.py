@@ -40,8 +40,8 @@ _LONGEST_CHAIN: Final = 32
 
 
 def _has_ended(flow: Flow) -> bool:
-    if isinstance(flow, Thread):  # an ended greenlet claims to be alive
-        return flow not in threading.enumerate() or not flow.is_alive()
+    if isinstance(flow, Thread):  # before Python 3.13, an ended greenlet claims to be alive
+        return flow not in threading.enumerate() or not waiting.is_alive(flow)
     return flow.done()
 
 

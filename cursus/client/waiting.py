@@ -414,7 +414,15 @@ def is_interrupted(thread: threading.Thread) -> bool:
             given += values[rest]
         if frame.f_back is not None and any(value is frame.f_back for value in given):
             return True
-    return not thread.is_alive()
+    return not is_alive(thread)
+
+
+def is_alive(thread: threading.Thread) -> bool:
+    """Python raises an exception if a greenlet, or a thread that it did not start, has ended."""
+    try:
+        return thread.is_alive()
+    except RuntimeError:
+        return False
 
 
 def has_failed(future: Ending) -> bool:

@@ -184,6 +184,8 @@ def _from_file(
         if chosen and (not partitions or item.partition in partitions):
             offsets = found.setdefault(item.group, {}).setdefault(item.topic, {})
             offsets[item.partition] = item.offset
+    if not content.positions:
+        raise click.ClickException(f"{file} has no position, so there is no group to move")
     if not found:
         raise click.ClickException(f"{file} has no position for this group, topic and partition")
     return found, content.last_records

@@ -251,7 +251,7 @@ def _write_positions(
 
 
 def _finish(plan: Plan, file: Path) -> None:
-    from cursus.formats.positions import UNPROVEN_NAME, UNPROVEN_RISK
+    from cursus.formats.positions import UNPROVEN_NAME, UNPROVEN_RISK, warn_of_new_records
 
     if plan.positions:
         _write_positions(plan, file, plan.positions, plan.unknown)
@@ -268,6 +268,9 @@ def _finish(plan: Plan, file: Path) -> None:
             f"{dated} has earlier positions of groups without exact ones; a later deletion of such "
             "a group would be unknown"
         )
+    moved = {item.topic for item in (*(plan.positions or ()), *plan.dated)}
+    if outrun := sorted(moved.intersection(plan.outrun_topics)):
+        say(f"warning: {warn_of_new_records(outrun)}")
     if plan.unproven:
         _write_positions(plan, unproven := file.with_name(UNPROVEN_NAME), plan.unproven, {})
         say(f"{unproven} has the last readable commits, but {UNPROVEN_RISK}")

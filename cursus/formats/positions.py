@@ -21,11 +21,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, Final, Literal
 
 import msgspec
 
+from cursus.console.name_lists import listed
 from cursus.formats import typed_json
 
 FILE_NAME: Final = "positions.json"
@@ -69,6 +70,17 @@ class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def dated_name(date: str) -> str:
     """The name of the file with the earlier positions of groups that have no exact ones."""
     return f"positions-{re.sub('[^0-9a-z-]', '', date)[:10]}.json"
+
+
+def warn_of_new_records(
+    topics: Collection[str], remedy: str = "first remove its lines from the file"
+) -> str:
+    """The warning that goes with offsets in topics that have lost the end of a log."""
+    which = "the topic" if len(topics) == 1 else "such a topic"
+    return (
+        f"Groups had read beyond the end of {listed(topics)}. If {which} has got new records "
+        f"since its loss, they would be skipped, so {remedy}"
+    )
 
 
 def encode(

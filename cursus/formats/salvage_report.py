@@ -205,6 +205,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     dated_positions: DatedPositions | None = None
     #: Last readable commits that may be from before a truncation or a deletion of their topic.
     unproven_positions: tuple[SavedGroup, ...] = ()
+    #: The topics with an intact log that ends before an exact or earlier offset of a group.
+    outrun_topics: tuple[str, ...] = ()
     #: Those ``notes`` that name settings from copies.
     borrowed: tuple[str, ...] = ()
     #: Those ``notes`` that say that groups or their offsets may be missing.

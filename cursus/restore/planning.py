@@ -72,6 +72,8 @@ class Plan:
     dated_name: str = ""
     #: Positions of those groups that may skip records.
     unproven: list[Position] = field(default_factory=list)
+    #: The topics in which the positions may skip records that came after a loss.
+    outrun_topics: tuple[str, ...] = ()
     notes: list[str] = field(default_factory=list)
     #: Those ``notes`` that say that the salvage lacks records or settings.
     lacks: set[str] = field(default_factory=set)
@@ -192,6 +194,7 @@ class _Planner:
             self.found.unknown = {item.group: item.doubt for item in report.groups if item.doubt}
         dated = report.dated_positions if report else None
         self.found.dated_name = dated_name(dated.date) if dated else ""
+        self.found.outrun_topics = report.outrun_topics if report else ()
         self._exact = _by_partition(report.with_positions if report else ())
         self._dated = _by_partition(dated.groups if dated else ())
         self._unproven = _by_partition(report.unproven_positions if report else ())

@@ -15,7 +15,7 @@ from msgspec import structs
 from cursus.console.terminal import counted
 from cursus.evidence.files import names_in
 from cursus.findings import Finding
-from cursus.formats import positions
+from cursus.formats import positions, salvage_report
 from cursus.formats.replace_record import ReplaceRecord
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
@@ -211,12 +211,12 @@ def move_groups(
     at: CommandContext,
     moves: Mapping[str, Mapping[PartitionKey, int]],
     new: Sequence[str],
-    to_end: Sequence[str],
+    outrun: Sequence[str],
     again: int,
 ) -> Step:
     """Commit the offsets in ``moves``. The groups in ``new`` are registered first.
 
-    The groups in ``to_end`` had read beyond the end of a log, and move to that end.
+    ``outrun`` names the topics with a log that ends before the proven offset of a group.
     """
     client, commands = addresses(at.settings)[0], []
     for group, offsets in moves.items():
@@ -232,11 +232,8 @@ def move_groups(
         f"The application's owner moves {listed(moves)} to the offsets that the files or a "
         "backup prove, before consumers start."
     )
-    if to_end:
-        text += (
-            f" This puts {listed(to_end)} at the end of a log that has lost records. If that log "
-            "has got new records since the loss, leave out its reset, which would skip them."
-        )
+    if outrun:
+        text += f" {positions.warn_of_new_records(outrun, 'leave out its resets')}."
     return Step(
         text + route.about_connecting(at.settings),
         " && ".join(commands),
@@ -339,6 +336,10 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
 def _owners_steps(at: CommandContext, beside: route.Beside) -> Iterator[Step]:
     """The steps for the files of positions that a finished recovery has left."""
     dated = []
+    outrun: Sequence[str] = ()
+    with suppress(OSError, ValueError):
+        report = read_limited(os.path.join(beside.salvage, salvage_report.FILE_NAME))
+        outrun = salvage_report.decode(report).outrun_topics
     with suppress(OSError):
         names = filter(_DATED.fullmatch, names_in(beside.salvage))
         dated = [os.path.join(beside.salvage, name) for name in names]
@@ -347,7 +348,7 @@ def _owners_steps(at: CommandContext, beside: route.Beside) -> Iterator[Step]:
         if (seen := _is_file(file)) is False or (file == beside.positions and _moves_nobody(file)):
             continue
         origin = "partly from earlier commits" * (file != beside.positions)
-        step, more = route.owners_step(file, at.settings, _FROM_START, origin), ""
+        step, more = route.owners_step(file, at.settings, _FROM_START, origin, outrun), ""
         if not (seen and os.access(file, os.R_OK)):
             more = " This account cannot read the file, so use the one that ran the recovery."
         if seen is None:

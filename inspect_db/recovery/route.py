@@ -133,11 +133,13 @@ class Offsets:
 
     Each is a sum of offsets in the new directory, where each offset is one record. The old ones
     also count markers, and records that are gone. ``dated`` is the source of the earlier ones.
+    ``outrun`` names the topics with a log that ends before an offset.
     """
 
     exact: int = 0
     earlier: int = 0
     dated: DatedPositions | None = None
+    outrun: Sequence[str] = ()
 
     @property
     def file_name(self) -> str:
@@ -169,7 +171,7 @@ def list_steps(
     if again := offsets.exact + offsets.earlier:
         file = os.path.join(beside.salvage, offsets.file_name)
         origin = _name_origin(offsets)
-        owners.append(owners_step(file, settings, state_cost(again), origin))
+        owners.append(owners_step(file, settings, state_cost(again), origin, offsets.outrun))
     return [STOP, build, replace, *after_replace(owners, older_release=older_release)]
 
 
@@ -180,12 +182,19 @@ def after_replace(owners: Iterable[Step], *, older_release: bool = False) -> lis
     return [current if older_release else START, *owners, START_APPLICATIONS, NEW_BACKUP]
 
 
-def owners_step(file: str, settings: Mapping[str, Any], without: str, origin: str = "") -> Step:
+def owners_step(
+    file: str,
+    settings: Mapping[str, Any],
+    without: str,
+    origin: str = "",
+    outrun: Sequence[str] = (),
+) -> Step:
     """The step that applies a file of positions. ``without`` says what it prevents.
 
     ``origin`` ends the first sentence if some offsets are not exact.
     """
     earlier = f" {origin}.{_IF_DELETED}" if origin else "."
+    earlier += f" {positions.warn_of_new_records(outrun)}." if outrun else ""
     return Step(
         f"Before consumers start, the application's owner restores their offsets{earlier}"
         + about_connecting(settings),

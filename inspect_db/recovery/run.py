@@ -259,4 +259,4 @@ def _offsets(report: Report, sent: restore.Plan) -> route.Offsets:
     exact, earlier = (
         sum(it.offset for it in found) for found in (sent.positions or (), sent.dated)
     )
-    return route.Offsets(exact, earlier, report.dated_positions)
+    return route.Offsets(exact, earlier, report.dated_positions, report.outrun_topics)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -234,6 +234,34 @@ class Directory:
         return find_earlier(self.evidence, self.plan, self.positions, self.named)
 
     @cached_property
+    def outrun_topics(self) -> tuple[str, ...]:
+        """The result of :meth:`find_outrun` for the offsets of the owner's step."""
+        dated = self.earlier.safe
+        offsets = (
+            ((topic, partition), offset)
+            for group in (*self.positions.groups, *(dated.groups if dated else ()))
+            for topic, its in group.offsets.items()
+            for partition, offset in its.items()
+        )
+        return tuple(self.find_outrun(offsets))
+
+    def find_outrun(self, offsets: Iterable[tuple[PartitionKey, int]]) -> list[str]:
+        """The topics with an intact log that ends before an offset, and that no copy continues.
+
+        A broker starts on such a log, and gives the lost offsets to new records. Records have no
+        time, so nothing shows whether it has, and every offset in the topic may skip some.
+        """
+        logs = {key: item.log for key, item in self.plan.partitions.items()}
+        passed = {key for key, offset in offsets if key in logs and offset > logs[key].next_offset}
+        topics = {
+            key[0]
+            for key in passed.intersection(self.wanted)
+            if logs[key].record_count and not (logs[key].cut or logs[key].damaged)
+            if not self.copies or self.log(key).after_last <= logs[key].next_offset
+        }
+        return sorted(topics)
+
+    @cached_property
     def _own_positions(self) -> Positions:
         journals = [item.copy.plan.journal for item in self.named]
         return positions_of(self.plan, self._journal, journals, self.log)
@@ -405,6 +433,7 @@ class Directory:
             groups_missing=self.positions.missing,
             dated_positions=self.earlier.safe,
             unproven_positions=self.earlier.unproven,
+            outrun_topics=self.outrun_topics,
             borrowed=tuple(self.about_borrowed()),
             about_groups=tuple(about_groups),
             about_manifest=() if self._is_declared or self.undefined else (_NO_MANIFEST,),

@@ -1,0 +1,137 @@
+"""A log has lost its end, and a broker may have given the lost offsets to new records."""
+
+import json
+import shlex
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from support.rides import ACTIVE, assessed, bill, copy, history, logs, swap  # noqa: F401
+
+from campaigns.incidents.recovery import Operator
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats import replace_record
+from cursus.formats.record import Record
+from inspect_db.cli.program import run
+
+WARNING = 'Groups had read beyond the end of "rides". If the topic has got new records'
+LATE = [b"late-0", b"late-1", b"late-2"]
+
+
+@pytest.fixture
+def outrun(logs, history):  # noqa: F811
+    """Billing has read 25 of 30 rides. Then ``parts`` go back to the time of 20 rides."""
+
+    def directory(*parts, late=()):
+        with BlockingRuntime.start(str(logs)) as runtime:
+            for ride in range(15, 25):
+                bill(runtime.storage, ride)
+            runtime.storage.register_group("audit", "payments", 1)
+            runtime.storage.commit_offsets("audit", "payments", {0: 4})
+        for part in parts:
+            swap(logs, history, part)
+        if late:
+            with BlockingRuntime.start(str(logs)) as runtime:
+                runtime.storage.publish("rides", 0, [Record(payload=value) for value in late])
+        return logs
+
+    return directory
+
+
+def operator_of(directory):
+    (work := directory.with_name("work")).mkdir()
+    mishap = SimpleNamespace(
+        files={},
+        interruption=(None, False, 0),
+        older=SimpleNamespace(records=()),
+        named=(),
+        full=False,
+        forbidden=None,
+    )
+    operator = Operator(work, mishap)
+    copy(directory, operator.logs)  # with the times, which prove the offsets
+    return operator
+
+
+def owners(steps):
+    (step,) = (step for step in steps if step["owner"])
+    return step
+
+
+def remove_lines(command):
+    words = shlex.split(command)
+    file = Path(words[words.index("--from") + 1])
+    content = json.loads(file.read_text())
+    content["positions"] = [item for item in content["positions"] if item["topic"] != "rides"]
+    file.write_text(json.dumps(content))
+
+
+def rides(first, stop):
+    return [b"ride-%d" % ride for ride in range(first, stop)]
+
+
+KEPT, RECOVERED = ("rides", layout.INTERNAL_TOPIC), ("rides",)
+
+
+@pytest.mark.parametrize(
+    ("parts", "late", "unread"),
+    [
+        pytest.param(KEPT, [], [], marks=pytest.mark.full_size),
+        pytest.param(RECOVERED, [], [], marks=pytest.mark.full_size),
+        (KEPT, LATE, rides(10, 20) + LATE),
+        (RECOVERED, LATE, rides(0, 20) + LATE),
+    ],
+)
+def test_an_owner_who_heeds_the_warning_skips_no_record(outrun, parts, late, unread):
+    operator = operator_of(outrun(*parts, late=late))
+    steps = json.loads(operator.verdict())["way_out"]
+    step = owners(steps)
+    assert WARNING in step["text"]
+    try:
+        for command in filter(None, (it["command"] for it in steps[: steps.index(step)])):
+            operator.run(command)
+        if late and "remove its lines from the file" in step["text"]:
+            remove_lines(step["command"])
+        if not (late and "leave out its resets" in step["text"]):
+            operator.run(step["command"])
+        printed = operator.run("cursus consume rides --group billing --until end")
+    finally:
+        operator.run("systemctl stop cursus")
+    assert printed.encode().splitlines() == unread
+
+
+@pytest.mark.full_size
+def test_recover_and_restore_have_the_warning_too(outrun):
+    operator = operator_of(outrun("rides", late=LATE))
+    assert WARNING in operator.run("inspect-db recover logs -o new --allow-missing")
+    try:
+        operator.run("mv logs old && systemctl start cursus")
+        assert WARNING in operator.run("cursus restore new-salvage --execute 2>&1", (0, 3))
+    finally:
+        operator.run("systemctl stop cursus")
+
+
+def test_the_warning_outlasts_an_interrupted_replacement(outrun, tmp_path):
+    directory, new = outrun("rides", late=LATE), tmp_path / "new"
+    assert run(["recover", str(directory), "-o", str(new), "--allow-missing"]) == 0
+    record = replace_record.ReplaceRecord(
+        "log_dir", str(directory), str(tmp_path / "archive"), str(new)
+    )
+    (guard := directory / layout.GUARD).mkdir()
+    (guard / layout.GUARD_RECORD).write_bytes(replace_record.encode(record))
+    (guard / layout.GUARD_SEGMENT).write_bytes(b"guard")
+    assert WARNING in owners(assessed(directory)["way_out"])["text"]
+
+
+def test_no_broker_has_appended_to_a_log_that_ends_with_damage(outrun):
+    directory = outrun()
+    (directory / ACTIVE).write_bytes((directory / ACTIVE).read_bytes()[:200] + bytes(500))
+    assert "beyond the end" not in owners(assessed(directory)["way_out"])["text"]
+
+
+def test_a_backup_that_continues_the_log_shows_that_its_records_are_old(outrun, history):  # noqa: F811
+    assert (
+        "beyond the end"
+        not in owners(assessed(outrun("rides"), history / "new")["way_out"])["text"]
+    )

@@ -104,6 +104,9 @@ def _count_taken(directory: Directory, copy: Copy, own: Sequence[Leftover]) -> d
     for item in directory.leftovers(filled=True) if taken else ():
         if item.copy is copy and item.kind == "more_records":
             taken[item.topic] -= item.records or 0
+    # Two histories that have continued differently still share their beginning.
+    others = (item.topic for item in own if item.kind == "other_history")
+    taken |= {topic: directory.count_shared_head(copy, topic) for topic in others}
     return {topic: count for topic, count in taken.items() if count}
 
 

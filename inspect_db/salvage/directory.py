@@ -307,6 +307,16 @@ class Directory:
             found += [leftovers.of_group(*item) for item in self._unknown_groups(own)]
         return found
 
+    def count_shared_head(self, copy: Copy, topic: str) -> int:
+        """The records before the start of the logs that a diverged copy gives to a salvage."""
+        each = next(item for item in self.named if item.copy is copy)
+        if each.relation(topic) != "diverged":
+            return 0
+        found = self.plan.partitions
+        keys = (key for key in each.keys[topic] if key in found and found[key].log.log_start)
+        parts = (part for key in keys for part in self.log(key).filled)
+        return sum(part.records for part in parts if part.origin == copy.name)
+
     def _spans(self, copy: Copy, key: PartitionKey) -> bool:
         """Does the intact log span all offsets of the copy that have not expired?"""
         ours = self.plan.partitions.get(key)

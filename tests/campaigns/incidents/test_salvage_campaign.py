@@ -86,3 +86,8 @@ def test_a_deletion_is_deliberate_although_the_topic_was_once_truncated():
 @pytest.mark.full_size
 def test_a_group_without_its_registration_keeps_its_offsets_if_the_directory_is_kept():
     assert advice.run([20113])[1] == []
+
+
+@pytest.mark.full_size
+def test_a_recovery_is_offered_for_the_oldest_records_of_a_diverged_copy():
+    assert advice.run([400072])[1] == []

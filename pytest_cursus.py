@@ -319,6 +319,15 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         session.config.pluginmanager.register(_BrokerPlugin())
 
 
+@pytest.hookimpl(trylast=True)  # after the test, which can also ask for a fixture while it runs
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """The mark alone starts no broker. That of a module or class need not concern every test."""
+    used = _BROKER in item.stash or "cursus_broker" in getattr(item, "fixturenames", ())
+    if not used and any(mark.name == "cursus_broker" for mark in item.own_markers):
+        text = "the mark cursus_broker has no effect, unless the test has the fixture cursus_broker"
+        item.warn(pytest.PytestWarning(text))
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     """Show the end of the broker's log after a failure."""

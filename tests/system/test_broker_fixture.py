@@ -111,6 +111,11 @@ def test_no_keyword(cursus_broker): pass
 
 @pytest.mark.cursus_broker(max_topic=1)
 def test_misspelt(cursus_broker): pass
+
+@pytest.mark.cursus_broker(max_topics=5)
+def test_no_fixture(): pass
+
+def test_only_the_module_is_marked(): pass
 """
 
 
@@ -120,7 +125,7 @@ def test_a_failure_shows_the_log_or_the_reason(project: Project) -> None:
     case = project.folder / "cases/small-healthy/case.json"
     case.write_text(case.read_text().replace("{", '{"config": {"max_partitions": 1},', 1))
     output = project.run("-rN")
-    assert "1 failed, 5 errors" in output, output
+    assert "2 failed, 1 passed, 5 errors" in output, output
     parts = re.split(r"^_+ .*?test_(\w+) _+$", output, flags=re.MULTILINE)
     shown = dict(zip(parts[1::2], parts[2::2], strict=True))
     assert re.search(r"log of cursus_broker.*\[INFO\] stopped", shown["setup"], re.DOTALL)
@@ -128,6 +133,7 @@ def test_a_failure_shows_the_log_or_the_reason(project: Project) -> None:
     assert re.match(r"\ncursus_broker: .* does not start .*manifest_json_invalid", shown["refused"])
     assert "partitions, but the limit is 1\n" in shown["settings_of_case"]
     assert shown["no_keyword"] == "\nthe mark cursus_broker takes keywords, such as case=NAME\n"
+    assert "Warning: the mark cursus_broker has no effect, unless" in shown["no_fixture"]
     assert shown["misspelt"].startswith("\ncursus_broker: max_topic is not a setting; did you")
     assert not project.left_behind()
 

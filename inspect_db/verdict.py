@@ -82,7 +82,7 @@ def assessed(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
         if not (found.impact or offers):  # which would say more about the same records
-            offers = tuple(overtaken.offer_backup(plan))
+            offers = tuple(overtaken.offer_backup(plan, has_config=bool(config_file)))
         if not evidence.location.is_copy:
             here = list(machine.offers(evidence, plan, settings or {}, config_file))
             if denial := machine.explain_denial(plan, found, here):

@@ -14,7 +14,7 @@ from cursus.replay.plan import Plan
 from inspect_db.incident.result import Offer
 
 
-def offer_backup(plan: Plan) -> Iterator[Offer]:
+def offer_backup(plan: Plan, *, has_config: bool) -> Iterator[Offer]:
     """At most one offer, for all such groups."""
     groups, gone = set[str](), dict[str, int]()
     for item in plan.findings if plan.after else ():
@@ -25,11 +25,12 @@ def offer_backup(plan: Plan) -> Iterator[Offer]:
                 log = f"{item.detail['topic']}/{item.detail['partition']}"
                 gone[log] = max(count, gone.get(log, 0))
     if groups:
+        config = "" if has_config else "with --config, and "
         yield Offer(
             "overtaken_groups",
             f"{'Groups' if len(groups) > 1 else 'Group'} {listed(sorted(groups))} will miss up to "
             f"{counted(sum(gone.values()), 'unread record')} of {listed(sorted(gone))}. Retention "
             "may have removed them. If somebody has deleted segments, repeat this verdict before "
-            "consumers start, with --config, and with --fill-from for a backup that has them.",
+            f"consumers start, {config}with --fill-from for a backup that has them.",
             None,
         )

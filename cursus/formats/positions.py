@@ -73,13 +73,14 @@ def dated_name(date: str) -> str:
 
 
 def warn_of_new_records(
-    topics: Collection[str], remedy: str = "first remove its lines from the file"
+    topics: Collection[str],
+    remedy: str = "first remove the topic's lines from the file, and all its groups read it again",
 ) -> str:
     """The warning that goes with offsets in topics that have lost the end of a log."""
-    which = "the topic" if len(topics) == 1 else "such a topic"
+    which = "it" if len(topics) == 1 else "one of them"
     return (
-        f"Groups had read beyond the end of {listed(topics)}. If {which} has got new records "
-        f"since its loss, they would be skipped, so {remedy}"
+        f"Groups had read beyond the end of {listed(topics)}. If producers may have written to "
+        f"{which} since the loss, these offsets skip the new records. Then {remedy}"
     )
 
 
@@ -101,7 +102,7 @@ def _array(items: Iterable[msgspec.Struct]) -> str:
 
 def decode(data: bytes) -> Positions:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
-    content = typed_json.decode(data, Positions, "a file of positions")
+    content = typed_json.decode(data, Positions, "a file of positions", by_lines=True)
     found: dict[tuple[str, str, int], Position] = {}
     for item in content.positions:
         if found.setdefault((item.group, item.topic, item.partition), item).offset != item.offset:

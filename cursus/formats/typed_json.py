@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from typing import Any, TypeVar
+import re
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -11,16 +12,20 @@ from cursus.formats.json_syntax import Mistake, mistake
 from cursus.formats.typed_text import TOO_LITTLE_MEMORY, decode_typed
 
 _Value = TypeVar("_Value")
+#: No string of JSON has a line end, so this comma is never in one.
+_LAST_COMMA: Final = re.compile(r",(?=[ \t]*+\n\s*+[]}])")
 
 
-def decode(data: bytes, kind: type[_Value], what: str) -> _Value:
+def decode(data: bytes, kind: type[_Value], what: str, *, by_lines: bool = False) -> _Value:
     """Decode a file as editors and Windows save it.
 
+    ``by_lines`` is for a file with one item per line, from which a person may delete the last.
     Raises ``ValueError`` with the text "not ``what``" and the cause.
     """
     try:
+        text = _LAST_COMMA.sub(" ", decode_typed(data)) if by_lines else decode_typed(data)
         # Unlike msgspec, the json module names the line of an error and shows repeated keys.
-        document = json.loads(decode_typed(data), object_pairs_hook=_without_contradiction)
+        document = json.loads(text, object_pairs_hook=_without_contradiction)
         return msgspec.convert(document, kind, str_keys=True)
     except json.JSONDecodeError as error:
         found = mistake(error)

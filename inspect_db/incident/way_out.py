@@ -233,7 +233,8 @@ def move_groups(
         "backup prove, before consumers start."
     )
     if outrun:
-        text += f" {positions.warn_of_new_records(outrun, 'leave out its resets')}."
+        remedy = "leave out the topic's resets, and accept repeats"
+        text += f" {positions.warn_of_new_records(outrun, remedy)}."
     return Step(
         text + route.about_connecting(at.settings),
         " && ".join(commands),

@@ -175,3 +175,15 @@ def test_each_login_moves_its_own_topic(cursus, original, tmp_path, monkeypatch)
         for name, topic in (("eve", "audit"), ("ann", "orders")):
             with sync.Client(address, principal=name, token="secret") as client:
                 assert client.committed("watch", topic, 0) == 5
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+def test_the_last_lines_can_be_deleted_as_the_steps_advise(restored, cursus, tmp_path, line_end):
+    with restored("new") as (client, _):
+        lines = (file := tmp_path / "new/positions.json").read_text().splitlines()
+        file.write_text(line_end.join(line for line in lines if '"group"' not in line))
+        assert "so there is no group to move" in reset(cursus, "new").err
+        file.write_text(line_end.join(line for line in lines if '"orders"' not in line))
+        assert f",{line_end}]".encode() in file.read_bytes()
+        assert reset(cursus, "new").status == 0
+        assert offsets(client) == (5, 0)

@@ -1,8 +1,6 @@
 """A log has lost its end, and a broker may have given the lost offsets to new records."""
 
 import json
-import shlex
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +13,7 @@ from cursus.formats import replace_record
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
 
-WARNING = 'Groups had read beyond the end of "rides". If the topic has got new records'
+WARNING = 'Groups had read beyond the end of "rides". If producers may have written to it'
 LATE = [b"late-0", b"late-1", b"late-2"]
 
 
@@ -59,14 +57,6 @@ def owners(steps):
     return step
 
 
-def remove_lines(command):
-    words = shlex.split(command)
-    file = Path(words[words.index("--from") + 1])
-    content = json.loads(file.read_text())
-    content["positions"] = [item for item in content["positions"] if item["topic"] != "rides"]
-    file.write_text(json.dumps(content))
-
-
 def rides(first, stop):
     return [b"ride-%d" % ride for ride in range(first, stop)]
 
@@ -91,14 +81,17 @@ def test_an_owner_who_heeds_the_warning_skips_no_record(outrun, parts, late, unr
     try:
         for command in filter(None, (it["command"] for it in steps[: steps.index(step)])):
             operator.run(command)
-        if late and "remove its lines from the file" in step["text"]:
-            remove_lines(step["command"])
-        if not (late and "leave out its resets" in step["text"]):
+        if late and "remove the topic's lines from the file" in step["text"]:
+            operator.run("sed -i '/\"rides\"/d' logs-recovered-salvage/positions.json")
+        if not (late and "leave out the topic's resets" in step["text"]):
             operator.run(step["command"])
         printed = operator.run("cursus consume rides --group billing --until end")
+        first = operator.run("cursus consume payments --group audit --count 1")
     finally:
         operator.run("systemctl stop cursus")
     assert printed.encode().splitlines() == unread
+    # Audit had read two payments and their markers, unless its commit went back in time too.
+    assert first == ("pay-0\n" if parts == KEPT else "pay-2\n")
 
 
 @pytest.mark.full_size

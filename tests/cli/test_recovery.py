@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import subprocess
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
@@ -51,8 +52,10 @@ def test_eight_commands_recover_what_the_backup_covers(tmp_path, monkeypatch):
         client.create_topic("carts", 5)
         ride(client, range(30))
         bill(client)
+        # An idle broker can still rename a checkpoint.
+        copy = shutil.copytree(logs, "idle", ignore=shutil.ignore_patterns("*.tmp"))
         with tarfile.open("backup.tar.gz", "w:gz") as archive:
-            archive.add(logs, "logs")
+            archive.add(copy, "logs")
         ride(client, range(30, 40))
         bill(client, 4)
         assert read(client, "rides", "notify") == list(range(40))

@@ -68,7 +68,8 @@ def day(request, tmp_path_factory):
     logs = tmp_path_factory.mktemp("day") / "logs"
     with BrokerProcess(logs) as broker, sync.Client(broker.address) as client:
         ledger = run_application(client, *request.param)
-        copy = shutil.copytree(logs, logs.with_name("copy"))  # closing the client can abort
+        # Closing the client can abort, and an idle broker can still rename a checkpoint.
+        copy = shutil.copytree(logs, logs.with_name("copy"), ignore=shutil.ignore_patterns("*.tmp"))
     journal = (copy / layout.JOURNAL).read_bytes()
     kept = [it for it in ledger if f'"{it.records[0].key}"'.encode() in journal]
     assert 6 < len(kept) < len(ledger), "a compaction has removed some transactions"

@@ -249,14 +249,15 @@ class Directory:
         """The topics with an intact log that ends before an offset, and that no copy continues.
 
         A broker starts on such a log, and gives the lost offsets to new records. Records have no
-        time, so nothing shows whether it has, and every offset in the topic may skip some.
+        time, so nothing shows whether it has, and every offset in the topic may skip some. A torn
+        tail counts as intact, because that broker may have crashed.
         """
         logs = {key: item.log for key, item in self.plan.partitions.items()}
         passed = {key for key, offset in offsets if key in logs and offset > logs[key].next_offset}
         topics = {
             key[0]
             for key in passed.intersection(self.wanted)
-            if logs[key].record_count and not (logs[key].cut or logs[key].damaged)
+            if logs[key].record_count and not logs[key].damaged
             if not self.copies or self.log(key).after_last <= logs[key].next_offset
         }
         return sorted(topics)

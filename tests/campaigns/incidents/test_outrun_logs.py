@@ -4,7 +4,7 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from support.rides import ACTIVE, assessed, bill, copy, history, logs, swap  # noqa: F401
+from support.rides import ACTIVE, SECOND, assessed, bill, copy, history, logs, swap  # noqa: F401
 
 from campaigns.incidents.recovery import Operator
 from cursus import layout
@@ -114,6 +114,13 @@ def test_the_warning_outlasts_an_interrupted_replacement(outrun, tmp_path):
     (guard := directory / layout.GUARD).mkdir()
     (guard / layout.GUARD_RECORD).write_bytes(replace_record.encode(record))
     (guard / layout.GUARD_SEGMENT).write_bytes(b"guard")
+    assert WARNING in owners(assessed(directory)["way_out"])["text"]
+
+
+def test_a_crash_after_the_new_records_does_not_hide_the_warning(outrun):
+    directory = outrun("rides", late=LATE)
+    with (directory / SECOND).open("ab") as file:
+        file.write(b"\0\0\0\x50ab")
     assert WARNING in owners(assessed(directory)["way_out"])["text"]
 
 

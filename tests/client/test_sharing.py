@@ -17,7 +17,7 @@ from support.broker_process import BrokerProcess
 from support.transports import TCP
 
 import cursus
-from client.help import Proxy, run
+from client.help import Proxy, everything, run
 from client.mixing import disturb
 from client.test_producers import frozen, python, stored
 from cursus.client import (
@@ -66,11 +66,24 @@ class Ledger(SimpleNamespace):
     def __init__(self, seed, outages):
         super().__init__(seed=seed, outages=outages, past=0, confirmed=[], failures=0)
 
+    def is_disturbed(self):
+        return self.past <= self.outages or not self.failures
+
     def rounds(self, caller):
         dice, numbers = Random(f"{self.seed} {caller}"), itertools.count()
-        while self.past <= self.outages:
+        # On a loaded machine, no call may succeed between the outages, so go on until one does.
+        while self.is_disturbed() or not self.confirmed:
             records = [f"{caller}-{next(numbers)}" for _ in range(dice.choice([1, 1, 5]))]
             yield records, dice.choice([0, 0, 0.01, 0.4])  # another flush may see the loss first
+
+
+async def disturb_then_heal(proxy, ledger):
+    outages = asyncio.create_task(disturb(proxy, ledger, Random(ledger.seed), longest=1.0))
+    while ledger.is_disturbed():
+        await asyncio.sleep(0.05)
+    outages.cancel()
+    proxy.stalled, proxy.requests, proxy.answers = False, everything, everything
+    proxy.cut_all()  # the last outage may have swallowed half a frame
 
 
 def share_between_threads(kind, address, ledger):
@@ -133,6 +146,7 @@ def share_between_tasks(kind, address, ledger):
         runner.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sync", "official", "async", "official async"])
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.full_size) for seed in range(1, 6))]
@@ -144,7 +158,7 @@ def test_whatever_a_caller_was_told_is_stored_is_in_the_log(served, client, kind
     try:
         share = share_between_tasks if "async" in kind else share_between_threads
         for _connected in share(kind, proxy.address, ledger):
-            portal.begin(disturb(proxy, ledger, Random(seed), longest=1.0))
+            portal.begin(disturb_then_heal(proxy, ledger))
     finally:
         portal.call(proxy.__aexit__())
         portal.close()
@@ -241,6 +255,7 @@ async def check_that_the_caller_hears_once(put, flush, others_flush):
     assert await caller == [(1, 1), None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("official", [False, True])
 def test_a_wrapped_put_or_flush_belongs_to_the_task_that_awaits_it(served, client, official):
     async def main():
@@ -411,6 +426,7 @@ def test_a_service_that_only_puts_is_warned_at_intervals(client, caplog, monkeyp
     assert lost_by(producer.close) == (5, 0)
 
 
+@pytest.mark.slow
 def test_a_record_that_comes_late_gets_half_of_its_time(served, client):
     async def main():
         async def seconds_until_failure(delay):
@@ -576,6 +592,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     ["fork", *(pytest.param(it, marks=pytest.mark.full_size) for it in ("forkserver", "spawn"))],

@@ -11,14 +11,16 @@ WORKERS ?= $(shell expr $(JOBS) + 1)
 WHEELS = PIP_ONLY_BINARY=$${PIP_ONLY_BINARY:-:all:}
 # Newer Pythons warn if the path of their environment contains "..".
 CAMPAIGN = cd tests && "$(abspath $(BIN))/python"
-QUICK = $(or $(TESTS),--ignore tests/campaigns --ignore tests/system)
+PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools)
+# TESTS="tests/wire tests/cli" runs all tests of these files, slow or not, with any of the targets.
+FAST = $(or $(TESTS),-m 'not slow')
 INSTALL = -m pip install --quiet --disable-pip-version-check
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	found=$$($(PYTHON) --version 2>&1) || found='not found'; \
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test test-full quick coverage test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full next-datasette coverage test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
@@ -38,21 +40,29 @@ demo: setup
 browse: setup
 	@$(BIN)/python tools/browse.py $(CASE) $(if $(PORT),--port $(PORT))
 
-# A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
+# Ruff and mypy run beside the tests that are not slow, and print their result after them.
 test: setup
+	@log=$$(mktemp); $(MAKE) --no-print-directory lint >$$log 2>&1 & lint=$$!; \
+		trap 'rm -f $$log' EXIT; trap 'kill $$lint; exit 130' INT TERM; \
+		$(PYTEST) $(FAST); tests=$$?; wait $$lint; lint=$$?; cat $$log; \
+		test $$tests -eq 0 && test $$lint -eq 0
+
+# `make test` without ruff and mypy.
+quick: setup
+	@$(PYTEST) $(FAST)
+
+# The other tests. Some need the system packages of `make test-deps`.
+test-slow: next-datasette
+	@$(PYTEST) $(or $(TESTS),-m slow)
+
+# Ruff, mypy and all tests, with every case of those of which the other targets run a sample.
+test-full: next-datasette lint
+	@$(PYTEST) --full-size $(TESTS)
+
+# A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
+next-datasette: setup
 	@test -d $(VENV)/next || $(WHEELS) $(BIN)/python $(INSTALL) --target $(VENV)/next \
 		datasette==1.0a41 || rm -rf $(VENV)/next
-	@$(MAKE) --no-print-directory lint
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools) $(SIZE) $(TESTS)
-
-# Every case of the tests of which `make test` runs a sample.
-test-full:
-	@$(MAKE) --no-print-directory test SIZE=--full-size
-
-# All tests but the campaigns and those with other programs. TESTS="tests/wire tests/cli" selects
-# files instead, here and for `make test`.
-quick: setup
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(QUICK)
 
 # Which lines `make quick` runs. There is no threshold, and a test that fails while it is traced
 # does not stop the report. The tracer slows every start of Python, so it has its own environment.
@@ -61,15 +71,15 @@ coverage:
 	@$(MAKE) --no-print-directory setup VENV=$(TRACED)
 	@$(TRACED)/bin/python $(INSTALL) --constraint constraints.txt coverage
 	@$(TRACED)/bin/coverage erase
-	-@$(TRACED)/bin/coverage run -m pytest -n $(WORKERS) --dist worksteal $(QUICK)
+	-@$(TRACED)/bin/coverage run -m pytest -n $(WORKERS) --dist worksteal $(FAST)
 	@$(TRACED)/bin/coverage combine --quiet
 	@$(TRACED)/bin/coverage html --directory build/coverage/html
 	@echo "$$($(TRACED)/bin/coverage report --format total) % of the lines ran."
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
 # Chromium walks through the pages, nginx is their proxy, promtool checks the alert rules, and
-# bubblewrap and bindfs imitate containers and shares. Without them, `make test` skips these tests and
-# says so. Only the programs of nginx and promtool are taken from their packages, which would start
+# bubblewrap and bindfs imitate containers and shares. Without them, `make test-slow` skips these tests
+# and says so. Only the programs of nginx and promtool are taken from their packages, which would start
 # servers.
 test-deps:
 	@{ command -v strace && command -v chromium; } >/dev/null || { apt-get -qq update && \

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support.sampling import pytest_collection_modifyitems, size  # noqa: F401
+from support.sampling import pytest_collection_modifyitems, pytest_itemcollected, size  # noqa: F401
 
 # A shell starts background jobs with SIGINT ignored, and the programs under test inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -93,6 +93,7 @@ def copy(broker: BrokerProcess, tmp_path: Path) -> Path:
     return Path(back_up(str(broker.log_dir), str(tmp_path / "copy")).path)
 
 
+@pytest.mark.slow
 def test_a_backup_is_checked_served_and_backed_up_again(broker, tmp_path, capsys) -> None:
     first, second = tmp_path / "first", tmp_path / "second"
     done = command(broker.log_dir, first)
@@ -153,6 +154,7 @@ def test_a_changed_backup_fails_the_validation_but_starts(copy, spoil, said, cap
         assert "info    backup_checksum_mismatch" in "".join(briefly(plan))
 
 
+@pytest.mark.slow
 def test_a_changed_payload_in_a_backup_is_never_called_complete(copy, tmp_path, capsys) -> None:
     def inspector(*words) -> tuple[int, str]:
         return run(list(map(str, words))), "".join(capsys.readouterr())
@@ -335,6 +337,7 @@ def test_the_broker_goes_on_beside_a_command_that_waits(broker) -> None:
     assert {path: data for path, data in found.items() if path.endswith(".log")} == logs
 
 
+@pytest.mark.slow
 def test_few_descriptors_cost_a_new_cut_and_a_killed_broker_leaves_nothing(
     tmp_path, monkeypatch, capsys, size
 ) -> None:
@@ -392,6 +395,7 @@ def broker_after(change: str, log_dir: Path, **settings: object) -> BrokerProces
     return broker
 
 
+@pytest.mark.slow
 def test_a_broker_without_memfd_hands_out_files_and_names_an_unexpected_error(tmp_path) -> None:
     change = f"""
 vars(os).pop("memfd_create", None)
@@ -473,6 +477,7 @@ def test_a_broker_that_starts_on_a_backup_during_its_copy_is_noticed(copy) -> No
             source.take([])
 
 
+@pytest.mark.slow
 def test_no_reader_leaves_a_lock_file_in_a_backup(copy, tmp_path) -> None:
     before, live = names(copy), tmp_path / "live"
     live.mkdir()
@@ -523,6 +528,7 @@ def test_access_lists_do_not_open_the_copy(copy, tmp_path) -> None:
     assert (again / LOG).stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["", "rides"])
 def test_a_second_mount_does_not_lead_into_the_source(copy, tmp_path, folder) -> None:
     (tmp_path / "mount").mkdir()
@@ -542,6 +548,7 @@ def test_an_abandoned_copy_is_not_removed_by_its_own_backup(copy, tmp_path) -> N
     assert (hidden / "copy" / LOG).read_bytes() == (tmp_path / "again" / LOG).read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     ("lists", "sound"),
@@ -585,6 +592,7 @@ def test_a_damaged_line_does_not_hide_a_missing_file(copy, capsys) -> None:
 OLD = [f"2020-01-0{day}T030000Z" for day in range(1, 5)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keep", "spoilt", "status", "deleted"),
     [

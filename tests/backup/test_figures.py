@@ -88,6 +88,7 @@ def test_a_backup_of_eight_days_loses_its_last_segments_too():
     assert "deletes nothing" in replace("--config=broker.yaml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_the_forecast_is_what_a_broker_deletes(made, seed):
     pick = random.Random(seed).choice
@@ -129,6 +130,7 @@ def test_the_configuration_is_read_as_the_inspector_reads_it():
     assert not os.path.exists("archive")
 
 
+@pytest.mark.slow
 def test_markers_after_damage_are_no_records():
     with open(f"log/invoices/{layout.segment_log(0, 0)}", "r+b") as log:
         log.write(bytes(60))  # the beginning of the first record

@@ -232,6 +232,7 @@ def test_a_packed_backup_must_be_unpacked_first():
     assert (status, "unpack it first" in said) == (1, True)
 
 
+@pytest.mark.slow
 def test_a_rehearsed_recovery_does_not_replace_newer_records():
     assert run(["recover", "log", "-o", "new"]) == 0
     words = [it.replace("backup", "new") for it in WHOLE]
@@ -345,6 +346,7 @@ def test_an_unfinished_copy_begins_again_after_a_broker_has_run(way, capsys):
     assert files("archive") == old
 
 
+@pytest.mark.slow
 def test_every_reader_knows_the_guard_and_its_command_finishes(capsys):
     source, old = "it's $(a) \udcff\x1b", files("log")
     os.rename("backup", source)
@@ -441,6 +443,7 @@ main("replace --log-dir volume --archive second".split())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mount", "operator"),
     [("-t tmpfs tmpfs", NOBODY), ("--bind real", 0)],

@@ -43,6 +43,7 @@ print(json.dumps(said))
 """
 
 
+@pytest.mark.slow
 def test_every_command_refuses_the_second_name_of_the_directory_or_of_a_topic():
     os.mkdir("whole")
     os.mkdir("topic")

@@ -141,6 +141,7 @@ def test_every_operation_of_a_storage_is_known_here() -> None:
     assert public == {name.split(",")[0] for name in OPERATIONS} | HARMLESS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_a_closed_storage_refuses_and_touches_no_file(tmp_path: Path, name: str) -> None:
     storage, runtime = closed(tmp_path)
@@ -200,6 +201,7 @@ def transactions_of(storage: Storage) -> list[Callable[[], Coroutine[Any, Any, o
     ]
 
 
+@pytest.mark.slow
 def test_what_runs_into_the_closing_is_done_or_refused_and_leaves_nothing_open(
     tmp_path: Path,
 ) -> None:

@@ -49,6 +49,7 @@ def prepare(log_dir, text="a1x a2x"):
         runtime.storage.partition("carts", 0).append_batch(events(text))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("earlier", ["restart", "loaded", "unsynced", "raw"])
 def test_the_engine_checks_a_batch_wherever_the_earlier_events_are(tmp_path, earlier):
     names = [f"t{number}" for number in range(len(BATCHES))]

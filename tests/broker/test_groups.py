@@ -93,6 +93,7 @@ def run_step(storage: Storage, step: dict[str, Any]) -> Any:
             raise AssertionError(other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vector", VECTORS["write_path"], ids=lambda v: str(v["name"]))
 def test_write_path(vector: dict[str, Any], tmp_path: Path) -> None:
     storage = Storage(tmp_path)

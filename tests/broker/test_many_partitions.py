@@ -13,6 +13,8 @@ import pytest
 from cursus.broker.runtime import Runtime
 from cursus.formats.record import Record
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 10_000
 USED = range(0, PARTITIONS, 20)
 

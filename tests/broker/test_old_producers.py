@@ -120,6 +120,7 @@ def test_emptied_segments_go_unless_they_explain_a_gap(tmp_path):
     ends_clean(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_power_loss_while_emptied_segments_go_loses_nothing():
     def started(system):
         return BlockingRuntime.start(ROOT, SETTINGS, recording.machine(system))

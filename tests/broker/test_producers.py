@@ -73,6 +73,7 @@ def test_a_producer_that_is_heard_of_while_it_is_forgotten_stays(tmp_path: Path)
         assert producers_of(tmp_path, "orders") == {"new": 2, "again": 1}
 
 
+@pytest.mark.slow
 def test_nobody_is_forgotten_whose_file_cannot_be_written(tmp_path: Path) -> None:
     world = World()
     with store(tmp_path, world) as running:

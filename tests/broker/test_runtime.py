@@ -109,6 +109,7 @@ def cases(*wanted: str) -> list[Any]:
 # -- cases and captures ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=1)
 @pytest.mark.parametrize(("log_dir", "name"), cases("refuses"), indirect=["log_dir"])
 def test_a_directory_that_refuses_is_left_as_it_was(log_dir: Path, name: str) -> None:
@@ -131,6 +132,7 @@ def test_a_directory_that_refuses_is_left_as_it_was(log_dir: Path, name: str) ->
     assert tree(log_dir) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("log_dir", "name"),
     cases("starts", "starts_with_repairs", "starts_with_damage"),
@@ -164,6 +166,7 @@ def test_a_directory_that_starts_does_what_was_foreseen_and_then_nothing(
     assert tree(log_dir) == after, "the second start changed something"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("log_dir", "name"),
     [(name, name) for name in ("small-healthy", "shop-healthy", "shop-killed")],
@@ -303,6 +306,7 @@ def _hold(log_dir: Path) -> tuple[subprocess.Popen[str], str]:
     return process, process.stdout.readline().strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("log_dir", "says"),
     [("small-healthy", "running"), ("empty-manifest", "manifest_json_invalid")],

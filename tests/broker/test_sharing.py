@@ -21,6 +21,8 @@ from cursus.storage.durable import Durable
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings
 
+pytestmark = pytest.mark.slow
+
 WORKERS, STEPS, LIVES = 4, 25, 3
 SETTINGS = Settings(log=LogSettings(log_segment_bytes=2048, log_index_size_bytes=4096))
 

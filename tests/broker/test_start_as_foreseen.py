@@ -190,6 +190,7 @@ def _both() -> Iterator[tuple[str, str]]:
     yield from (("event-streams", name) for name in STREAMS)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(("workload", "name"), list(_both()))
 def test_whatever_stands_under_a_name_the_plan_foresees_the_start(
@@ -290,6 +291,7 @@ def bend(rng: random.Random, log_dir: Path) -> str:
     return f"{what} {path.relative_to(log_dir)}"
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("part", range(4))
 def test_bent_directories_start_as_foreseen(tmp_path: Path, part: int) -> None:

@@ -73,6 +73,7 @@ def test_what_a_commit_writes_is_what_the_reference_wrote(name: str, tmp_path: P
     assert compared >= 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["shop-healthy", "shop-killed"])
 def test_the_commits_of_a_capture_are_finished(name: str, tmp_path: Path) -> None:
     directory, as_of = captured(name, tmp_path / "d")
@@ -178,6 +179,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.slow
 def test_every_crash_of_a_commit_is_carried_on(tmp_path: Path) -> None:
     number = 0
     while True:
@@ -280,6 +282,7 @@ IMPOSSIBLE: list[tuple[Transaction, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("state", "code"), IMPOSSIBLE, ids=[code for _, code in IMPOSSIBLE])
 def test_plan_and_start_refuse_the_same_commits(
     state: Transaction, code: str, tmp_path: Path

@@ -201,6 +201,7 @@ def _program(*words: str, **options: Any) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options)
 
 
+@pytest.mark.slow
 def test_a_pipe_that_closes_during_output(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"a line\n" * 100_000)
@@ -222,6 +223,7 @@ def _wait_for_members(cursus: Cursus, wanted: int) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_the_group(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
     process = _program("consume", "t", "--group", "g")

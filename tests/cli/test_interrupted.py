@@ -22,6 +22,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry", "words"),
     [("inspect_db.__main__", ["verdict", "."]), ("cursus.cli.__main__", ["manifest", "inspect"])],

@@ -67,6 +67,7 @@ def stored(client):
         return [record.value for record in consumer]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "line"), [((), b"one\n"), (("--jsonl",), b'{"value":"one"}\n')], ids=["text", "json"]
 )
@@ -80,6 +81,7 @@ def test_lines_are_sent_as_they_arrive(client, words, line):
     assert (process.returncode, stored(client)) == (0, [b"one", b"one"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_sends_what_was_read_and_reports_the_rest(client, controls, number):
     with program("produce", "t", "--timeout", "1min") as process:
@@ -137,6 +139,7 @@ NASTY = "\x1b]0;title\x07\x1b[2J\x9b\u202e\n".encode() + b"\xff"
 ESCAPED = r"\x1b]0;title\x07\x1b[2J\u009b\u202e\n\xff"
 
 
+@pytest.mark.slow
 def test_a_huge_value_is_shortened_on_a_terminal_and_exact_in_a_pipe(client):
     value = NASTY + b"x" * (60 << 20)
     with sync.Producer(client) as producer:
@@ -148,6 +151,7 @@ def test_a_huge_value_is_shortened_on_a_terminal_and_exact_in_a_pipe(client):
         assert process.communicate(timeout=120) == (value + b"\n", b"")
 
 
+@pytest.mark.slow
 def test_every_format_is_escaped_on_a_terminal(client):
     text = "\x1b[2J\x9b\u202e\x7fé"
     with sync.Producer(client) as producer:
@@ -158,6 +162,7 @@ def test_every_format_is_escaped_on_a_terminal(client):
     assert (status, seen[:-1].isprintable(), json.loads(seen)["key"]) == (0, True, text)
 
 
+@pytest.mark.slow
 def test_aggregates_are_escaped_once_on_a_terminal(client):
     client.create_topic("a", 1, event_sourcing=True)
     store = sync.EventStore(client, "a")
@@ -168,6 +173,7 @@ def test_aggregates_are_escaped_once_on_a_terminal(client):
     assert (status, " \\x1b[2Jxx" in seen, len(seen) < 20_000) == (0, True, True)
 
 
+@pytest.mark.slow
 def test_alter_asks_on_a_terminal_before_groups_miss_partitions(client):
     client.register_group("g", "t")
     status, seen = on_terminal("topic", "alter", "t", "--partitions", "2", typed=b"n\n")
@@ -192,6 +198,7 @@ def test_ctrl_c_ends_a_question(client):
     assert "t" in client.topics()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "code", "said"),
     [
@@ -216,6 +223,7 @@ def test_a_closed_input_is_no_traceback(client):
     assert (done.returncode, b"standard input is closed" in done.stderr) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_after_a_signal_a_member_commits_and_leaves(client, cursus, number):
     cursus("produce", "t", stdin=b"1\n2\n3\n")
@@ -227,6 +235,7 @@ def test_after_a_signal_a_member_commits_and_leaves(client, cursus, number):
     assert not client.group("g").members
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_sigterm_ends_a_member_whose_reader_has_stopped(client, cursus, unbuffered, monkeypatch):
     monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)

@@ -106,6 +106,7 @@ def test_a_marker_is_another_record(cursus, restored):
         assert (reset(cursus, "first").status, offsets(client)) == (1, (0, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", ["retain", "compact"])
 def test_a_removed_last_record_causes_a_warning(cursus, restored, work):
     with restored("saved") as (client, broker):

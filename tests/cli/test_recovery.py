@@ -7,12 +7,15 @@ import subprocess
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from server.running import wait_for
 from support.broker_process import BrokerProcess
 from support.warm_commands import warm_commands
 
 from cursus import layout
 from cursus.client import sync
+
+pytestmark = pytest.mark.slow
 
 CARTS = [f"cart-{number}" for number in range(12)]
 

@@ -152,6 +152,7 @@ def test_command_line(vector: dict[str, Any], run: Run) -> None:
             assert is_one_error_line(err)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CAPTURES)
 def test_captures(name: str, run: Run, tmp_path: Path) -> None:
     """What the reference printed for real storage (modes and times are not preserved)."""
@@ -491,6 +492,7 @@ def spoil_tail(log_dir: Path) -> None:
         file.write(b"\0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spoil", "code"),
     [

@@ -37,6 +37,7 @@ async def values(client: Client, topic: str) -> list[bytes]:
 # -- no answer is a lie ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["requests", "answers"])
 def test_a_publish_that_is_cut_anywhere_is_reported_truly(tmp_path: Path, way: str) -> None:
     """Cut after every byte. Each attempt is one: the producer may not repeat it."""
@@ -68,6 +69,7 @@ def test_a_publish_that_is_cut_anywhere_is_reported_truly(tmp_path: Path, way: s
         run(main())
 
 
+@pytest.mark.slow
 def test_an_idempotent_producer_repeats_until_the_log_holds_it_once(tmp_path: Path) -> None:
     """The answer is cut at every place, and the next connection is better."""
 
@@ -96,6 +98,7 @@ def test_an_idempotent_producer_repeats_until_the_log_holds_it_once(tmp_path: Pa
         run(main())
 
 
+@pytest.mark.slow
 def test_a_commit_that_is_cut_anywhere_is_repeated(tmp_path: Path) -> None:
     async def main() -> None:
         async with Client(f"127.0.0.1:{broker.port}") as direct, Proxy(broker.port) as proxy:
@@ -155,6 +158,7 @@ CALLS: dict[str, Call] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_every_call_ends_when_the_broker_does_not_answer(tmp_path: Path, name: str) -> None:
     """A port that is closed, one that never accepts, and a connection that passes nothing on."""
@@ -181,6 +185,7 @@ def test_every_call_ends_when_the_broker_does_not_answer(tmp_path: Path, name: s
         run(main())
 
 
+@pytest.mark.slow
 def test_a_call_succeeds_when_the_broker_returns_in_time(tmp_path: Path) -> None:
     async def main() -> None:
         async with Client(broker.address) as client:
@@ -216,6 +221,7 @@ def test_flush_and_leaving_say_how_many_records_were_lost() -> None:
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "freeze"])
 def test_closing_a_consumer_does_not_wait_for_a_dead_broker(tmp_path: Path, how: str) -> None:
     async def main() -> None:
@@ -254,6 +260,7 @@ def test_a_commit_in_an_old_generation_joins_again_and_reading_goes_on(tmp_path:
         run(main())
 
 
+@pytest.mark.slow
 def test_the_log_gets_few_lines_about_an_outage(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

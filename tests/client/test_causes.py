@@ -97,6 +97,7 @@ def test_a_plain_private_authority_is_accepted_by_every_python(tmp_path, monkeyp
     assert Client(address, tls=own).address.tls.verify_flags == default().verify_flags
 
 
+@pytest.mark.slow
 def test_certificates(tmp_path: Path) -> None:
     good = certificate(tmp_path, "localhost")
     other = certificate(tmp_path, "other.example")

@@ -70,6 +70,7 @@ async def behind_proxy(broker):
         yield client, proxy, other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["truncate", "create again"])
 @pytest.mark.parametrize("refill", [1, 2, 40])
 def test_a_new_log_between_two_polls_is_an_error(served, how, refill):
@@ -85,6 +86,7 @@ def test_a_new_log_between_two_polls_is_an_error(served, how, refill):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["truncate", "create again"])
 @pytest.mark.parametrize(("refill", "push"), [(0, False), (40, False), (5, True), (40, True)])
 def test_a_new_log_during_an_outage_is_an_error(broker, how, refill, push):
@@ -240,6 +242,7 @@ def test_a_member_warns_once_of_partitions_that_its_group_does_not_read(broker, 
     assert "--from-group g" in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["truncate", "delete"])
 @pytest.mark.parametrize("count", [0, 1])
 def test_a_poll_that_waits_during_the_removal_raises_the_same_error(served, how, count):

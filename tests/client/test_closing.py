@@ -43,6 +43,7 @@ def address(tmp_path_factory):
         yield f"127.0.0.1:{broker.port}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_close_commits_only_finished_work_and_is_not_silent(address, caplog, name):
     assert outcome_of(name, address, name, caplog) in PROGRAMS[name][1]
@@ -64,6 +65,7 @@ def test_the_rule_holds_on_uvloop(address, caplog, monkeypatch, name):
     assert outcome_of(name, address, f"uvloop-{name}", caplog) in PROGRAMS[name][1]
 
 
+@pytest.mark.slow
 def test_the_rule_holds_for_greenlets(address):
     expected = {
         "in_the_main_greenlet": COMMITTED,

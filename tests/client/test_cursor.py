@@ -224,6 +224,7 @@ def test_a_member_names_the_partitions_of_the_others(broker):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"until": "end"}, {"group": "g"}, {"push": True}], ids=str)
 def test_a_wide_topic_needs_few_connections(broker, size, options):
     count = size(48, 1024)

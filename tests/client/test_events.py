@@ -136,6 +136,7 @@ def test_an_append_without_an_answer_is_stored_once(served: BrokerProcess) -> No
     run(main())
 
 
+@pytest.mark.slow
 def test_a_lost_answer_stays_unknown_if_the_broker_goes_away(served: BrokerProcess) -> None:
     async def main() -> None:
         faults, away = Faults(), False

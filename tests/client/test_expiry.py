@@ -132,6 +132,7 @@ def test_an_expired_fetch_or_step_of_a_transaction_closes_its_connection(served,
     run(main())
 
 
+@pytest.mark.slow
 def test_an_expired_batch_does_not_fail_the_batch_of_another_partition(served):
     async def main():
         async with Proxy(served.port) as proxy, Client(proxy.address, tls=served.tls) as client:

@@ -51,6 +51,7 @@ def transport():
     return TCP
 
 
+@pytest.mark.slow
 def test_a_forked_process_gets_an_error_and_leaves_its_parent_alone(served):
     words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, served.address]
     done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)

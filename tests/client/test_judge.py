@@ -18,14 +18,17 @@ def blocking(tmp_path):
         yield partial(Blocking, f"127.0.0.1:{broker.port}")
 
 
+@pytest.mark.slow
 def test_programs_with_asyncio(size):
     judge(size(60, 500))
 
 
+@pytest.mark.slow
 def test_programs_without_asyncio_on_a_real_broker(blocking, size):
     judge(size(12, 200), blocking, shrink=False)
 
 
+@pytest.mark.slow
 def test_a_loop_that_drops_its_page_is_found(blocking, monkeypatch):
     def by_pages(self):
         while (page := self.portal.call(self.inner.page())) is not None:

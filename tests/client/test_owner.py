@@ -59,6 +59,7 @@ def test_every_released_class_of_the_clients_has_a_recipe():
     assert {kind.__name__ for kind in missing} == {"ClientMetrics", "Portal"}
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("way", REFUSING)
 def test_a_visitor_is_served_or_refused_and_the_owner_goes_on(served, way):
@@ -149,6 +150,7 @@ asyncio.run(until_left(os.getpid()))
 """
 
 
+@pytest.mark.slow
 def test_a_child_that_leaves_the_blocks_of_its_parent_changes_nothing(served):
     with sync.Client(served.address) as client:
         client.create_topic("t", 1)
@@ -174,6 +176,7 @@ runner.run(client.close())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "values"), [("put", ["before", "after"]), ("close", ["before"])])
 def test_a_daemon_sends_what_its_parent_has_put(served, first, values):
     with sync.Client(served.address) as client:

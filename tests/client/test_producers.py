@@ -89,6 +89,7 @@ def python(*words):
     )
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.full_size) for seed in range(1, 12))]
@@ -160,6 +161,7 @@ def test_a_put_that_is_cancelled_after_it_got_its_place_sends_nothing(served, cl
     assert found == [(b"0", b"k0", b"0"), (b"2", b"k2", b"2")]
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_full_buffer_makes_put_wait_until_the_time_out(client, kind):
     producer = producer_of(kind, client, buffer_bytes=3000, linger=600, timeout=1)
@@ -308,6 +310,7 @@ print(*accepted)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", ["own", pytest.param("official", marks=pytest.mark.full_size)])
 @pytest.mark.parametrize("handler", ["flushing", "closing"])
 def test_a_signal_handler_may_interrupt_any_call_anywhere(served, client, api, handler, size):
@@ -340,6 +343,7 @@ asyncio.run(main())
 }
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_program_that_ends_with_unsent_records_logs_how_many(served, client, kind):
     done = python("-c", ENDING[kind], served.address, "forget")

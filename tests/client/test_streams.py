@@ -103,6 +103,7 @@ def test_a_stream_that_is_refused_says_why(
     run(main())
 
 
+@pytest.mark.slow
 def test_pushed_records_arrive_over_a_restart_and_are_committed(
     tmp_path: Path, transport: Transport
 ) -> None:
@@ -124,6 +125,7 @@ def test_pushed_records_arrive_over_a_restart_and_are_committed(
         run(main())
 
 
+@pytest.mark.slow
 def test_a_slow_reader_of_a_stream_holds_little_and_misses_nothing(served: BrokerProcess) -> None:
     """What is not taken stays at the broker, which ends the stream after a while."""
 

@@ -18,6 +18,8 @@ import pytest
 from client.help import BrokerProcess, Proxy, first, run
 from cursus.client import Client, Consumer, Producer, sync
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def full(request: pytest.FixtureRequest) -> bool:

@@ -107,6 +107,7 @@ def test_starting_and_stopping_at_any_moment_leaves_nothing(
         run(main())
 
 
+@pytest.mark.slow
 def test_a_blocked_event_loop_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with Client(f"127.0.0.1:{broker.port}") as client:
@@ -134,6 +135,7 @@ def test_a_wrong_token_is_tried_once(tmp_path: Path) -> None:
         run(main())
 
 
+@pytest.mark.slow
 def test_the_first_record_after_an_idle_time_is_there_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

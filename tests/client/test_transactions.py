@@ -116,6 +116,7 @@ def test_a_new_transaction_fences_the_old_one(served: BrokerProcess) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_every_lost_request_and_answer_is_made_up_for(served: BrokerProcess) -> None:
     async def main() -> None:
         async with clients(served) as (client, faults, other):
@@ -294,6 +295,7 @@ def test_a_caught_error_prevents_the_commit(served, call, error):
     run(main())
 
 
+@pytest.mark.slow
 def test_the_limits_of_a_transaction_are_invalid_requests(served):
     async def main():
         async with clients(served) as (client, _, _):

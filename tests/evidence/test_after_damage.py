@@ -33,6 +33,7 @@ def compare(form, damage, seed):
         assert again == [(estimated, item) for _, estimated, _, item in records]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize("form", FORMATS)

@@ -23,6 +23,8 @@ import pytest
 from cursus.cli import storage
 from inspect_db.cli import program
 
+pytestmark = pytest.mark.slow
+
 TESTS = Path(__file__).resolve().parents[1]
 #: Loads of ``campaigns.crash.load``, and what share of the time is theirs.
 LOADS = {"appending": 0.3, "steady": 0.3, "": 0.4}

@@ -107,6 +107,7 @@ def few_chains(monkeypatch: pytest.MonkeyPatch) -> None:
 LOG_DIRS = sorted({path.parent.parent for path in FIXTURES.rglob("*.log*") if path.is_file()})
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("tuning", TUNINGS, ids=str)
 def test_every_log_of_the_fixtures(tuning: Tuning) -> None:
@@ -145,6 +146,7 @@ CAPTURES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("capture", CAPTURES, ids=lambda fixture: str(fixture.name))
 def test_every_capture(capture: fixtures.Fixture, tmp_path: Path) -> None:
@@ -163,6 +165,7 @@ JUDGED = sorted(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("part", range(4))
 def test_every_directory_is_judged_the_same(part: int) -> None:
@@ -185,6 +188,7 @@ SAMPLED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", SAMPLED)
 def test_damaged_directories_are_judged_the_same(name: str, tmp_path: Path) -> None:
@@ -250,6 +254,7 @@ def flip(data: bytes, at: int, bit: int) -> bytes:
     return bytes(changed)
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(
     offsets=st.lists(
@@ -266,6 +271,7 @@ def test_offsets_up_to_the_end_of_the_numbers(
     compare(data, ref(len(data), base=base, gaps_allowed=gaps), None, tuning)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("tuning", TUNINGS, ids=str)
 def test_foreign_records_among_ours_in_great_number(tuning: Tuning) -> None:
@@ -314,6 +320,7 @@ def hostile_indexes(data: bytes, chance: random.Random) -> Iterator[list[tuple[i
         yield [(number + 1, position) for number, position in enumerate(positions)]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("tuning", TUNINGS, ids=str)
 def test_no_entry_of_an_index_is_believed(tuning: Tuning) -> None:
@@ -422,6 +429,7 @@ def test_the_largest_record_and_small_ones_around_it() -> None:
     assert (found.end, seen) == ("clean", list(range(30)))
 
 
+@pytest.mark.slow
 def test_a_sparse_file_costs_what_is_in_it(tmp_path: Path) -> None:
     """A terabyte of nothing between records: holes are not read, what stands behind is found."""
     head, behind = log_of(records(2000, random.Random(8))), log_of(records(3, random.Random(9)))
@@ -468,6 +476,7 @@ class Failing(Source):
         return self.data[position : min(position + length, self.end)]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("error", [True, False])
 def test_a_file_is_used_up_to_the_byte_where_it_fails(error: bool) -> None:

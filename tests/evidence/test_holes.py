@@ -158,6 +158,7 @@ def test_a_terabyte_in_a_directory(name: str, tmp_path: Path) -> None:
     assert result.verdict == judged.verdict
 
 
+@pytest.mark.slow
 def test_a_hole_and_its_zeros_have_the_same_digest(tmp_path: Path) -> None:
     """Copying may fill holes or make them: nothing in the index shows it."""
     fixture = database_help.FIXTURES[NAME]

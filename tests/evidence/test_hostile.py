@@ -126,6 +126,7 @@ def mutated() -> st.SearchStrategy[bytes]:
     return st.builds(mutate, st.sampled_from(SEEDS), st.lists(step, max_size=6))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DECODERS)
 @settings(max_examples=60, deadline=None)
 @given(data=st.one_of(st.binary(max_size=300), mutated()))
@@ -386,6 +387,7 @@ def copy_of(name: str, target: Path) -> Path:
     return Path(shutil.copytree(FIXTURES / name / "log_dir", target / "log_dir"))
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     "name",
@@ -419,6 +421,7 @@ SAMPLED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", SAMPLED)
 @pytest.mark.parametrize("half", [0, 1])
@@ -451,6 +454,7 @@ def test_larger_directory_damaged_by_sample(
     run_mutations(log_dir, original, mutations())
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(data=st.one_of(st.binary(max_size=400), mutated()), which=st.integers(0, 999))
 def test_any_bytes_in_a_file_are_explained(

@@ -165,6 +165,7 @@ def agrees(index: Path, told: tuple[Any, Any, Any]) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_an_index_that_is_updated_holds_what_was_acknowledged_before(tmp_path: Path) -> None:
     log_dir, index = tmp_path / "log_dir", tmp_path / "index.db"
     whole = 0
@@ -181,6 +182,7 @@ def test_an_index_that_is_updated_holds_what_was_acknowledged_before(tmp_path: P
     assert whole >= 2, "every look was overtaken"
 
 
+@pytest.mark.slow
 def test_a_watched_index_comes_up_to_what_was_acknowledged(tmp_path: Path) -> None:
     log_dir, index = tmp_path / "log_dir", tmp_path / "index.db"
     with running(log_dir) as store:

@@ -246,6 +246,7 @@ def complaint(log_dir: Path, *, inventory: bool) -> str:
         return "" if plan.verdict == "starts_clean" else f"{plan.verdict} {plan.first_cause}"
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("pace", [1, 10_000])
 @pytest.mark.parametrize("name", ACTIONS)
@@ -267,6 +268,7 @@ def test_no_step_of_a_broker_looks_like_damage(
     assert not any(wrong), "\n".join(wrong)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", ACTIONS)
 def test_a_broker_in_the_middle_of_something_is_not_broken(
@@ -296,6 +298,7 @@ def test_a_broker_in_the_middle_of_something_is_not_broken(
     assert not any(wrong), "\n".join(wrong)
 
 
+@pytest.mark.slow
 def test_damage_beside_a_broker_is_reported_when_two_looks_agree(tmp_path: Path) -> None:
     with store(tmp_path, World()):
         stray(tmp_path)
@@ -365,6 +368,7 @@ def test_a_compaction_between_the_listing_and_the_files(
     assert complaint(old, inventory=False) == ""
 
 
+@pytest.mark.slow
 def test_a_reader_that_lists_once_and_looks_once_is_caught(
     steps: Lockstep, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,8 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from cursus import layout
 from cursus.formats import record, topic_manifest
+
+pytestmark = pytest.mark.slow
 
 RECORDS = 2_000_000
 SEGMENTS = 4

@@ -76,6 +76,7 @@ def value_of(item):
     return item["value"].encode()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_the_database_and_dump_have_what_the_broker_wrote(name, tmp_path):
@@ -138,6 +139,7 @@ def scanned(scan, data, segment, **options):
     return scan(Source(data), segment, visit, **options), seen
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("seed", range(60))
 def test_columns_give_the_same_as_single_records(seed):
@@ -179,6 +181,7 @@ def zeroed(data):
     return data[: 4 * size] + bytes(2 * size) + data[6 * size :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["A", 0])
 @pytest.mark.parametrize(
     ("which", "change", "code", "known", "count"),

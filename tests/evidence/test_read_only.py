@@ -150,6 +150,7 @@ def may_trace() -> bool:
     return "not permitted" not in run([*STRACE, os.devnull, "true"]).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not may_trace(), reason="strace is not installed, or may not trace here")
 def test_a_write_is_traced(tmp_path: Path) -> None:
     """Says in the report whether the test below has a trace, and that a trace would tell."""
@@ -158,6 +159,7 @@ def test_a_write_is_traced(tmp_path: Path) -> None:
     assert forbidden(output.read_text("utf-8", "replace"), str(tmp_path / "log_dir"))
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_nothing_is_written(part: int, tmp_path: Path, size) -> None:

@@ -395,6 +395,7 @@ def test_what_is_appended_meanwhile_is_not_looked_at() -> None:
     assert (found.end, found.record_count) == ("clean", 10)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_no_bytes_escape_as_an_exception(data: st.DataObject) -> None:
@@ -430,6 +431,7 @@ HOSTILE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", HOSTILE)
 def test_the_search_behind_damage_is_linear(name: str) -> None:

@@ -103,6 +103,7 @@ def compare(log_dir: Path, index: Callable[[Entry], Prefix | None] = lambda _: N
     return [scan.end for scan, _ in found]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize("share", [0.0, 0.02, 0.3, 1.0])
 @pytest.mark.parametrize("chunk", [1, 3000, 2 << 20])

@@ -194,6 +194,7 @@ def test_a_deep_tree_ends(log_dir: Path) -> None:
         assert f"depth {listing.MAX_DEPTH}" in "".join(i.message for i in evidence.walk_findings)
 
 
+@pytest.mark.slow
 def test_of_twenty_thousand_unknown_files_a_thousand_are_told(log_dir: Path) -> None:
     fd = os.open(log_dir / "orders", os.O_RDONLY)
     for number in range(20_000):

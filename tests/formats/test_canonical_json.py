@@ -158,6 +158,7 @@ def test_numbers_that_are_no_integers_in_range(literal: str, limits: tuple[int, 
 # -- time ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [
@@ -247,6 +248,7 @@ def test_every_character_is_written_as_the_definition_has_it() -> None:
         both_ways(["".join(characters[start : start + 4096]), *characters[start : start + 4096]])
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     st.recursive(

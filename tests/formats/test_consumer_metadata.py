@@ -136,6 +136,7 @@ def test_snapshots_in_a_row_are_byte_identical(vector: dict[str, Any]) -> None:
     assert writer.key_hash % 4 == vector["partition_of_4"]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     group=st.text(st.characters(exclude_categories=["Cs"]), min_size=1),
@@ -415,6 +416,7 @@ def test_what_is_not_quite_that_is_read_as_json(before: str, after: str) -> None
     assert outcome(cm.decode, payload) == outcome(cm._decode, payload)
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(data=st.data())
 def test_any_change_of_a_snapshot_reads_the_same_both_ways(data: st.DataObject) -> None:

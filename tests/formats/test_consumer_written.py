@@ -54,6 +54,7 @@ def outcome(read, payload: bytes) -> object:
     return record, record.timestamp_text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("piece", [consumer_written.PIECE_BYTES, 800])
 def test_mutated_documents_read_the_same_both_ways(
     piece: int, monkeypatch: pytest.MonkeyPatch

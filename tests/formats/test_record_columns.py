@@ -173,6 +173,7 @@ def replayed(batches: list[RecordBatch]) -> Any:
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(records=RECORDS, cuts=st.lists(st.integers(0, 40), max_size=3), base=st.integers(0, 1))
 def test_the_replay_does_not_see_how_records_were_cut_into_batches(

@@ -89,6 +89,7 @@ def test_messages_larger_than_the_pipes_cross_and_the_last_ones_survive_the_chil
     assert len(os.listdir("/dev/fd")) == descriptors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["fork", "start", "no prctl", "grace", "grace, no threads"])
 def test_a_child_ends_with_a_killed_parent(way):
     done = run("be_killed", way)

@@ -223,6 +223,7 @@ def test_the_printed_chown_opens_a_new_volume_to_the_broker(volume):
     assert run(*volume[:-1], "mkdir", "log/refunds") == (0, "")
 
 
+@pytest.mark.slow
 def test_a_broker_that_has_its_volume_through_a_group_is_backed_up_and_replaced(volume):
     shell(f"chown -R {FORMER}:{GROUP} .; chmod -R g+rwX .")
     program = [*volume, "-m", "cursus.cli.main"]
@@ -240,6 +241,7 @@ def test_a_broker_that_has_its_volume_through_a_group_is_backed_up_and_replaced(
     assert f"Only the account {BROKER} can use the new files" in said
 
 
+@pytest.mark.slow
 def test_an_account_that_cannot_take_the_lock_does_not_replace(volume):
     shell(f"chown -R {FORMER}:{FORMER} log; chmod -R a+rX .; chmod 777 . log log/*/")
     before = files(".")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -107,13 +108,16 @@ def reads(source: str) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("path", INSPECTOR, ids=lambda p: p.relative_to(ROOT).as_posix())
-def test_the_inspector_reads_evidence_through_the_door(path: Path) -> None:
-    found = reads(path.read_text("utf-8"))
-    if path.relative_to(ROOT).as_posix() in OTHER_FILES:
-        assert found, "an exemption that nobody needs"
-    else:
-        assert not found
+def findings_by_file(paths: list[Path], check: Callable[[str], set[str]]) -> dict[str, set[str]]:
+    """Return what ``check`` finds in each file in which it finds something."""
+    found = {path.relative_to(ROOT).as_posix(): check(path.read_text("utf-8")) for path in paths}
+    return {name: calls for name, calls in found.items() if calls}
+
+
+def test_the_inspector_reads_evidence_through_the_door() -> None:
+    found = findings_by_file(INSPECTOR, reads)
+    assert {name: calls for name, calls in found.items() if name not in OTHER_FILES} == {}
+    assert OTHER_FILES.keys() - found.keys() == set(), "exemptions that nobody needs"
 
 
 @pytest.mark.parametrize(
@@ -123,13 +127,10 @@ def test_the_test_sees_what_reads(source: str) -> None:
     assert reads(source)
 
 
-@pytest.mark.parametrize("path", GUARDED, ids=lambda p: p.relative_to(ROOT).as_posix())
-def test_no_module_but_the_door_touches_files(path: Path) -> None:
-    found = touches(path.read_text("utf-8"))
-    if path.relative_to(ROOT).as_posix() in EXEMPT:
-        assert found, "an exemption that nobody needs"
-    else:
-        assert not found
+def test_no_module_but_the_door_touches_files() -> None:
+    found = findings_by_file(GUARDED, touches)
+    assert {name: calls for name, calls in found.items() if name not in EXEMPT} == {}
+    assert EXEMPT.keys() - found.keys() == set(), "exemptions that nobody needs"
 
 
 @pytest.mark.parametrize(
@@ -176,12 +177,10 @@ def names_built(source: str) -> set[str]:
     }
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda p: p.relative_to(ROOT).as_posix())
-def test_names_of_files_are_built_in_one_module(path: Path) -> None:
-    if path == ROOT / "cursus" / "layout.py":
-        assert names_built(path.read_text("utf-8"))
-    else:
-        assert not names_built(path.read_text("utf-8"))
+def test_names_of_files_are_built_in_one_module() -> None:
+    found = findings_by_file(SOURCES, names_built)
+    assert found.pop("cursus/layout.py")
+    assert found == {}
 
 
 def test_every_sync_goes_through_one_function() -> None:

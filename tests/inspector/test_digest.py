@@ -49,6 +49,7 @@ def make(log_dir: Path, target: Path, as_of: int) -> Path:
     return target
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_copy_elsewhere_on_another_day_has_the_same_digest(name: str, tmp_path: Path) -> None:
@@ -71,6 +72,7 @@ def test_a_plain_copy_has_the_same_digest(tmp_path: Path) -> None:
     assert digest_of(built) == digest_of(database_help.built("small-healthy"))
 
 
+@pytest.mark.slow
 def test_jobs_and_the_command_change_nothing(tmp_path: Path, size) -> None:
     log_dir = str(database_help.log_dir("small-healthy"))
     said = set()
@@ -106,6 +108,7 @@ def flip_payload(path: Path, which: int) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("which", [0, -1])
 def test_one_byte_of_a_payload_changes_it(which: int, tmp_path: Path) -> None:
@@ -125,6 +128,7 @@ def test_one_byte_of_a_payload_changes_it(which: int, tmp_path: Path) -> None:
     assert tried > 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("records", ["internal", "none"])
 def test_a_payload_counts_without_rows_for_records(
     records: load.RecordsMode, tmp_path: Path
@@ -139,6 +143,7 @@ def test_a_payload_counts_without_rows_for_records(
     assert digest_of(tmp_path / "before.db") != digest_of(tmp_path / "after.db")
 
 
+@pytest.mark.slow
 def test_any_other_file_that_a_start_reads_counts(tmp_path: Path) -> None:
     """A file of the same size with one other byte, of every kind that is there."""
     name = "small-healthy"

@@ -192,6 +192,7 @@ def point_at(bench: Bench, path: str | bytes, secret: Path) -> None:
     bench.positions[0] = 0
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     "path",
@@ -254,6 +255,7 @@ def gone(bench: Bench, secret: Path) -> None:
     shutil.rmtree(bench.log_dir)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     "change", [link_file, link_directory, link_evidence, pipe, directory, gone]
@@ -301,6 +303,7 @@ def test_answers_are_capped_unless_more_is_asked_for(plain: Bench, own: Site) ->
     assert "payload_bytes" not in json.loads(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["-1", "1e3", "'9'", "9999999999", "null"])
 def test_a_limit_that_is_none_is_refused(plain: Bench, own: Site, limit: str) -> None:
     told = own.refusal("broker", f"select payload({plain.file_id}, {plain.positions[2]}, {limit})")

@@ -71,6 +71,7 @@ def watching(log_dir: Path, database: Path) -> Iterator[Watching]:
         found.child.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_every_change_gives_a_line_and_it_ends_cleanly(number: int, tmp_path: Path) -> None:
     log_dir = fixtures.materialise(database_help.FIXTURES[NAME], tmp_path / "evidence")
@@ -92,6 +93,7 @@ def test_every_change_gives_a_line_and_it_ends_cleanly(number: int, tmp_path: Pa
     assert database_help.rows(database, "select verdict from build") == [("starts_with_repairs",)]
 
 
+@pytest.mark.slow
 def test_a_directory_that_goes_and_comes_back(tmp_path: Path) -> None:
     log_dir = fixtures.materialise(database_help.FIXTURES[NAME], tmp_path / "evidence")
     with watching(log_dir, tmp_path / "broker.db") as watcher:

@@ -299,6 +299,7 @@ def test_the_types_module_has_every_type_with_its_defaults() -> None:
     assert types.StreamData(None).events == []
 
 
+@pytest.mark.slow
 def test_a_missing_topic_names_the_setting_that_creates_it(served: BrokerProcess) -> None:
     connection = {"brokers": [served.address], "tls_cert_path": served.transport.certificate}
     config = ProducerConfig("t", **connection)

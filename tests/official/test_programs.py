@@ -37,6 +37,7 @@ def start(name: str, address: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 def test_produce_then_consume_until_sigterm(address: str) -> None:
     output, errors = start("produce.py", address).communicate(timeout=60)
     assert (output, errors) == ("1000\n", "")

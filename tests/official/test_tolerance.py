@@ -103,6 +103,7 @@ def test_a_refusal_has_both_classes_but_a_conflict_only_one(broker):
     assert missing.value.error_class == "not_found"
 
 
+@pytest.mark.slow
 def test_a_transaction_without_an_answer_raises_a_connection_error(tmp_path):
     with BrokerProcess(tmp_path / "logs") as broker:
         cursus.AdminClient(cursus.AdminConfig([broker.address])).create_topic(

@@ -45,6 +45,7 @@ def test_released_columns_come_first_and_in_their_order(tmp_path):
 HISTORY = ["pay", 0, 1, "aborted", "2026-12-26T12:50:08.110113608Z", 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "rows", "holds"),
     [

@@ -81,6 +81,7 @@ def values(said, columns):
     return sorted(([row[column] for column in columns] for row in said["rows"]), key=repr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "kind"), list(map(case, KINDS)))
 def test_it_gives_the_recorded_answers_and_refusals(release, kind, capsys):
     path, said = str(kinds_of(release) / f"{kind}.db"), said_by(release)[kind]

@@ -49,6 +49,7 @@ def test_it_has_every_current_column(schema):
                 assert all(len(row) == len(item.columns) for row in cursor), table
 
 
+@pytest.mark.slow
 @every_schema
 @pytest.mark.parametrize("name", FIXTURES)
 def test_it_has_the_rows_of_a_new_build(schema, name):
@@ -74,6 +75,7 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
             assert Counter(old.execute(sql)) == Counter(new.execute(sql)), table
 
 
+@pytest.mark.slow
 @every_schema
 @pytest.mark.parametrize("name", [*FIXTURES, WITHOUT_RECORDS])
 def test_it_keeps_the_digest_that_its_release_printed(schema, name):
@@ -81,6 +83,7 @@ def test_it_keeps_the_digest_that_its_release_printed(schema, name):
         assert digest.digest(connection) == recorded(schema, name)["digest"]
 
 
+@pytest.mark.slow
 @every_schema
 def test_a_command_changes_nothing_and_leaves_nothing(schema, tmp_path):
     path = stored(schema, OLDER)
@@ -113,6 +116,7 @@ def test_python_reads_its_verdict_and_attaches_it(schema):
     assert len(found) == offsets
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @every_schema
 @pytest.mark.parametrize("name", [OLDER, WITHOUT_RECORDS])
@@ -155,6 +159,7 @@ def changed(folder, schema, sql):
     return str(path)
 
 
+@pytest.mark.slow
 @every_schema
 def test_what_a_user_added_is_kept_and_a_changed_file_is_read_again(schema, tmp_path):
     for note in ("first", "second" * 2000):

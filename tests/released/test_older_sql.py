@@ -69,6 +69,7 @@ def test_the_command_prints_the_columns_of_schema_2_for_programs(form):
     assert {"class", "kind", "files", "bytes"} <= set(re.findall(r"\w+", done.stdout))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FIXTURES)
 def test_the_tables_and_views_of_schema_2_have_the_stored_rows(name):
     path = stored(2, name)

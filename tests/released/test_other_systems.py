@@ -64,12 +64,14 @@ def run_tests(project, platform, tests, **variables):
     }
 
 
+@pytest.mark.slow
 def test_macos_has_the_three_uses_the_client_and_a_broker(project):
     failed, ran = run_tests(project, "darwin", "on_macos.py")
     assert not failed
     assert {CASE.name, "test_this_is_the_imitation"} < ran
 
 
+@pytest.mark.slow
 def test_windows_has_the_client_and_built_databases_and_refuses_the_rest(project):
     inspect_db.build(project / "logs", project / "a.db", jobs=1)
     old = HERE / "databases" / "schema-4" / "offset-goes-backwards.db.xz"

@@ -29,7 +29,11 @@ PARCELS = [
 
 
 def releases_with(name):
-    return pytest.mark.parametrize("release", sorted(p.parent.name for p in HERE.glob(f"*/{name}")))
+    """Only the latest release is not slow. The first releases are named by their commits."""
+    releases = sorted(path.parent.name for path in HERE.glob(f"*/{name}"))
+    latest = max(releases, key=lambda it: [int(n) for n in it.split(".")] if "." in it else [])
+    cases = [pytest.param(it, marks=() if it == latest else pytest.mark.slow) for it in releases]
+    return pytest.mark.parametrize("release", cases)
 
 
 def written_by(release):

@@ -121,6 +121,7 @@ def check_commits(plan, references, journal):
     assert missed == {it.detail["transactional_id"] for it in plan.findings if it.code == code}
 
 
+@pytest.mark.slow
 def test_random_histories_are_judged_like_a_loop_over_their_records(tmp_path, size):
     seen = Counter()
     for seed in range(size(60, 1500)):

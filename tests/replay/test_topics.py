@@ -205,6 +205,7 @@ def test_a_weakened_internal_topic(log_dir: Path) -> None:
     assert refusing(judge(log_dir)[2]) == [("internal_topic_contract_mismatch", layout.MANIFEST)]
 
 
+@pytest.mark.slow
 def test_ten_thousand_topics(log_dir: Path) -> None:
     write(log_dir, *(topic(f"t{n:05}") for n in range(10_000)), logs=False)
     started = time.process_time()

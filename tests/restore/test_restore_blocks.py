@@ -77,6 +77,7 @@ def test_a_wrong_line_in_a_block_is_named(line, reason, listed, tmp_path):
         list(LinesFile(tmp_path / "t-0.jsonl", ("t", 0), None, digest).blocks())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [b"\n", b"\r\n"])
 @pytest.mark.parametrize("seed", range(8))
 def test_every_field_of_a_listed_file_reaches_its_batch(seed, end, tmp_path):

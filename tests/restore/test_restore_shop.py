@@ -24,6 +24,8 @@ from cursus.client import NotFound, sync
 from cursus.restore.topics import settings_of
 from inspect_db.bootstrap import plan
 
+pytestmark = pytest.mark.slow
+
 FIELDS = ("key", "value", "event_type", "schema_version", "aggregate_version", "metadata")
 
 

@@ -67,6 +67,7 @@ def test_a_reset_does_not_cancel_a_received_batch_with_acks_0(broker: RunningBro
     assert clients.tally.records == 2
 
 
+@pytest.mark.slow
 def test_a_client_can_close_its_side_before_it_reads_a_large_answer(broker: RunningBroker) -> None:
     with broker.client() as client:
         client.ask("PUBLISH", topic="orders", producerId="p", message="x" * (12 << 20))
@@ -79,6 +80,7 @@ def test_a_client_can_close_its_side_before_it_reads_a_large_answer(broker: Runn
         client.ask("LIST")
 
 
+@pytest.mark.slow
 def test_an_answer_above_the_frame_limit_becomes_an_error(broker: RunningBroker) -> None:
     with broker.client() as client:
         refusal = client.refusal("HELP", message="x" * (MAX_PAYLOAD_BYTES - 30))

@@ -118,6 +118,7 @@ def test_the_coordinator_of_a_transaction_needs_its_permission(
             assert denied(client, "FIND_COORDINATOR", **{field: "t"}) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["none", "wrong", "AUTH", "inline"])
 def test_a_batch_needs_what_a_record_needs(way: str, broker: RunningBroker) -> None:
     batch = encode_batch(Batch(BatchHead(b"orders", 0, "1"), [WireRecord(payload=b"x")]))

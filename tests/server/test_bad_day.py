@@ -83,6 +83,7 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
 
 
+@pytest.mark.slow
 def test_clients_cannot_take_the_descriptors_of_storage_and_health(tmp_path: Path) -> None:
     with served(tmp_path) as broker, Client(broker.port) as client, ExitStack() as stack:
         client.ask("CREATE", topic="orders", partitions=100, event_sourcing="true")
@@ -110,6 +111,7 @@ def test_clients_cannot_take_the_descriptors_of_storage_and_health(tmp_path: Pat
             assert time.monotonic() - begun > 4
 
 
+@pytest.mark.slow
 def test_a_write_waits_for_a_descriptor_and_loses_nothing(tmp_path: Path) -> None:
     first, second = b"a" * 700, b"b" * 700
     with served(tmp_path) as broker, Client(broker.port) as client, Client(broker.port) as other:
@@ -130,6 +132,7 @@ def test_a_write_waits_for_a_descriptor_and_loses_nothing(tmp_path: Path) -> Non
         assert payloads(client) == [first, second]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", [".log", ".index", "/orders"])
 def test_a_roll_that_fails_at_any_file_is_completed_later(failing: str, tmp_path: Path) -> None:
     failures = []
@@ -170,6 +173,7 @@ class SmallDisk(Durable):
         return self.size - sum(log.stat().st_size for log in self.folder.glob("*/*.log"))
 
 
+@pytest.mark.slow
 def test_all_partitions_share_one_reserve(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     disk = SmallDisk(tmp_path, 3 << 20)
     with (
@@ -285,6 +289,7 @@ def users(**tokens: str) -> str:
     return f"enable_sasl: true\nsasl_users: {json.dumps(entries)}\n"
 
 
+@pytest.mark.slow
 def test_a_hangup_replaces_the_users(tmp_path: Path) -> None:
     with (
         served(tmp_path, users(stays="s", changes="old", goes="g")) as broker,

@@ -41,6 +41,7 @@ def committed_records(client, topic, partition):
         offset = found[-1].offset + 1
 
 
+@pytest.mark.slow
 def test_transactions_have_their_states_and_only_committed_records_are_read(shop):
     client, expected = shop
     visible = {

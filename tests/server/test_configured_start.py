@@ -74,6 +74,7 @@ VALUES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("CURSUS_CONFIGURATIONS", "24"))))
 def test_the_verdict_and_a_real_start_agree(tmp_path, seed, record_property):
     dice = random.Random(seed)
@@ -131,6 +132,7 @@ def test_the_inspector_uses_effective_values_but_not_its_environment(tmp_path, m
     assert (config.index_bytes, config.max_topics) == (2 << 20, 10_000)
 
 
+@pytest.mark.slow
 def test_a_default_limit_counts(tmp_path):
     log_dir = directory(tmp_path / "logs", {"wide": 1})
     manifest = json.loads((log_dir / "__topic_metadata.json").read_text())

@@ -26,6 +26,7 @@ def judged(log_dir: Path, as_of: int) -> Plan:
         return plan(evidence, as_of=as_of)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=1)
 @pytest.mark.parametrize("fixture", fixtures.find(ROOT), ids=lambda fixture: fixture.name)
 def test_a_directory_is_served_or_explained(

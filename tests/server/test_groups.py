@@ -80,6 +80,7 @@ def test_a_bare_uuid_finds_its_member_and_other_names_are_shared(broker: Running
         assert join(client, "worker")["member"] != join(client, "worker")["member"]
 
 
+@pytest.mark.slow
 def test_after_a_storm_every_partition_has_one_living_owner(
     broker: RunningBroker, controls: Controls
 ) -> None:

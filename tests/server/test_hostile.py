@@ -21,6 +21,8 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, decode_frame
 from server.running import RunningBroker
 
+pytestmark = pytest.mark.slow
+
 NASTY = (
     "", " ", "-1", "+1", "0", "00", "1", "9" * 30, "18446744073709551615", "18446744073709551616",
     "-9223372036854775809", "1.5", "1e3", "0x10", "١", "null", "true", "*", "?", "a*b?", "*" * 300,

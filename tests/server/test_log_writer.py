@@ -55,6 +55,7 @@ def test_every_line_is_written_in_order_or_counted(make):
     assert child.returncode == 0
 
 
+@pytest.mark.slow
 def test_the_broker_serves_and_stops_although_its_stderr_is_full(tmp_path):
     ours, theirs = pipe_that_does_not_block()
     with open(ours, "rb"), open(theirs, "wb", buffering=0) as log:

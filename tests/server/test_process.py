@@ -136,6 +136,7 @@ async def served_certificate(port: int) -> bytes:
     return found
 
 
+@pytest.mark.slow
 def test_a_renewed_certificate_is_served_after_a_hangup(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path, "first")
 
@@ -163,6 +164,7 @@ def encrypt(key: Path, phrase: str) -> None:
     key.write_bytes(done.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spoil", "said"),
     [
@@ -182,6 +184,7 @@ def test_a_reload_never_waits_for_input(tmp_path, caplog, spoil, said) -> None:
     assert f"{key} {said}" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_tls_client_leaves_without_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -226,6 +229,7 @@ def command(tmp_path: Path, *words: str):
             child.kill()
 
 
+@pytest.mark.slow
 def test_hangups_from_the_imports_to_the_exit_only_reload(tmp_path: Path) -> None:
     with command(tmp_path) as (child, logs):
         while "/_asyncio." not in (maps := Path(f"/proc/{child.pid}/maps").read_text()):
@@ -242,6 +246,7 @@ def test_hangups_from_the_imports_to_the_exit_only_reload(tmp_path: Path) -> Non
         assert child.returncode == 0
 
 
+@pytest.mark.slow
 def test_the_pass_phrase_of_a_key_is_read_only_at_startup(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path, "x")
     encrypt(key, "secret")
@@ -256,6 +261,7 @@ def test_the_pass_phrase_of_a_key_is_read_only_at_startup(tmp_path: Path) -> Non
         assert child.wait() == 1
 
 
+@pytest.mark.slow
 def test_the_command_ends_with_1_for_a_bad_configuration(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "from cursus.cli.main import main; main()", "serve"]
     done = subprocess.run(

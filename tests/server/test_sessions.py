@@ -10,6 +10,8 @@ from wire.sessions import session_files, steps
 from server.replaying import Session
 from server.running import RunningBroker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", list(session_files()))
 def test_a_session_gets_the_recorded_replies(name: str, tmp_path: Path) -> None:

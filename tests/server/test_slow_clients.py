@@ -27,6 +27,7 @@ def stall(client: Client, size: int, missing: int) -> bytes:
     return data[-missing:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compression", "size"), [(Compression.NONE, 5000), (Compression.GZIP, MIB)]
 )
@@ -48,6 +49,7 @@ def test_stalled_requests_delay_nobody_and_can_continue(
         wait_for(lambda: (admission.arriving, admission.bytes, admission.requests) == (0, 0, 0))
 
 
+@pytest.mark.slow
 def test_a_stalled_sender_loses_its_memory_only_if_another_needs_it(
     tmp_path: Path, transport: Transport
 ) -> None:
@@ -94,6 +96,7 @@ def test_senders_that_exceed_the_limit_together_all_get_through(
         assert (admission.arriving, admission.bytes, admission.waiting) == (0, 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["CONSUME", "STREAM"])
 def test_consumers_that_never_read_stay_within_the_limit(
     command: str, tmp_path: Path, transport: Transport

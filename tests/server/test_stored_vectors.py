@@ -73,6 +73,7 @@ def append(client, key, version):
     client.ask("APPEND_STREAM", topic="t", key=key, version=version, message="event")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vector", EVENTS["snapshot_store"], ids=lambda vector: vector["name"])
 def test_snapshots_of_the_original_broker_are_served(vector, tmp_path):
     snapshots = [item for item in vector.get("snapshots", ()) if item["key"]]

@@ -81,6 +81,7 @@ def test_a_large_request_for_a_stream_returns_its_memory(broker: RunningBroker) 
     opened(broker, unused="x" * 100_000).close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reset", [False, True])
 def test_a_client_that_leaves_at_once_frees_its_stream(reset: bool, broker: RunningBroker) -> None:
     for number in range(100):

@@ -30,6 +30,7 @@ def process_of(broker: Broker) -> int:
     return int(re.findall(r"Cursus \S+, process (\d+)", broker.log)[-1])
 
 
+@pytest.mark.slow
 def test_records_and_addresses_outlast_a_kill_and_a_stop(tmp_path: Path) -> None:
     async def use(broker: Broker) -> list[bytes]:
         async with Client(broker.address) as client, Producer(client) as producer:
@@ -76,6 +77,7 @@ def test_the_ports_of_a_crashed_broker_stay_taken_and_its_stop_fails(tmp_path: P
                 other.bind(("127.0.0.1", port))
 
 
+@pytest.mark.slow
 def test_only_the_given_settings_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = tmp_path / "real"
     (tmp_path / "real.yaml").write_text(f"log_dir: {real}\nmax_topics: 1\n")
@@ -138,6 +140,7 @@ def test_a_missing_certificate_is_named(tmp_path: Path) -> None:
         Broker(tmp_path / "logs", use_tls=True, tls_cert_path=missing, tls_key_path=missing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "message"),
     [

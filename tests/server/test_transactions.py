@@ -397,6 +397,7 @@ def test_ordinary_records_with_its_producer_id_cannot_swallow_a_commit(tmp_path)
 # -- time ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_running_broker_aborts_a_transaction_after_its_time_out(tmp_path):
     clock = Clock()
     with serving(tmp_path, clock.machine, transaction_timeout_ms=4000) as (broker, client):

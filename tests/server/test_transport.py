@@ -20,6 +20,7 @@ from cursus.wire.frame import Command, Kind, Status, encode_frame
 from server.running import RunningBroker, wait_for
 
 
+@pytest.mark.slow
 def test_clients_that_announce_much_and_send_nothing_stop_nobody(
     tmp_path: Path, transport: Transport
 ) -> None:
@@ -40,6 +41,7 @@ def test_clients_that_announce_much_and_send_nothing_stop_nobody(
         wait_for(lambda: (admission.bytes, admission.requests) == (0, 0))
 
 
+@pytest.mark.slow
 def test_who_does_not_read_is_dropped_and_others_go_on(
     tmp_path: Path, transport: Transport
 ) -> None:
@@ -80,6 +82,7 @@ def test_a_long_poll_ends_with_its_client(tmp_path: Path, transport: Transport) 
         assert record.payload == b"at last"
 
 
+@pytest.mark.slow
 def test_a_long_poll_ends_in_time_with_an_empty_batch(tmp_path: Path, transport: Transport) -> None:
     """docs/spec/broker.md, section 8.4: at the deadline of the request there is no error."""
     with (
@@ -131,6 +134,7 @@ def test_other_protocols_are_named_once(
     assert named in lines[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", Compression)
 def test_large_batches_arrive_in_every_compression(compression: int, served: BrokerProcess) -> None:
     payloads = [b"%d" % number * (number % 90) for number in range(3000)]

@@ -236,6 +236,7 @@ def filled(directory: Path, tape: Tape | None = None) -> JournalStore:
     return opened(directory, tape)
 
 
+@pytest.mark.slow
 def test_every_failure_of_a_compaction(tmp_path: Path) -> None:
     number, seen = 0, []
     while True:
@@ -276,6 +277,7 @@ def test_every_failure_of_a_compaction(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_every_crash_of_a_compaction(tmp_path: Path) -> None:
     number = 0
     while True:

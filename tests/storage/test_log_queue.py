@@ -282,6 +282,7 @@ def test_a_close_answers_what_was_added_and_refuses_what_comes_later(tmp_path: P
     asyncio.run(work())
 
 
+@pytest.mark.slow
 def test_appends_reads_rolls_and_retention_at_once(tmp_path: Path) -> None:
     settings = replace(SETTINGS, log_segment_bytes=2000, log_retention_bytes=6000)
 

@@ -266,6 +266,7 @@ def every_failure(name: str, directory: Path, *, dead: bool) -> Any:
         number += 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_an_error_leaves_memory_and_disk_agreed(name: str, tmp_path: Path) -> None:
     seen = 0
@@ -326,6 +327,7 @@ ALLOWED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_a_crash_leaves_what_is_documented(name: str, tmp_path: Path) -> None:
     told = set()

@@ -149,6 +149,7 @@ def test_a_read_goes_across_segments_within_its_limits(tmp_path: Path) -> None:
             assert refused.value.detail == {"requested": wrong, "earliest": 0, "latest": 100}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["shifted", "descending", "beyond", "short", "missing", "zero"])
 def test_an_index_can_only_cost_time(tmp_path: Path, damage: str) -> None:
     settings = sized(log_segment_bytes=20_000, log_index_interval_bytes=300)
@@ -408,6 +409,7 @@ def test_nothing_above_a_compacted_segment_is_truncated_into_it(tmp_path: Path) 
 # -- all together ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_any_order_of_operations_gives_what_a_list_would(quick: Path, seed: int) -> None:
     """Random operations against a list of (offset, key, payload), with restarts in between."""
@@ -518,6 +520,7 @@ def count_of(work: Callable[[Callable[[Operation], None]], None]) -> int:
     return len(trace)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EROFS])
 def test_appends_that_fail_anywhere_lose_nothing_that_was_acknowledged(
     quick: Path, code: int
@@ -566,6 +569,7 @@ def maintenance(name: str) -> Callable[[BlockingLog], object]:
     }[name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["retention", "compaction", "truncation"])
 def test_maintenance_that_is_cut_off_anywhere_leaves_a_log_that_opens(
     quick: Path, name: str

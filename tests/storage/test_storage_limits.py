@@ -92,6 +92,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("room", [1, 3, 4, 40, 200])
 def test_half_a_commit_on_a_full_disk_does_not_refuse_the_next_start(
     tmp_path: Path, room: int

@@ -1,7 +1,10 @@
-"""``make test`` runs a sample of each campaign and matrix, and ``--full-size`` runs all of it.
+"""Which tests each target runs.
 
-::
+``make test`` leaves out the slow tests, and ``make test-slow`` runs only those. Both run a sample
+of each campaign and matrix, and ``--full-size`` runs all of it. ::
 
+    @pytest.mark.slow               takes a second or more, or needs a system package
+    @pytest.mark.smoke              not slow, although it is in one of the SLOW_FOLDERS
     @pytest.mark.sample(every=3)    one case in three, and no large fixture
     @pytest.mark.full_size          not in the sample
     size(8, 40)                     a fixture: the first number in the sample, else the second
@@ -12,13 +15,22 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
 #: Fixtures that take ten times as long as the others.
 LARGE = ("shop-", "manifest-ten-thousand")
+SLOW_FOLDERS = [Path(__file__).resolve().parents[1] / name for name in ("campaigns", "system")]
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if any(map(item.path.is_relative_to, SLOW_FOLDERS)) and not item.get_closest_marker("smoke"):
+        item.add_marker("slow")
+
+
+# Before ``-m`` deselects anything, so that the sample is the same for every target.
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--full-size"):
         return

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-#: Packages of the next Datasette, which `make test` installs where it can.
+#: Packages of the next Datasette, which `make test-slow` installs where it can.
 NEXT = Path(sys.prefix) / "next"
 NGINX = """
 daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}

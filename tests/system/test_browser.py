@@ -32,7 +32,7 @@ SIZES = {"wide": (1280, 900), "narrow": (360, 740)}
 MAX_TABS = 150
 
 
-#: Packages of the next Datasette, which `make test` installs where it can.
+#: Packages of the next Datasette, which `make test-slow` installs where it can.
 NEXT = Path(sys.prefix) / "next"
 
 

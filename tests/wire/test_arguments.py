@@ -27,6 +27,7 @@ NAMES = st.from_regex(r"[a-z_][A-Za-z0-9_]{0,8}", fullmatch=True)
 VALUES = st.binary(max_size=30).map(lambda data: data.decode("utf-8", "surrogateescape"))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(NAMES, VALUES, max_size=6))
 @settings(max_examples=60, deadline=None)
 def test_a_command_comes_back_in_its_order(fields: dict[str, str]) -> None:
@@ -46,6 +47,7 @@ def outcome(decode: Callable[[], object]) -> object:
     return list(found.fields.items()), found.positionals
 
 
+@pytest.mark.slow
 @given(st.dictionaries(NAMES, VALUES, min_size=1, max_size=4), st.lists(VALUES), st.randoms())
 @settings(max_examples=150, deadline=None)
 def test_repeated_commands_are_decoded_like_the_first(

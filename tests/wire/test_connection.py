@@ -200,6 +200,7 @@ def check_end(events: list[Any], size: int) -> None:
         assert isinstance(last, Ended)
 
 
+@pytest.mark.slow
 def test_twenty_thousand_damaged_sessions() -> None:
     """Seeded, so that a failure repeats."""
     chance = random.Random(20260917)

@@ -125,6 +125,7 @@ def some_batches() -> list[bytes]:
     return [encode_batch(Batch(head, records)) for records in lists]
 
 
+@pytest.mark.slow
 def test_damaged_batches_fail_alike() -> None:
     """Seeded, so that a failure repeats."""
     chance, good, codes = random.Random(31), some_batches(), set()

@@ -60,6 +60,7 @@ def test_no_state_of_a_workload_breaks_a_law(name: str, size) -> None:
     assert report.verdicts["starts_clean"], "no crash at all would start: the laws prove nothing"
 
 
+@pytest.mark.smoke
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_state_of_a_random_workload_breaks_a_law(seed: int, size) -> None:

@@ -59,6 +59,7 @@ OCCURS = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_no_seed_breaks_a_law(block: int) -> None:

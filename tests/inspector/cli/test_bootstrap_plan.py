@@ -55,6 +55,7 @@ def paste(*commands):
     subprocess.run(["sh", "-c", "\n".join(commands)], check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "litter"),
     [
@@ -84,6 +85,7 @@ def test_the_plan_removes_the_storage_and_nothing_else(logs, tmp_path, capsys, n
     assert run(["verdict", str(logs)]) == 0
 
 
+@pytest.mark.slow
 def test_the_backup_is_outside_and_replaces_no_earlier_one(logs, capsys, monkeypatch):
     monkeypatch.chdir(logs)
     put(logs.parent, "logs-archive/earlier")
@@ -97,6 +99,7 @@ def test_the_backup_is_outside_and_replaces_no_earlier_one(logs, capsys, monkeyp
     assert "inside the log directory" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", ["salvage", "archive"])
 def test_nothing_is_deleted_after_a_failed_backup(logs, capsys, failing):
     storage = files(logs)
@@ -109,6 +112,7 @@ def test_nothing_is_deleted_after_a_failed_backup(logs, capsys, failing):
     assert files(logs) == storage
 
 
+@pytest.mark.slow
 def test_nothing_is_deleted_if_the_directory_changed_after_the_plan(logs, capsys):
     save, remove = printed(capsys, logs, "--expect", "expected.json")
     paste(save)
@@ -127,6 +131,7 @@ def test_nothing_is_deleted_if_the_directory_changed_after_the_plan(logs, capsys
     assert os.listdir(logs) == [LOCK]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

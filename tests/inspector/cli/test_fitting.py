@@ -36,6 +36,7 @@ def piped(*words: str) -> str:
     return out.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", WIDEST, ids=lambda words: words[0])
 def test_a_wide_table_fits_80_columns(words: list[str]) -> None:
     database = str(database_help.built("damaged-length-bit-flip"))

@@ -53,6 +53,7 @@ def logs(tmp_path):
     return shutil.copytree(log_dir("small-healthy"), tmp_path / "logs")
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     ("write", "value", "sign", "code"),

@@ -136,6 +136,7 @@ def test_exit_codes_are_those_of_the_design() -> None:
 # -- the page ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -399,6 +400,7 @@ def test_dump_shows_what_stands_behind_damage_and_strict_does_not(tmp_path: Path
     assert "! " in inspect("dump", log).stdout
 
 
+@pytest.mark.slow
 def test_dump_knows_every_kind_by_its_name(tmp_path: Path) -> None:
     log_dir = built("small-healthy", tmp_path / "a")
     names = {
@@ -432,6 +434,7 @@ def test_dump_of_a_strange_file_says_so(tmp_path: Path) -> None:
 # -- fixtures ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_new_fixture_says_what_the_inspector_says(storage: Path, tmp_path: Path) -> None:
     os.mkfifo(storage / "spool")
     (storage / "orders" / "empty").mkdir()

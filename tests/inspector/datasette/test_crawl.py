@@ -72,6 +72,7 @@ def advice_of(texts):
     return {at: found[0] for at, text in ours.items() if (found := re.search(OLD_ADVICE, text))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copied", [65535, pytest.param(5, marks=pytest.mark.full_size)])
 def test_binary_and_odd_payloads(copied, tmp_path, size):
     chance, logs = random.Random(copied), tmp_path / "logs"
@@ -88,6 +89,7 @@ def test_binary_and_odd_payloads(copied, tmp_path, size):
     assert "<Binary: 2 bytes> ff fe" in texts["/db/committed_records"]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=len(older_storage.NAMES))
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_storage_of_an_older_release(name, tmp_path, size):
@@ -102,6 +104,7 @@ def test_storage_of_an_older_release(name, tmp_path, size):
     assert not [text for text in ours if re.search(r"\borphan\b|Orphaned", text)]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=len(PARTIAL))
 @pytest.mark.parametrize("kind", PARTIAL)
 def test_partial_evidence(kind, tmp_path, size):

@@ -32,6 +32,7 @@ def small() -> Site:
     return site(SMALL, DAMAGED)
 
 
+@pytest.mark.slow
 def test_datasette_finds_the_hooks_when_the_plugin_is_imported_first() -> None:
     code = (
         "import inspect_db.datasette as plugin; from datasette.plugins import pm; "
@@ -47,6 +48,7 @@ def test_the_plugin_is_found_by_its_entry_point(small: Site) -> None:
     assert found["cursus-storage"]["templates"]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("table", sorted(schema_objects()))
 def test_every_table_is_shown_with_its_descriptions(small: Site, table: str) -> None:
@@ -80,6 +82,7 @@ SERVED = sorted(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SERVED)
 def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
     """It gives the rows that the catalogue gives, with its help on the page."""
@@ -235,6 +238,7 @@ def test_a_replaced_database_is_noticed_without_threads(tmp_path: Path) -> None:
     assert "REFUSES" in own.page(home)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("what", ["pipe", "directory", "nothing", "empty file"])
 def test_what_is_no_file_takes_the_place_of_a_database(what: str, tmp_path: Path) -> None:
@@ -289,6 +293,7 @@ def test_a_database_takes_the_place_of_one_of_another_version(tmp_path: Path) ->
 # -- the commands ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_make_browse_serves_a_capture_and_leaves_nothing(tmp_path: Path) -> None:
     command = [sys.executable, str(ROOT / "tools" / "browse.py"), "empty-manifest", "--port", "0"]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}

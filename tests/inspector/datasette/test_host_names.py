@@ -70,6 +70,7 @@ def test_a_pattern_or_an_address_is_not_a_name(typed):
         allowed_name(typed)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is missing; see make test-deps")
 def test_a_served_log_directory_keeps_its_payloads_from_others(tmp_path):
     port, outer = free_port(), free_port()

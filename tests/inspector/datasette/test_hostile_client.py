@@ -126,6 +126,7 @@ STATEMENTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("statement", STATEMENTS)
 def test_only_this_database_is_read(own: Site, folder: Path, statement: str) -> None:
     response = own.get("/broker.json", params={"sql": statement.format(folder=folder)})
@@ -158,6 +159,7 @@ def test_the_authorizer_refuses_on_the_connection_itself(own: Site, folder: Path
     }
 
 
+@pytest.mark.slow
 def test_a_query_that_does_not_end_is_ended(own: Site) -> None:
     endless = (
         "with recursive n (n) as (select 1 union all select n + 1 from n) select count(*) from n"
@@ -217,6 +219,7 @@ PLACES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 def test_no_address_leads_elsewhere(own: Site, folder: Path, opened: list[str], place: str) -> None:
     own.page("/-/cursus/broker/")
@@ -295,6 +298,7 @@ CONTROL = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u200b-\u200f\u202a-\u
 MARKUP = ("<script>alert", "<img src=x", "<i><i>", "<u>", "<b>")
 
 
+@pytest.mark.slow
 def test_our_pages_show_hostile_names_safely(forged: Site) -> None:
     waiting, seen = ["/-/cursus/forged/"], set()
     while waiting and len(seen) < 80:
@@ -316,6 +320,7 @@ def test_our_pages_show_hostile_names_safely(forged: Site) -> None:
     assert len(seen) > 40
 
 
+@pytest.mark.slow
 def test_tables_show_hostile_names_safely(forged: Site) -> None:
     for table in schema_objects():
         response = forged.get(f"/forged/{table}?_size=20")
@@ -336,6 +341,7 @@ def test_documents_keep_hostile_names_whole(forged: Site) -> None:
     assert len(groups & wanted) >= 5
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     "statement",

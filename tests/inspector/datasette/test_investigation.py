@@ -180,6 +180,7 @@ def test_a_page_that_is_not_found_offers_the_nearest_names(path, meant):
     assert (answer.status_code, meant in answer.json()["nearest"]) == (404, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["", "/topics", "/topics/orders", "/query-unread", "/topcs"])
 def test_the_pages_of_datasette_have_the_navigation_bar(path):
     assert f'href="/-/cursus/{SHOP}/inventory"' in site(SHOP).get(f"/{SHOP}{path}").text
@@ -292,6 +293,7 @@ def test_an_aggregate_has_its_events_and_snapshots():
 # -- downloads and hostile names --------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("report", "command"), [("consumer-records", "consumer-metadata"), ("orphans", "orphan")]
 )
@@ -325,6 +327,7 @@ def test_a_hostile_name_stays_text_in_the_chart(tmp_path):
 # -- other databases and other releases -------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_an_older_database_has_the_same_lists(schema):
     name = "damaged-older-offsets"

@@ -34,6 +34,7 @@ def test_an_incident_links_to_its_bytes():
     assert address == f"/-/cursus/{FLIPPED}/record/{file}/{position}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [GAP, "segment-name-other-base", "journal-gone", "shop-killed"])
 def test_every_incident_and_every_figure_has_a_link_that_opens(name):
     own, home = site(name), f"/-/cursus/{name}"
@@ -79,6 +80,7 @@ def test_the_records_and_the_lost_rows_cover_every_offset_once(order):
     assert "This list may be incomplete" in filtered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0.65", pytest.param("1.0", marks=pytest.mark.full_size)])
 def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
     path, port = help_.built(SMALL), free_port()

@@ -72,6 +72,7 @@ def own_links(page: str, name: str) -> set[str]:
 # -- every page of every fixture ------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=9)
 @pytest.mark.parametrize("name", list(help_.FIXTURES))
 def test_every_fixture(name: str) -> None:
@@ -82,6 +83,7 @@ def test_every_fixture(name: str) -> None:
     verdict_and_counts_are_those_of_the_directory(name)
 
 
+@pytest.mark.slow
 def test_the_name_of_a_database_can_have_a_dot_that_is_not_encoded() -> None:
     name = "written-by-0.2.0"
     for page, twin in (("", "overview"), ("inventory", "inventory/page")):
@@ -196,6 +198,7 @@ def test_the_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None
 # -- captures with ground truth ---------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
 def test_groups(name: str) -> None:
     own, expected = site(name), truth(name)["consumer_groups"]
@@ -230,6 +233,7 @@ def test_groups(name: str) -> None:
                 assert (item["mark"] == "counts") <= (epoch["epoch"] == want["epoch"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
 def test_topics_and_partitions(name: str) -> None:
     own, known = site(name), truth(name)
@@ -349,6 +353,7 @@ def test_conflicting_and_fenced_records_are_marked() -> None:
 # -- addresses and names ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_hostile_names_have_pages() -> None:
     """Whatever a name is, its page is found by the link, and says the name."""
     name = "group-names-hostile"
@@ -617,6 +622,7 @@ def test_a_page_links_to_its_twin_and_both_say_the_same() -> None:
         own.json(f"{home(name)}/{path}.json")
 
 
+@pytest.mark.slow
 def test_every_link_of_the_first_page_leads_somewhere() -> None:
     own, name = site("small-healthy"), "small-healthy"
     text = own.page(f"{home(name)}/") + own.page(f"{home(name)}/queries")

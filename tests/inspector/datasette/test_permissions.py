@@ -115,6 +115,7 @@ def found_in(client, paths, canaries):
         yield from ((path, it) for it in canaries if it in answer.text and it not in path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "everything"),
     [
@@ -160,6 +161,7 @@ def test_no_address_shows_what_is_denied(release, everything, database, tmp_path
     assert "Traceback" not in (tmp_path / "log").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0.65", pytest.param("1.0", marks=pytest.mark.full_size)])
 def test_a_denied_instance_answers_nothing(release, database, tmp_path):
     with (

@@ -57,6 +57,7 @@ def change_last_payload_byte(log):
     return item.offset
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize("name", help_.FIXTURES)
 def test_every_fixture_equals_its_copy(name, tmp_path):
@@ -70,6 +71,7 @@ def test_every_fixture_equals_its_copy(name, tmp_path):
         assert (found.result, found.changes, found.not_compared) == ("equal", (), ())
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     ("name", "first", "line"),
@@ -129,6 +131,7 @@ def test_one_changed_payload_byte_is_found(copy, capsys, private):  # noqa: F811
     assert tree(copy) == before
 
 
+@pytest.mark.slow
 def test_a_database_says_which_payloads_it_lacks(copy, tmp_path):
     healthy = help_.log_dir(HEALTHY)
     offset = change_last_payload_byte(copy / CLOSED)
@@ -153,6 +156,7 @@ def test_digests_prove_that_archives_and_databases_are_equal(tmp_path, capsys, p
     assert (code, out.split(":")[0]) == (0, "EQUAL")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", released_databases.SCHEMAS)
 def test_a_database_of_an_earlier_release(schema):
     old = released_databases.stored(schema, released_databases.DAMAGED)
@@ -215,6 +219,7 @@ def test_groups_of_a_later_release_are_not_passed_over(copy):
     assert note in diff(help_.log_dir(HEALTHY), copy).not_compared
 
 
+@pytest.mark.slow
 def test_parts_of_a_directory_are_never_equal_to_it(tmp_path, capsys):
     healthy, older = help_.log_dir(HEALTHY), help_.log_dir("damaged-older-offsets")
     inventory, records, orphans = write_reports(healthy, tmp_path / "reports")
@@ -230,6 +235,7 @@ def test_parts_of_a_directory_are_never_equal_to_it(tmp_path, capsys):
     ]
 
 
+@pytest.mark.slow
 def test_other_files_count_and_links_are_not_followed(copy, tmp_path):
     other = shutil.copytree(copy, tmp_path / "other")
     (copy / "notes\x1b").write_text("one")
@@ -243,6 +249,7 @@ def test_other_files_count_and_links_are_not_followed(copy, tmp_path):
     assert not messages(diff(copy, other), "records", "topic")
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("path", [CLOSED, "orders", layout.JOURNAL, layout.INTERNAL_TOPIC])
 def test_what_cannot_be_read_is_neither_equal_nor_lost(path, open_directory):  # noqa: F811

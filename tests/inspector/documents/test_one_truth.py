@@ -121,6 +121,7 @@ def compare_database(name: str, expected: dict[Partition, dict[str, list[Range]]
                 assert f"<div>{figures}</div>" in page
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FIXTURES)
 def test_no_place_is_reported_twice(name: str) -> None:
     places = Counter(

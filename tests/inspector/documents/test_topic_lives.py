@@ -156,6 +156,7 @@ def lose_segments(world, random):
     return lost
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=15)
 @pytest.mark.parametrize("seed", range(120))
 def test_no_answer_contradicts_the_ledger(seed, world):
@@ -193,6 +194,7 @@ def test_no_answer_contradicts_the_ledger(seed, world):
             assert large.rows == [row for row in steps.rows if row[4] >= 4]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=15)
 @pytest.mark.parametrize("seed", range(30))
 def test_damaged_offsets_make_nothing_certain_that_is_wrong(seed, world):

@@ -61,6 +61,7 @@ def exact(columns, values):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -134,6 +135,7 @@ def test_a_second_export_replaces_the_first_and_all_files_fit(tmp_path, capsys, 
         assert first == second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("renames", "verdict"), [(0, "starts_clean"), (1, "refuses"), (20, "refuses")]
 )
@@ -167,6 +169,7 @@ def test_only_a_folder_of_exports_is_written(tmp_path, capsys):
     assert sorted(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["CORP\\anna", "a[1]*?{b,c}'", "a\\[b]", "caf\udce9"])
 def test_a_folder_can_have_any_name_and_a_query_can_pivot(name, tmp_path, capsys):
     said(capsys, "export", help_.built(HEALTHY), "-o", tmp_path / "exports")
@@ -175,6 +178,7 @@ def test_a_folder_can_have_any_name_and_a_query_can_pivot(name, tmp_path, capsys
     assert asked(capsys, folder, sql) == [("é;", 1)]
 
 
+@pytest.mark.slow
 def test_a_query_only_reads_the_exports(tmp_path, capsys):
     folder = tmp_path / "exports"
     said(capsys, "export", help_.built(HEALTHY), "-o", folder)

@@ -55,6 +55,7 @@ def lines_of(capsys, *words):
     return code, json.loads(out)
 
 
+@pytest.mark.slow
 def test_one_worker_and_two_say_what_verdict_says(many, capsys):
     code, lines = lines_of(capsys, "verdict", *many, "--jobs", 1)
     assert (code, lines) == lines_of(capsys, "verdict", *reversed(many), "--jobs", 2)
@@ -66,6 +67,7 @@ def test_one_worker_and_two_say_what_verdict_says(many, capsys):
         assert line["verdict"] == (json.loads(out)["verdict"] if out else None)
 
 
+@pytest.mark.slow
 def test_a_cluster_that_loses_a_worker_gives_the_same_lines(many, capsys, tmp_path):
     import dask
     import psutil
@@ -118,6 +120,7 @@ def test_a_scheduler_that_does_not_answer_is_one_error(capsys, monkeypatch):
     assert f"no Dask scheduler answers at {address}" in err
 
 
+@pytest.mark.slow
 def test_exports_of_sources_with_the_same_name_stay_apart(many, capsys, tmp_path):
     few = dict(list(many.items())[:9])
     code, lines = lines_of(capsys, "export", *few, "-o", tmp_path, "--jobs", 2)
@@ -129,6 +132,7 @@ def test_exports_of_sources_with_the_same_name_stay_apart(many, capsys, tmp_path
     }
 
 
+@pytest.mark.slow
 def test_a_process_that_dies_or_hangs_costs_one_line(monkeypatch):
     monkeypatch.setattr(processes, "_GRACE", 0.5)
     task = board.Task(str(help_.log_dir("written-by-244212b")), OPTIONS)
@@ -169,6 +173,7 @@ def test_an_empty_old_or_used_source_is_not_healthy(tmp_path):
         assert line("log") == ("unconfirmed", "a broker was using it")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["fleet", "verdict"], ["build", "--jobs", "2", "-o", "a.db"]])
 def test_no_child_imports_from_the_current_folder(words, tmp_path, capsys, monkeypatch):
     log_dir = help_.log_dir("small-healthy")

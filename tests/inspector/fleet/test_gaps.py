@@ -53,6 +53,7 @@ def link(path):
     path.symlink_to(path.rename(path.parents[1] / "moved"))
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     ("harm", "path", "table", "whole"),
@@ -75,6 +76,7 @@ def test_damage_is_exported_with_a_note(harm, path, table, whole, log, tmp_path,
     assert f"the table {table} is incomplete for 1 broker" in query(capsys, folder, table)[2]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     ("pattern", "table"),
@@ -114,6 +116,7 @@ def test_unreadable_files_do_not_replace_an_export(pattern, table, open_director
     assert "Permission denied" in lacking(folder)[table]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("path", ["orders", OFFSETS, CLOSED])
 def test_a_link_is_unreadable(path, log, tmp_path, capsys):
@@ -127,6 +130,7 @@ def test_a_link_is_unreadable(path, log, tmp_path, capsys):
     assert "symbolic link" in lacking(first)["records"]
 
 
+@pytest.mark.slow
 def test_an_empty_directory_replaces_data_only_on_purpose(log, tmp_path, capsys):
     folder = tmp_path / "out"
     said(capsys, "export", log, "-o", folder)
@@ -157,6 +161,7 @@ def test_a_query_names_a_broker_whose_file_is_missing(tmp_path, capsys):
         assert "the table exports does not list 1 file" in query(capsys, folder, table)[2]
 
 
+@pytest.mark.slow
 def test_a_line_names_the_options_that_a_database_ignores(log, tmp_path, capsys):
     inspect_db.build(log, tmp_path / "a.db")
     words = ("fleet", "export", tmp_path / "a.db", log, "-o", tmp_path / "out", "--json")
@@ -175,6 +180,7 @@ def test_diff_says_which_copies_are_empty(log, tmp_path, capsys):
     assert json.loads(said(capsys, "diff", log, b, "--json")[1])["empty"] == ["B"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["v010-clean", "jul04-clean", "aug04-clean"])
 def test_an_older_format_is_no_gap_but_its_damage_is(name, tmp_path, capsys):
     logs, folder = older_storage.unpacked(name, tmp_path), tmp_path / "exports"

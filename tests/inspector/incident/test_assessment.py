@@ -359,6 +359,7 @@ def lose_first_commits(logs, group, *, more_rides):
     return backup
 
 
+@pytest.mark.slow
 def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(logs, tmp_path):
     backup = lose_first_commits(logs, "notify", more_rides=0)
     assert next(verdict.page(judge(str(logs)))).startswith("STARTS, BUT DATA MAY BE MISSING")
@@ -485,6 +486,7 @@ def test_an_archive_gets_figures_but_no_commands(logs, tmp_path):
     assert [step["command"] for step in document["way_out"]] == [None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["folder", "rotated"])
 def test_a_reduced_case_keeps_the_incident(name, logs, tmp_path):
     RENAMES[name][0](logs)

@@ -34,6 +34,7 @@ def texts(document):
     return " ".join(item["text"] for item in (*document["incidents"], *document["way_out"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["rides", "payments", "carts", layout.INTERNAL_TOPIC])
 @pytest.mark.parametrize("age", ["old", "new"])
 def test_a_copy_is_one_left_over_folder(logs, history, topic, age):
@@ -59,6 +60,7 @@ def test_a_copy_hides_no_damage_of_another_topic(logs):
     assert "unknown" not in texts(document)
 
 
+@pytest.mark.slow
 def test_the_way_out_takes_lost_records_from_the_copy_and_opens_no_topic(logs, history):
     copy(history / "old" / "rides", logs / "rides.bak")
     zero(logs / FIRST, 2, 3)
@@ -102,6 +104,7 @@ def test_a_diverged_copy_fills_nothing_after_the_parting(logs, tmp_path):
     assert not any(item.filled for item in report.partitions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["truncated", "deleted", "created again"])
 def test_records_that_were_removed_on_purpose_are_saved_and_stay_out(logs, tmp_path, change):
     aside = copy(logs / "rides", tmp_path / "aside")

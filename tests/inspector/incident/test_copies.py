@@ -160,6 +160,7 @@ def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp
     assert [item.read_acl for item in planned if item.topic == "rides"] == [("hr",)]
 
 
+@pytest.mark.slow
 def test_lost_groups_come_back_and_a_step_restores_their_old_offsets(logs, backup, tmp_path):
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
     document = assessed(logs, backup)
@@ -188,6 +189,7 @@ def test_the_newest_copy_is_not_the_one_that_was_copied_last(logs, backup, tmp_p
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("packed", [False, True])
 def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, packed, capsys):
     assert not save(backup, logs)[0].complete
@@ -200,6 +202,7 @@ def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, pack
     assert save(backup)[1] == RIDES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["folder", "tar", "tar of the contents", "zip"])
 def test_an_empty_directory_gets_the_backup_in_numbered_steps(logs, form):
     if form == "zip" and not shutil.which("unzip"):

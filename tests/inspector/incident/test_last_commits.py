@@ -88,6 +88,7 @@ def test_each_proof_puts_the_last_readable_commit_into_the_step(after, proof):
     assert positions(after(group, **options), *copies) == ([12], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["truncated", "created again"])
 @pytest.mark.parametrize("proof", PROOFS)
 def test_no_proof_holds_for_a_commit_of_an_earlier_life(after, proof, then):
@@ -103,6 +104,7 @@ def test_times_that_were_set_by_hand_prove_nothing(after):
     assert positions(logs) == ([], [12])
 
 
+@pytest.mark.slow
 def test_without_a_proof_the_commit_is_offered_with_its_risk(after, tmp_path, capsys):
     document = assessed(logs := after(TOGETHER))
     (offer,) = document["offers"]

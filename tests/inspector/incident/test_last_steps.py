@@ -18,6 +18,7 @@ def owners(steps):
     return step
 
 
+@pytest.mark.slow
 def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs, tmp_path):
     with BlockingRuntime.start(str(logs)) as runtime:
         for group, topic, offset in (("audit", "payments", 8), ("view", "carts", 10)):
@@ -75,6 +76,7 @@ def test_the_step_says_if_the_address_is_a_guess(settings, ending):
     assert step.text.endswith(ending)
 
 
+@pytest.mark.slow
 def test_the_printed_commands_can_be_pasted_and_pass_the_configuration_on(
     history, tmp_path, monkeypatch, capsys
 ):

@@ -34,6 +34,7 @@ def lose_head(logs):
         path.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [make_old, shorten_retention, lose_head])
 def test_no_offer_takes_a_record_out_of_service(logs, history, tmp_path, change):
     directory = copy(history / "old", tmp_path / "directory")
@@ -75,6 +76,7 @@ def test_the_offers_of_the_newest_copy_come_first(logs, history, tmp_path):
         assert [it["copy"] for it in offers] == [str(newer), str(history / "old")]
 
 
+@pytest.mark.slow
 def test_a_backup_from_before_a_recovery_gets_one_offer_for_everything(logs, history, tmp_path):
     new = tmp_path / "new"
     assert run(["recover", str(logs), "-o", str(new)]) == 0

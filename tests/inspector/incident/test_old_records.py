@@ -103,6 +103,7 @@ def test_the_advice_keeps_the_records(shop, capsys):
                 assert len(list(later.storage.partition("prices", 0).records())) == left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shares_a_partition", [False, True])
 def test_records_that_have_expired_since_a_backup_need_no_decision(shop, shares_a_partition):
     with BlockingRuntime.start(str(shop)) as runtime:

@@ -59,6 +59,7 @@ def status(path):
     return examine(Task(str(path), BuildOptions(as_of=0))).status
 
 
+@pytest.mark.slow
 def test_the_verdict_sees_older_offsets_and_fails_on_request(older_offsets, capsys):
     document = assessed(older_offsets)
     assert (document["verdict"], document["data_may_be_missing"]) == ("starts_clean", True)
@@ -83,6 +84,7 @@ def test_older_offsets_are_no_exact_positions(older_offsets):
     assert (list(report.with_positions), report.has_all_positions) == ([], False)
 
 
+@pytest.mark.slow
 def test_the_database_doubts_older_offsets(older_offsets, tmp_path):
     inspect_db.build(older_offsets, "a.db")
     with closing(sqlite3.connect("a.db")) as rows, rows:
@@ -161,6 +163,7 @@ def test_a_bug_in_the_explanation_leaves_the_verdict_and_the_database(logs, monk
     assert "First cause" in said
 
 
+@pytest.mark.slow
 def test_recover_counts_the_records_whose_marker_is_destroyed(logs, tmp_path, capsys):
     zero(logs / "payments" / layout.segment_log(0, 0), 1, 1)
     assert figures(assessed(logs))["payments", "left_out"] == ("at_most", 1)

@@ -106,6 +106,7 @@ def spoil(folder, rng):
     return not lost
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=20)
 @pytest.mark.parametrize("seed", range(40))
 def test_no_answer_contradicts_the_ledger(tmp_path, seed):

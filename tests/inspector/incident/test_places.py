@@ -84,6 +84,7 @@ def lost_topic(logs):
     shutil.rmtree(logs / "payments")
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("accident", [recovery, orphan, conflict, lost_topic])
 def test_no_route_names_a_folder_that_cannot_be_written(accident, logs, tmp_path):
@@ -99,6 +100,7 @@ def test_no_route_names_a_folder_that_cannot_be_written(accident, logs, tmp_path
     assert again == "Then run `inspect-db verdict` again."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", ["work/new-salvage", "work", "record"])
 def test_the_owners_step_stays_if_this_account_cannot_read_its_file(closed, logs, tmp_path):
     new, guard = tmp_path / "work" / "new", logs / layout.GUARD

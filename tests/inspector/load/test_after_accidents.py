@@ -32,6 +32,7 @@ def trips(tmp_path_factory):
     return log_dir, ledger
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "count", "cut"), [(0, 3, False), (10, 4, False), (29, 3, False), (36, 5, True)]
 )

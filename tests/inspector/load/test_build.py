@@ -69,6 +69,7 @@ def test_same_evidence_same_digest_wherever_and_whenever(evidence: Path, tmp_pat
     assert digest_of(tmp_path / "a.db") == digest_of(tmp_path / "b.db")
 
 
+@pytest.mark.slow
 def test_jobs_do_not_change_the_digest(evidence: Path, tmp_path: Path) -> None:
     for jobs in ("1", "4"):
         arguments = ["build", str(evidence), "-o", str(tmp_path / f"{jobs}.db"), "--jobs", jobs]
@@ -76,6 +77,7 @@ def test_jobs_do_not_change_the_digest(evidence: Path, tmp_path: Path) -> None:
     assert digest_of(tmp_path / "1.db") == digest_of(tmp_path / "4.db")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("records", ["all", "none"])
 def test_one_byte_of_a_payload_changes_the_digest(
     evidence: Path, tmp_path: Path, records: str
@@ -240,6 +242,7 @@ def test_evidence_that_changes_is_told(
     assert help_.rows(target, "select changed_files from build") == [(1,)]
 
 
+@pytest.mark.slow
 def test_evidence_that_goes_away(evidence: Path, old: tuple[Path, bytes]) -> None:
     with pytest.raises(load.BuildError):
         load.build(str(evidence), str(old[0]), options(), once(lambda: shutil.rmtree(evidence)))
@@ -461,6 +464,7 @@ def test_forms_of_an_answer(form: str, capsys: pytest.CaptureFixture[str]) -> No
 # -- size and memory ---------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_bytes_and_memory_of_many_records(tmp_path: Path) -> None:
     records = 200_000
     log_dir = tmp_path / "logs"

@@ -47,6 +47,7 @@ def intact(target: Path, before: bytes) -> bool:
     return target.read_bytes() == before and os.listdir(target.parent) == [target.name]
 
 
+@pytest.mark.slow
 def test_orders_and_answers_larger_than_their_pipes(tmp_path: Path) -> None:
     """Neither the one who orders nor the one who answers waits for the other for ever."""
     topic = tmp_path / "log_dir" / "orders"
@@ -207,6 +208,7 @@ def started(target: Path) -> subprocess.Popen[str]:
     return child
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted(number: signal.Signals, tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
@@ -218,6 +220,7 @@ def test_interrupted(number: signal.Signals, tmp_path: Path) -> None:
     assert intact(target, before)
 
 
+@pytest.mark.slow
 def test_killed(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
     child = started(target)
@@ -363,6 +366,7 @@ def shared(target: Path) -> tuple[subprocess.Popen[str], list[int]]:
     return child, workers_of(child.pid)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("to", ["all", "the first"])
@@ -381,6 +385,7 @@ def test_interrupted_with_workers(number: signal.Signals, to: str, tmp_path: Pat
     assert intact(target, before)
 
 
+@pytest.mark.slow
 def test_workers_end_with_a_killed_build(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
     child, workers = shared(target)
@@ -465,6 +470,7 @@ def chosen(log_dir: Path, which: str) -> Path:
     return logs[0 if which == "first segment" else -1]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=7)
 @pytest.mark.parametrize("which", FILES)
 @pytest.mark.parametrize("change", CHANGES)
@@ -528,6 +534,7 @@ def test_quiet_evidence_is_not_said_to_change(tmp_path: Path) -> None:
     assert database_help.rows(tmp_path / "broker.db", sql) == [(0,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("to", ["nothing", "a link", "another directory"])
 def test_the_directory_goes_away(to: str, tmp_path: Path) -> None:
     place = tmp_path / "out"
@@ -555,6 +562,7 @@ def test_the_directory_goes_away(to: str, tmp_path: Path) -> None:
     assert intact(target, before)
 
 
+@pytest.mark.slow
 def test_the_command_warns(tmp_path: Path) -> None:
     """A file that grows all the time, under the command itself."""
     log_dir = fresh(tmp_path / "evidence", LARGE)

@@ -50,6 +50,7 @@ def test_edited_between_the_comparison_of_its_beginning_and_its_scan(
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_edited_between_its_scan_and_its_digests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -179,6 +179,7 @@ def test_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
         assert found == reference.read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [pytest.param(it, marks=[pytest.mark.full_size] * (it == HUGE)) for it in help_.FIXTURES],

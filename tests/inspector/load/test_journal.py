@@ -83,6 +83,7 @@ def opened(logs, **options):
     return inspect_db.open(target)
 
 
+@pytest.mark.slow
 def test_every_acknowledged_record_is_found_by_its_key_and_by_its_text(day):
     logs, ledger, kept = day
     with opened(logs, payload_bytes=100) as database:

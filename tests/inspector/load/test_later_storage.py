@@ -120,6 +120,7 @@ def test_one_topic_folder_of_a_later_release(logs):
     assert built(folder)("select distinct topic, later_format from records") == [("ledger", "CDM5")]
 
 
+@pytest.mark.slow
 def test_an_update_and_workers_give_the_same_rows(logs):
     sql = "select topic, record_offset, later_format, event_id from records order by 1, 2, 3"
     built(logs)

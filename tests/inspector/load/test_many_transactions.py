@@ -250,6 +250,7 @@ class History:
         self.store.ends[partition] = max(self.store.ends[partition] - self.chance.randrange(9), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=8)
 @pytest.mark.parametrize("seed", range(24))
 def test_an_update_equals_a_full_build(seed: int, tmp_path: Path) -> None:

@@ -50,6 +50,7 @@ def written(tmp_path: Path, seed: int, commits: int = 120) -> tuple[Path, list[d
     return tmp_path / "log", records
 
 
+@pytest.mark.slow
 def test_a_replay_of_runs_equals_a_replay_of_single_snapshots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -65,6 +66,7 @@ def test_a_replay_of_runs_equals_a_replay_of_single_snapshots(
     assert len({item.code for found in fast for item in found.findings}) >= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_database_of_runs_equals_a_database_of_single_snapshots(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -118,6 +120,7 @@ def test_offsets_at_finds_the_highest_revision_even_if_the_clock_went_back(tmp_p
             assert [row[4] for row in session.run(connection, query, given)[1]] == offsets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, 2, 3, 11])
 def test_an_update_decodes_only_the_new_snapshots(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

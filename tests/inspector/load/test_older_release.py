@@ -32,6 +32,7 @@ def page(source):
     return "\n".join(verdict.page(judge(str(source))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_the_verdict_and_the_lag_are_those_of_the_ground_truth(name, tmp_path):
     logs, truth = older_storage.unpacked(name, tmp_path), older_storage.truth(name)
@@ -81,6 +82,7 @@ def test_damage_in_older_storage_is_named_beside_its_age(name, tmp_path):
     assert "orders/partition_1_" in text.partition("Also found")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "lost"),
     [("v010-clean", "orders"), ("mar-clean", "orders/partition_2_*"), ("aug04-clean", "metrics")],
@@ -132,6 +134,7 @@ def add_old_topic_without_manifest(logs, old):
     lose_manifest(logs, old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("records", "accident"),
     [

@@ -84,6 +84,7 @@ def test_every_table_and_view_opens(
         assert len(set(columns)) == len(columns)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "query",
     [name for name, item in catalogue.named_queries().items() if not item.databases],
@@ -165,6 +166,7 @@ def test_every_command_refuses_another_version(other_version: Path) -> None:
         assert rebuild_command(other_version) in str(result.exception), command
 
 
+@pytest.mark.slow
 def test_that_command_builds_it(other_version: Path) -> None:
     log_dir = str(database_help.log_dir("small-healthy"))
     result = CliRunner().invoke(cli, ["build", log_dir, "-o", str(other_version)])

@@ -114,6 +114,7 @@ def test_on_every_fixture(name: str) -> None:
     connection.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vector", VECTORS["replay"], ids=lambda v: str(v["name"]))
 def test_on_every_vector(vector: dict[str, Any]) -> None:
     result = replay(vector["records"], max(4, vector["existing_partition_count"]))

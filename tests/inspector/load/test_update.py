@@ -122,6 +122,7 @@ CHANGES: tuple[Callable[[Path], None], ...] = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize("which", [0, -1])
 @pytest.mark.parametrize("change", CHANGES)
@@ -135,6 +136,7 @@ def test_after_one_change(change: Callable[[Path], None], which: int, tmp_path: 
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_nothing_changed_nothing_is_read(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     result = bench.update()
@@ -142,6 +144,7 @@ def test_nothing_changed_nothing_is_read(tmp_path: Path) -> None:
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_a_copy_of_the_evidence_is_compared_not_scanned(tmp_path: Path) -> None:
     """Other inodes and times, the same bytes: a backup that was put back."""
     bench = Bench(tmp_path)
@@ -160,6 +163,7 @@ def append_large(path: Path, size: int) -> None:
         log.write(codec.encode_frame(large))
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("size", [100, 1_200_000])
 def test_of_a_segment_that_grows_only_the_end_is_scanned(size: int, tmp_path: Path) -> None:
@@ -182,6 +186,7 @@ def test_of_a_segment_that_grows_only_the_end_is_scanned(size: int, tmp_path: Pa
     bench.agrees()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("again", [True, False])
 def test_a_segment_that_grew_while_it_was_read_is_not_read_again(
     again: bool, tmp_path: Path
@@ -207,6 +212,7 @@ def test_a_segment_that_grew_while_it_was_read_is_not_read_again(
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_a_log_that_was_touched_while_it_was_read_is_compared(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
@@ -284,6 +290,7 @@ def an_internal_log(bench: Bench, chance: random.Random) -> None:
 EVENTS = (a_log, a_log, a_log, an_internal_log, another_file, a_new_topic, a_foreign_file)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize(
     ("name", "seed"),
@@ -367,6 +374,7 @@ def test_an_empty_file_is_no_database_yet(tmp_path: Path) -> None:
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -380,6 +388,7 @@ def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
     bench.agrees()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize(
     "damage",
@@ -408,6 +417,7 @@ def test_what_was_kept_is_not_believed_blindly(damage: str, tmp_path: Path) -> N
     bench.agrees()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "forge",
     [
@@ -509,6 +519,7 @@ def damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
     return bench
 
 
+@pytest.mark.slow
 def test_an_update_without_a_change_keeps_the_assessment(damaged, assessments) -> None:
     Path("notes.txt").touch()
     for seconds in (1, 2):
@@ -521,6 +532,7 @@ def test_an_update_without_a_change_keeps_the_assessment(damaged, assessments) -
     damaged.agrees()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("change", ["log", "mode", "foreign", "salvage", "folder", "lock", "time"])
 def test_an_update_assesses_again_after_a_change(damaged, assessments, change, monkeypatch) -> None:
@@ -550,6 +562,7 @@ def test_an_update_assesses_again_after_a_change(damaged, assessments, change, m
         damaged.agrees()
 
 
+@pytest.mark.slow
 def test_an_assessment_that_failed_is_repeated(damaged, monkeypatch) -> None:
     with monkeypatch.context() as broken:
         broken.setattr("inspect_db.incident.assess.assess", lambda *_: 1 // 0)
@@ -559,6 +572,7 @@ def test_an_assessment_that_failed_is_repeated(damaged, monkeypatch) -> None:
     damaged.agrees()
 
 
+@pytest.mark.slow
 def test_an_archive_keeps_its_assessment(damaged, assessments) -> None:
     archive = shutil.make_archive("copy", "gztar", damaged.log_dir)
     for _ in range(2):

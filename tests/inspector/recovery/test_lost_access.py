@@ -91,6 +91,7 @@ def test_a_copy_that_is_stricter_than_the_result_is_named_first(logs, tmp_path, 
     assert [item["kind"] for item in saved["access"]] == ["wider_access", "lost_compaction"]
 
 
+@pytest.mark.slow
 def test_expectations_do_not_silently_open_a_topic_that_only_a_copy_has(logs, tmp_path, capsys):
     backup = shutil.copytree(logs, tmp_path / "backup")
     with BlockingRuntime.start(str(logs)) as runtime:
@@ -111,6 +112,7 @@ def test_a_damaged_manifest_can_deny_what_a_copy_grants(logs, tmp_path):
     assert report.access == (Risk("pay", "wider_access", True, ("the old manifest",)),)
 
 
+@pytest.mark.slow
 def test_markers_show_a_lost_compaction_and_replace_repeats_the_warnings(logs, tmp_path, capsys):
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.publish("pay", 0, [Record(key=b"k", payload=b"newer")] * 9)
@@ -129,6 +131,7 @@ def test_markers_show_a_lost_compaction_and_replace_repeats_the_warnings(logs, t
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["manifest", "entry"])
 def test_replace_warns_of_lost_settings_although_the_report_is_gone(logs, tmp_path, loss):
     backup = shutil.copytree(logs, tmp_path / "backup")

@@ -13,6 +13,8 @@ from cursus.cli.replace import replace
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def logs(tmp_path, monkeypatch):

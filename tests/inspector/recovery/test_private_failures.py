@@ -48,6 +48,7 @@ def errors_of_recovery(tmp_path, capsys):
     return recover
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the fault is chosen with /proc")
 @pytest.mark.parametrize(
     ("fault", "cause"),

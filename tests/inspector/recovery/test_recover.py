@@ -209,6 +209,7 @@ def test_an_archive_is_filled_from_a_copy(recover, source, original, out, tmp_pa
         assert read(client, "orders") == ORDERS
 
 
+@pytest.mark.slow
 def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, out, capsys):
     (source / layout.MANIFEST).write_text("{")
     status, said, _ = recover()
@@ -231,6 +232,7 @@ def test_unknown_settings_are_named_first_and_can_be_corrected(recover, source, 
         assert read(client, "orders") == ORDERS
 
 
+@pytest.mark.slow
 def test_an_outdated_file_of_expectations_is_named_first(recover, source, out, tmp_path, capsys):
     with BlockingRuntime.start(str(source)) as runtime:
         runtime.storage.create_topic("orders", DOOR)
@@ -451,6 +453,7 @@ def is_running(process):
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("moment", "how"),
     [
@@ -521,6 +524,7 @@ def killed_at(step, monkeypatch, *arguments):
     return False
 
 
+@pytest.mark.slow
 def test_two_kills_at_any_steps_never_mix_the_parts_of_two_runs(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)  # there is no power cut, but many cases
     for first in count():
@@ -573,6 +577,7 @@ def test_no_folder_stays_where_open_files_cannot_be_deleted(refusals, out, monke
     assert sorted(os.listdir(out)) == MADE
 
 
+@pytest.mark.slow
 def test_a_user_namespace_without_the_brokers_account_gets_a_warning(recover, source, monkeypatch):
     if os.geteuid():
         pytest.skip("only root gives the new directory away")

@@ -147,6 +147,7 @@ def for_ever(tmp_path):
     return "--config", tmp_path / "broker.json"
 
 
+@pytest.mark.slow
 def test_without_retention_a_removed_first_segment_is_filled(directory, backup, verdict, for_ever):
     remove(directory, FIRST)
     assert verdict(directory, "--fill-from", backup)["answer"] == CLEAN  # it may have expired
@@ -184,6 +185,7 @@ def save_snapshots(path):
     return file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kept", "zeros", "left"), [(28, 28, 1), (28, 31, 1), (50, 20, 1), (32, 24, 1), (56, 5, 2)]
 )

@@ -54,6 +54,7 @@ def test_records_of_older_builds_are_all_there(tmp_path: Path) -> None:
         assert offsets == sorted(offsets, key=lambda offset: offset or 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "reasons"),
     [

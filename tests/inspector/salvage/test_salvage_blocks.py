@@ -54,6 +54,7 @@ CAPTURES = ["shop-killed", "damaged-zero-sector", "merge-leftover-overlap", "pro
 OLDER = ["v010-up-to-jul04", "jul04-mixed", "mar-roll", "jan08-clean"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mixed", *CAPTURES, *OLDER])
 def test_columns_give_the_files_of_single_records(name, tmp_path, monkeypatch):
     if name in OLDER:
@@ -78,6 +79,7 @@ def damaged(log_dir, form, damage):
     return str(log_dir)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize("form", FORMATS)
@@ -105,6 +107,7 @@ def in_workers(log_dir, output, change=""):
     return subprocess.run(words, capture_output=True, text=True, check=False, timeout=120)
 
 
+@pytest.mark.slow
 def test_workers_give_the_files_of_one_process(tmp_path):
     log_dir = database_help.log_dir("shop-healthy")
     assert in_workers(log_dir, tmp_path / "two").returncode == 0
@@ -112,6 +115,7 @@ def test_workers_give_the_files_of_one_process(tmp_path):
     assert files(tmp_path / "two") == files(tmp_path / "one")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("accident", "said"),
     [

@@ -147,6 +147,7 @@ def of(report, topic):
 # -- filling -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=20)
 @pytest.mark.parametrize("seed", range(200))
 def test_damage_that_the_backup_covers_loses_nothing(ledger, logs, seed):
@@ -251,6 +252,7 @@ def last_prices(logs):
     return {line.get("key"): line["value"] for line in lines}
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=20)
 @pytest.mark.parametrize("seed", range(40))
 def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
@@ -296,6 +298,7 @@ def test_a_topic_keeps_the_partitions_that_an_older_manifest_lacks(logs):
 # -- positions ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=15)
 @pytest.mark.parametrize("seed", range(300))
 def test_a_saved_position_is_the_true_one(ledger, logs, seed):
@@ -364,6 +367,7 @@ def test_damage_early_in_the_journal_changes_no_position(ledger, logs):
 # -- renames -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", [None, 0, 9])
 @pytest.mark.parametrize("rename", ["folder", "rotated", "compressed"])
 def test_renamed_records_are_saved_under_their_topic(ledger, logs, rename, damaged):

@@ -8,6 +8,8 @@ from support import database_help
 
 from inspect_db.salvage import salvage_with_report
 
+pytestmark = pytest.mark.slow
+
 LIMITED = """
 import errno, mmap, os, sys, threading
 from cursus.console import progress

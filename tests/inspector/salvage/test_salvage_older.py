@@ -33,6 +33,7 @@ def written(name):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
     output = tmp_path / "saved"
@@ -124,6 +125,7 @@ def damage(path, chance):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", NAMES)
 def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
@@ -168,6 +170,7 @@ def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
             assert reported or repaired or compacted or (expired and name == "aug18-roll"), seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "gone", "partition"),
     [

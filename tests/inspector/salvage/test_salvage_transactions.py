@@ -57,6 +57,7 @@ def test_the_next_marker_decides_each_record(seed, fewest, tmp_path, monkeypatch
     assert report.partitions[0].markers == len(records) - len(good) - len(undecided)
 
 
+@pytest.mark.slow
 def test_columns_give_the_files_of_single_records(size, tmp_path, monkeypatch):
     for seed in range(size(8, 400)):
         random, place = Random(seed), tmp_path / str(seed)
@@ -72,6 +73,7 @@ def test_columns_give_the_files_of_single_records(size, tmp_path, monkeypatch):
         assert files(place / "fast") == files(place / "plain"), seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_preview_counts_what_a_salvage_writes(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(blocks, "FEWEST", 2)

@@ -45,6 +45,7 @@ def log_dir() -> Iterator[Path]:
         yield Path(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", TIMES.values(), ids=TIMES)
 def test_a_file_may_have_any_time(log_dir: Path, tmp_path: Path, moment: int) -> None:
     for path in (log_dir / "notes", log_dir / "orders"):
@@ -167,6 +168,7 @@ def test_a_database_of_another_directory_is_not_replaced(
         assert list(rows.execute("select log_dir from build")) == [(str(second),)]
 
 
+@pytest.mark.slow
 def test_the_same_directory_by_another_way_is_the_same(tmp_path: Path) -> None:
     source = Path(help_.log_dir("small-healthy"))
     (tmp_path / "link").symlink_to(source.parent)

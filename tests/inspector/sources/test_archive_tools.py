@@ -14,6 +14,8 @@ from support.sent_evidence import private, said
 from inspect_db import judging, sources
 from inspect_db.failure import Failure
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["private"]
 LONG_AGO = 1_700_000_000
 

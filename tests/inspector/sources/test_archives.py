@@ -54,6 +54,7 @@ def refusal(path):
     return str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", CAPTURES)
 def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, capsys):
@@ -170,6 +171,7 @@ def test_a_tarball_in_a_zip_is_read_but_nothing_deeper(logs, tmp_path):
     assert "inside 2 other archives" in refusal(deeper)
 
 
+@pytest.mark.slow
 def test_every_command_names_the_archive(logs, tmp_path, capsys):
     sent, database = zipped(tmp_path / "logs.zip", {INNER: logs}), tmp_path / "logs.db"
     assert said(capsys, "findings", sent) == said(capsys, "findings", logs)

@@ -95,6 +95,7 @@ def same_answers(part, whole, wanted=lambda row: True):
 # -- reports -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", [it for it in CAPTURES if "legacy" not in it])
 def test_the_reports_of_a_capture_give_the_tables_of_its_directory(name):
@@ -114,6 +115,7 @@ def test_the_reports_of_the_original_broker_are_read(capsys):
     assert stored == (folder / "inventory.json").read_bytes()
 
 
+@pytest.mark.slow
 def test_one_report_knows_only_its_part(tmp_path):
     logs = shutil.copytree(help_.log_dir(SMALL), tmp_path / "logs")
     shutil.copytree(logs / "visits", logs / "stray")
@@ -198,6 +200,7 @@ def test_records_of_an_unknown_version_give_no_groups(tmp_path):
 # -- one topic -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [SMALL, "damaged-zero-sector", "damaged-missing-segment"])
 def test_a_topic_folder_gives_the_records_and_the_damage_of_its_topic(name):
     case = json.loads((help_.ROOT / name / "expected.json").read_text())
@@ -274,6 +277,7 @@ def test_nothing_is_written_beside_a_topic_of_a_log_directory(capsys):
 # -- pages ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("part", ["inventory", "records", "orphans", "topic"])
 def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):

@@ -44,6 +44,7 @@ def received(log_dir):
         return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_TRANSACTIONS)
 def test_the_view_has_what_a_broker_sends(name, tmp_path):
     log_dir = shutil.copytree(help_.log_dir(name), tmp_path / "log", symlinks=True)

@@ -54,6 +54,7 @@ def ask(path, name, **given):
         return opened.query(name, **needed | given)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harmed", ["__consumer_offsets/*.log", LOGS, "*.journal"])
 def test_every_answer_that_a_loss_changes_has_a_new_note(harmed):
     changed, silent = [], []

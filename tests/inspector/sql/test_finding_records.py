@@ -128,6 +128,7 @@ def column(answer, name="record_offset"):
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full_size) for seed in range(2, 12))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_form_of_a_key_or_payload_finds_its_record(seed, tmp_path, size):
     values = [*(FIXED if seed == 1 else ()), *generated(seed, 5)]
@@ -148,6 +149,7 @@ def test_every_form_of_a_key_or_payload_finds_its_record(seed, tmp_path, size):
                     assert found == [offset], (front_end.__name__, question, form, value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_form_of_a_name_or_time_finds_its_commit(seed, tmp_path):
     names = [it.decode(errors="ignore").replace("\0", "") for it in generated(seed, 4)]
@@ -346,6 +348,7 @@ def test_columns_with_one_name_are_all_kept(place):
     assert found.json()["rows"] == [[1, 0, 3, 4]]
 
 
+@pytest.mark.slow
 def test_a_download_is_whole_or_visibly_cut(place):
     response = place.site.get("/a/query-records_of_key.csv?key=many")
     assert (len(response.text.splitlines()), response.headers.get("cursus-note")) == (1201, None)

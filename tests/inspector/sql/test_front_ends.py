@@ -122,6 +122,7 @@ def variants(kind, query):
             yield given | {item.name: "mailr"}, "the database has no"
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("kind", ["whole", "partial", "compacted"])
 @pytest.mark.parametrize("name", named_queries())

@@ -29,6 +29,7 @@ SMALL = (
 PARTS = 2
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
 def test_the_command_gives_the_right_rows(name: str, where: str) -> None:
@@ -46,6 +47,7 @@ def test_the_command_gives_the_right_rows(name: str, where: str) -> None:
     assert help_.unordered(question.listed(found)) == help_.unordered(question.answers[where])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
 def test_plain_sqlite_gives_the_right_rows(name: str, where: str) -> None:
     question, query = help_.QUESTIONS[name], named_queries()[name]
@@ -66,6 +68,7 @@ def served() -> Site:
     return Site({name: help_.database(name) for name in sorted(names)})
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(
     ("name", "where"), [case for case in help_.CASES if not help_.QUESTIONS[case[0]].backup]
@@ -88,6 +91,7 @@ def test_each_question_is_one_short_statement(name: str) -> None:
     assert not {word for word in query.sql.split() if word.startswith("_")}, "a hidden table"
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
 def test_the_second_opinion_is_right_too(name: str, where: str) -> None:
@@ -100,6 +104,7 @@ def test_the_second_opinion_is_right_too(name: str, where: str) -> None:
     assert help_.unordered(question.listed(found)) == help_.unordered(question.answers[where])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", help_.QUESTIONS["unread"].answers)
 def test_unread_counts_partitions_without_a_commit(where: str) -> None:
     columns = help_.QUESTIONS["unread"].columns
@@ -109,6 +114,7 @@ def test_unread_counts_partitions_without_a_commit(where: str) -> None:
     assert help_.unordered(found) == help_.unordered(wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(PARTS))
 def test_damaged_directories_are_seen_alike_by_two(part: int, tmp_path: Path, pytestconfig) -> None:
     """The database and plain loops over the bytes give the same rows, whatever happened."""

@@ -251,6 +251,7 @@ def shop(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_note_counts_the_journal_and_its_question_shows_the_records(shop, front_end):
     place = (front_end, shop / "bare.db", shop / "log")

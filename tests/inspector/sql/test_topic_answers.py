@@ -42,6 +42,7 @@ def built(stored, folder, epoch=1, marker=None):
     return folder / "b.db"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("epoch", "marker", "code", "verdict"),
     [

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from bench import harness
 from bench.harness import Benchmark, Scale
-from cursus.evidence.collector import collect_rarely
+from cursus.evidence.gc_tuning import collect_rarely
 
 #: Modules of this package with a ``benchmarks()`` function.
 GROUPS: Final = (

@@ -19,17 +19,14 @@ from typing import Final
 
 from bench.index_data import INDEX_INTERVAL
 from cursus import layout
-from cursus.formats import (
-    aggregate_files,
-    checkpoints,
-    control_marker,
-    offset_index,
-    timestamps,
-    topic_manifest,
-)
-from cursus.formats import transaction_journal as tj
+from cursus.formats import timestamps
 from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.metadata import aggregate_files, checkpoints
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import FrameEncoder, Record
+from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import offset_index
 
 TOPIC: Final = "orders"
 PARTITIONS: Final = 4

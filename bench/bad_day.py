@@ -26,7 +26,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 
 from bench.harness import Benchmark, Figures, Goal, Scale, seconds
 from cursus import layout
-from cursus.formats import topic_manifest
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.wire.command import CommandPayload
 from cursus.wire.connection import ClientConnection
 from cursus.wire.error_reply import ErrorReply

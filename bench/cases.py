@@ -12,8 +12,9 @@ from typing import Final
 from bench.harness import Benchmark, Figures, Goal, Scale, seconds
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.formats import offset_index, timestamps
+from cursus.formats import timestamps
 from cursus.formats.record import Record
+from cursus.formats.segment import offset_index
 from inspect_db import fixtures, judging
 
 #: Most of the data is in the segment that gets damaged, which is the hardest case.

@@ -19,7 +19,8 @@ from typing import Final
 
 from bench import index_data, older, verdict
 from cursus import layout
-from cursus.formats import offset_index, topic_manifest
+from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.segment import offset_index
 
 PARTITIONS: Final = 4
 SECTOR: Final = 4096

@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import Final
 
 from cursus import layout
-from cursus.formats import consumer_metadata, record, timestamps, topic_manifest
-from cursus.formats.consumer_keys import REGISTRATION, group_key, offset_key, partition_of
+from cursus.formats import record, timestamps
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.consumer_offsets.keys import REGISTRATION, group_key, offset_key, partition_of
+from cursus.formats.metadata import manifest as topic_manifest
 
 LOGS: Final = 4
 _START: Final = timestamps.from_unix_ns(1_790_000_000 * timestamps.SECOND)

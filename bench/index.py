@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, machine, ratio, seconds
 from bench.index_data import Shape, append, make, make_consumers
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import plan
 from cursus.replay.survey.survey import survey
 from inspect_db.database import open_database, reading

@@ -16,8 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus import layout
-from cursus.formats import consumer_metadata, record, timestamps, topic_manifest
-from cursus.formats.consumer_keys import REGISTRATION, SNAPSHOT, OffsetItem, partition_of
+from cursus.formats import record, timestamps
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.consumer_offsets.keys import REGISTRATION, SNAPSHOT, OffsetItem, partition_of
+from cursus.formats.metadata import manifest as topic_manifest
 
 BLOCK: Final = 16
 #: Number of bytes in a log between two entries of its offset index.

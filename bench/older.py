@@ -20,7 +20,7 @@ from typing import Final
 from bench.harness import Benchmark, Figures, Goal, Scale, ratio
 from bench.index import Command
 from cursus import layout
-from cursus.formats import topic_manifest
+from cursus.formats.metadata import manifest as topic_manifest
 
 RECORDS: Final = 1_000_000
 #: ``unordered`` has unversioned records in the order 1, 3, 5, 0, 2, 4.

@@ -30,7 +30,7 @@ from bench.harness import Benchmark, Figures, Goal, Scale, ratio
 from bench.index import Command
 from bench.server import served
 from cursus import layout
-from cursus.formats import topic_manifest
+from cursus.formats.metadata import manifest as topic_manifest
 
 RECORDS: Final = 1_000_000
 PARTITIONS: Final = 4

@@ -14,9 +14,9 @@ from typing import Final
 from bench import index_data, yardstick
 from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio
 from cursus import layout
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import offset_index
-from cursus.formats.offset_index import Prefix
+from cursus.evidence.directory import LogDirectory
+from cursus.formats.segment import offset_index
+from cursus.formats.segment.offset_index import Prefix
 from cursus.layout import FileKind
 from cursus.replay.index_check import MAX_INDEX_BYTES
 from cursus.replay.interfaces import Entry, SegmentRef, SegmentScan

@@ -16,7 +16,8 @@ import inspect_db
 from bench.harness import Benchmark, Figures, Goal, Scale
 from bench.index import Command, built
 from cursus import layout
-from cursus.formats import record, topic_manifest
+from cursus.formats import record
+from cursus.formats.metadata import manifest as topic_manifest
 
 _PARTITIONS: Final = 4
 _CITIES: Final = ("Köln", "München", "Zürich", "Paris", "São Paulo", "Oslo")

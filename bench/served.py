@@ -11,10 +11,10 @@ from multiprocessing.connection import Connection
 from bench.yardstick import Echo
 from cursus.broker.machine import this_machine
 from cursus.broker.runtime import Runtime
-from cursus.server import interpreter
-from cursus.server.serving import Serving, storage_settings
+from cursus.server import gc_tuning as interpreter
+from cursus.server.network.socket_server import Serving, storage_settings
 from cursus.settings.load import load
-from cursus.storage.durable import Durable, Operation
+from cursus.storage.disk.durable import Durable, Operation
 
 
 async def serve(port: int, added: float, log_dir: str, owner: Connection) -> None:

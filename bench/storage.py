@@ -24,15 +24,15 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats import timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record, encode_frame
 from cursus.replay.startup import plan
-from cursus.storage.durable import Durable, Operation
+from cursus.storage.disk.durable import Durable, Operation
 from cursus.wire.batch import Batch, BatchHead, encode_batch
+from cursus.wire.columnar.stored_frames import frames_of_batch
 from cursus.wire.record import WireRecord
-from cursus.wire.stored_frames import frames_of_batch
 
 TOPIC: Final = "orders"
 CALLERS: Final = 64

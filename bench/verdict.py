@@ -25,8 +25,9 @@ from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio, seco
 from bench.index import Command, built
 from bench.scan import TOPIC, write_segment
 from cursus import layout
-from cursus.formats import timestamps, topic_manifest
-from cursus.formats import transaction_journal as tj
+from cursus.formats import timestamps
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import FrameEncoder, Record
 from cursus.replay.changes.commit import staged_records
 

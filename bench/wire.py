@@ -16,14 +16,14 @@ from typing import Any, Final
 
 from bench import yardstick
 from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio
-from cursus.formats.record_frames import frames_in
+from cursus.formats.segment.frames import frames_in
 from cursus.wire.batch import Batch, BatchHead, encode_batch
+from cursus.wire.columnar.stored_frames import batch_of_columns, columns_of_frames, frames_of_batch
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.connection import ClientConnection, Request, ServerConnection
 from cursus.wire.frame import Command, Kind, Status, decode_frame, encode_frame
 from cursus.wire.record import WireRecord
-from cursus.wire.stored_frames import batch_of_columns, columns_of_frames, frames_of_batch
 
 RECORDS: Final = 1000
 SIZE: Final = 200

@@ -14,7 +14,7 @@ from bench.damaged_data import SECTOR
 from bench.server import served
 from cursus.client import Client, EventStore, Producer
 from cursus.client.batches import Extras
-from cursus.client.calls import overlapped
+from cursus.client.network.requests import overlapped
 
 _EVENTS_OF_AGGREGATE: Final = 20
 _RECORDS_OF_TRANSACTION: Final = 5

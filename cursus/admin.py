@@ -6,7 +6,8 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from typing import TypeVar
 
-from cursus.client import CursusError, answers, sync
+from cursus.client import CursusError, sync
+from cursus.client.network import responses as answers
 from cursus.config import ConnectionConfig, connection_options, local
 from cursus.connecting import connected_sync
 from cursus.errors import official

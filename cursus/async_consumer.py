@@ -11,7 +11,7 @@ from cursus.client.sync import ConsumerOptions
 from cursus.config import ConsumerConfig, connection_options
 from cursus.connecting import attempt_seconds, connected, require_owner
 from cursus.errors import ConnectionError, ProtocolError, official
-from cursus.formats.consumer_keys import DEFAULT_GROUP
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.enum_names import plain_text
 from cursus.types import Message, TransactionalOffsetMetadata, message_of, text_of
 

@@ -1,7 +1,7 @@
 """The names of all files in a log directory.
 
 All other modules use this module to create and parse file names. :func:`classify` checks only the
-name of a path. ``cursus.evidence.walk`` checks whether the path is a file, a link or a pipe.
+name of a path. ``cursus.evidence.directory`` checks whether the path is a file, a link or a pipe.
 
 Source: docs/spec/journal.md, section 8, docs/spec/segments.md, section 2, docs/spec/manifest.md,
 section 1.

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from cursus.host.processes import describe_exit
-from cursus.server.private_child import PrivateChild, describe_start_error, encode_order
+from cursus.server.child_launcher import PrivateChild, describe_start_error, encode_order
 from cursus.settings.load import load_exactly
 from cursus.settings.table import Config, ConfigError
 

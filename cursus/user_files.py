@@ -6,7 +6,7 @@ import errno
 import os
 from typing import Final
 
-from cursus.formats.typed_text import TOO_LITTLE_MEMORY, decode_typed, encoding_of
+from cursus.formats.user_text import TOO_LITTLE_MEMORY, decode_typed, encoding_of
 from cursus.system import sync_to_disk
 
 #: Limits for :func:`read_limited`. Our tools write documents that grow with a log directory, such

@@ -11,7 +11,7 @@ def main() -> None:
     from cursus.cli.installed import require_own_files
 
     # No command uses linear algebra. NumPy would start threads for it, which use processor time and
-    # prevent a scan on several cores (cursus/evidence/forked_scan.py).
+    # prevent a scan on several cores (cursus/evidence/parallel_scan.py).
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     try:
         require_own_files()

@@ -13,12 +13,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from cursus import layout
-from cursus.formats import aggregate_files
 from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.metadata import aggregate_files
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence, RecordBatch, UnreadableError
 from cursus.replay.plan import Partition, Plan
-from cursus.replay.replay_rows import aggregate_events
+from cursus.replay.rows.records import aggregate_events
 
 _CHUNK = 1 << 20
 #: A larger file of keys is not read. Its keys are then known only from the log and the snapshots.

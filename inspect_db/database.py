@@ -19,7 +19,7 @@ import apsw
 from cursus import layout
 from cursus.console import shell
 from cursus.console.display import safe_text
-from cursus.evidence.files import read_head
+from cursus.evidence.fs.files import read_head
 from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
 from inspect_db.failure import Failure

@@ -25,27 +25,21 @@ from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.console.display import safe_bytes, safe_text
 from cursus.console.terminal import counted
-from cursus.evidence.files import EvidenceFile, names_in, open_file
-from cursus.evidence.in_use import is_path_in_use
-from cursus.evidence.segment_scan import scan_segment
+from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
+from cursus.evidence.fs.lock_probe import is_path_in_use
+from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding, FormatError, finding
-from cursus.formats import (
-    aggregate_files,
-    canonical_json,
-    checkpoints,
-    compaction_marker,
-    consumer_metadata,
-    later_consumers,
-    later_manifest,
-    later_snapshots,
-    offset_index,
-    record_older,
-    timestamps,
-    topic_manifest,
-)
-from cursus.formats.json_members import written
+from cursus.formats import timestamps
+from cursus.formats.consumer_offsets import later_records as later_consumers
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json.schema import written
+from cursus.formats.metadata import aggregate_files, checkpoints, later_manifest, later_snapshots
+from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.segment import compaction_marker, offset_index
+from cursus.formats.segment import older_records as record_older
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
 from cursus.replay.checks.transactions import problem_finding

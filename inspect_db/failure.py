@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Self
 
 if TYPE_CHECKING:
-    from cursus.evidence.walk import LogDirectoryError
+    from cursus.evidence.directory import LogDirectoryError
 
 
 class Failure(Exception):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.layout import INTERNAL_TOPIC, FileKind, file_class
 from inspect_db import sources
 from inspect_db.database import reading

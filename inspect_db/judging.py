@@ -14,9 +14,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from cursus.evidence import folder, looking
-from cursus.evidence.location import Location
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.evidence import confirm as looking
+from cursus.evidence import detect as folder
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.location import Location
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.replay import partial, release, verdict_text

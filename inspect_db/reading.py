@@ -25,13 +25,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from cursus.console.display import safe_text
-from cursus.evidence.files import EvidenceFile
-from cursus.evidence.folder import require_log_directory
-from cursus.evidence.location import Location
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.evidence.detect import require_log_directory
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.files import EvidenceFile
+from cursus.evidence.fs.location import Location
 from cursus.findings import FormatError
 from cursus.formats import record as codec
-from cursus.formats import record_older
+from cursus.formats.segment import older_records as record_older
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.failure import Failure
 from inspect_db.schema import Rows as Rows

@@ -31,7 +31,7 @@ import msgspec
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.terminal import fits_one_screen
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.replay import verdict_text

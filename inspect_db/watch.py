@@ -18,8 +18,8 @@ import apsw
 
 from cursus.catalogue import Trait, codes_with
 from cursus.console.display import safe_text
-from cursus.evidence.folder import require_log_directory
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.evidence.detect import require_log_directory
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
 from inspect_db.database import DatabaseFileError, open_database
 from inspect_db.load import BuildError, BuildOptions, build

@@ -184,8 +184,8 @@ def protocol_page() -> str:
 
 def broker_page() -> str:
     """The page with the settings, commands and metrics of the broker."""
-    from cursus.server.metrics import METRICS
-    from cursus.server.registry import COMMANDS
+    from cursus.server.commands.registry import COMMANDS
+    from cursus.server.monitoring.metrics import METRICS
     from cursus.settings.table import SETTINGS, VARIABLES_WITHOUT_EFFECT, WITHOUT_EFFECT
 
     lines = [

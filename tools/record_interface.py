@@ -186,9 +186,11 @@ class Installed:
 
     def _of_broker(self, part: str) -> list[str]:
         if part == "commands":
-            return sorted(one.name for one in resolve_name("cursus.server.registry:COMMANDS"))
+            return sorted(
+                one.name for one in resolve_name("cursus.server.commands.registry:COMMANDS")
+            )
         if part == "metrics":
-            return sorted(resolve_name("cursus.server.metrics:METRICS"))
+            return sorted(resolve_name("cursus.server.monitoring.metrics:METRICS"))
         settings = resolve_name("cursus.server.settings:SETTINGS").items()
         names = [(key, one.json_key, one.flag, one.variable) for key, one in settings]
         return [name for four in names for name in four if name]

@@ -21,7 +21,7 @@ import time
 from contextlib import chdir, closing, suppress
 from pathlib import Path
 
-from cursus.backup.aside import back_up
+from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Settings
 from cursus.formats import timestamps

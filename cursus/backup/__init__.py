@@ -1,6 +1,6 @@
 """Copy a log directory from one point in time, whether a broker runs on it or not.
 
-``sources`` gets a cut (``cursus.storage.cut``), from the broker through ``channel`` or from the
+``sources`` gets a cut (``cursus.storage.disk.cut``), from the broker through ``channel`` or from the
 locked directory. ``copying`` copies its files, and ``aside`` gives the finished copy its name.
 
 ``replacing`` puts such a copy into service. It keeps the old files with ``archiving``, and keeps

@@ -25,7 +25,7 @@ from typing import Final, Self
 
 import msgspec
 
-from cursus.storage.durable import FileStatus
+from cursus.storage.disk.durable import FileStatus
 
 #: Only Linux has the abstract namespace.
 AVAILABLE: Final = sys.platform == "linux"

@@ -9,19 +9,20 @@ from operator import attrgetter
 from typing import Final
 
 from cursus import layout
-from cursus.backup import forecast, moving
-from cursus.backup.replacing import Replacement
+from cursus.backup import retention_forecast as forecast
+from cursus.backup import trees as moving
+from cursus.backup.replace import Replacement
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
-from cursus.evidence import recovered
-from cursus.formats.access import Risk, policies, risks, warnings
-from cursus.formats.salvage_report import RESTORE_PRODUCER
+from cursus.evidence import recovery_report as recovered
+from cursus.formats.metadata.access_risks import Risk, policies, risks, warnings
+from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.host import access, mounts
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.limited import listed
+from cursus.replay.finding_limits import listed
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.plan import Plan
-from cursus.replay.readable import find_foreign_folders, readable_records
+from cursus.replay.record_counts import find_foreign_folders, readable_records
 from cursus.settings.table import DEFAULTS
 
 #: The number of topics that get a line of their own.

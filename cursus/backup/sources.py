@@ -15,14 +15,14 @@ from typing import Final, TypeVar
 from cursus import layout
 from cursus.backup import channel
 from cursus.backup.channel import Ask, Begun, Intact, Listed, OpenFile, Refused
-from cursus.backup.copying import BackupError, Source, Taken
+from cursus.backup.copy_files import BackupError, Source, Taken
 from cursus.evidence.checksums import changed_backup, first_mismatch
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.findings import Finding
 from cursus.host import access
 from cursus.host.attributes import Attributes, Direct
-from cursus.storage.cut import Cut, CutLostError
-from cursus.storage.durable import FILE_MODE, FileStatus, real_file_system
+from cursus.storage.disk.cut import Cut, CutLostError
+from cursus.storage.disk.durable import FILE_MODE, FileStatus, real_file_system
 from cursus.storage.errors import reason
 
 T = TypeVar("T")

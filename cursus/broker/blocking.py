@@ -3,7 +3,7 @@
 Each call returns when its work is done. During the call, the caller's thread runs the event loop
 (``callers_loop``), and file jobs run immediately. Everything is on disk when a call returns without
 an error. Nothing runs between two calls, so the caller also has to call the maintenance operations.
-Threads and forked processes take turns (``cursus.storage.turns``). Programs with an event loop use
+Threads and forked processes take turns (``cursus.storage.blocking_lock``). Programs with an event loop use
 :class:`cursus.broker.runtime.Runtime`.
 """
 
@@ -14,29 +14,29 @@ from collections.abc import Callable, Coroutine, ItemsView, Iterator, Mapping, S
 from types import MappingProxyType
 from typing import Any, Self, TypeVar
 
-from cursus.broker.aggregates import PartitionAggregates
-from cursus.broker.event_batch import EventBatch
 from cursus.broker.machine import Machine
-from cursus.broker.partition import Key, Partition
-from cursus.broker.producers import Producers
+from cursus.broker.partition.aggregates import PartitionAggregates
+from cursus.broker.partition.event_versions import EventBatch
+from cursus.broker.partition.partition import Key, Partition
+from cursus.broker.partition.producer_state import Producers
 from cursus.broker.runtime import Diagnostics, Runtime
 from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep
+from cursus.formats.metadata.journal import Transaction, is_outline
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
-from cursus.formats.topic_manifest import TopicDefinition
-from cursus.formats.transaction_journal import Transaction, is_outline
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.plan import Plan
+from cursus.storage.blocking_lock import Turns, looking, writing
 from cursus.storage.blocking_log import BlockingLog
-from cursus.storage.callers_loop import CallersLoop
-from cursus.storage.compaction import CompactionResult
-from cursus.storage.door import inline_door
+from cursus.storage.blocking_loop import CallersLoop
+from cursus.storage.disk.executor import inline_door
+from cursus.storage.disk.write_queue import Told
 from cursus.storage.errors import StoreError
-from cursus.storage.log_queue import Told
-from cursus.storage.manifest_store import TopicChange
-from cursus.storage.retention import RetentionResult
-from cursus.storage.turns import Turns, looking, writing
+from cursus.storage.log.compaction import CompactionResult
+from cursus.storage.log.retention import RetentionResult
+from cursus.storage.metadata.manifest_store import TopicChange
 
 T = TypeVar("T")
 

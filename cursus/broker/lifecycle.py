@@ -25,27 +25,73 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from difflib import get_close_matches
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from cursus import layout
-from cursus.broker.groups import Groups
-from cursus.broker.steps import Steps
+from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.topics import Topics, in_progress
 from cursus.findings import FormatError
 from cursus.formats.enum_names import plain_text
-from cursus.formats.topic_manifest import POLICY, TopicDefinition
-from cursus.storage.door import Door, through
+from cursus.formats.metadata.manifest import POLICY, TopicDefinition
+from cursus.storage.disk.executor import Door, through, unaffected
+from cursus.storage.disk.loop_affinity import require_owner
 from cursus.storage.errors import StoreError, reason
-from cursus.storage.journal_log import Journal
-from cursus.storage.manifest_store import ManifestStore, TopicChange, unfinished_truncation
+from cursus.storage.metadata.journal_log import Journal
+from cursus.storage.metadata.manifest_store import ManifestStore, TopicChange, unfinished_truncation
+
+# Run lifecycle steps one at a time. A step changes which topics or groups exist.
+#
+# Each step runs in its own task, so that it is completed even if the client disconnects. Other
+# requests never wait for a step. They are refused if they need something that the step has marked.
+
+T = TypeVar("T")
+
+
+class Steps:
+    """The queue of steps."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, door: Door) -> None:
+        self._loop, self._door = loop, door
+        self._last: asyncio.Task[Any] | None = None
+        self._closed = False
+
+    async def run(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run ``work`` after all earlier steps, and return its result.
+
+        Raises ``storage_closed`` after :meth:`end`.
+        """
+        if self._closed:
+            raise StoreError("storage_closed")
+        require_owner(self._loop, self._door)
+        task = self._loop.create_task(self._after(self._last, work))
+        self._last = task
+        return await unaffected(task)
+
+    async def _after(
+        self, before: asyncio.Task[Any] | None, work: Callable[[], Coroutine[Any, Any, T]]
+    ) -> T:
+        if before is not None and not before.done():
+            await asyncio.wait([before])
+        return await work()
+
+    def forsake(self) -> None:
+        """Accept no more steps, and do not wait."""
+        self._closed = True
+
+    async def end(self) -> None:
+        """Accept no more steps, and wait until the accepted steps are complete."""
+        require_owner(self._loop, self._door)
+        self._closed = True
+        while self._last is not None and not self._last.done():
+            await asyncio.wait([self._last])
+
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 _SETTINGS: Final = (
     "partitions",
     "replication_factor",

@@ -1,7 +1,7 @@
 """The interface between a broker and the machine on which it runs.
 
 The runtime does not open files or read the clock directly. It receives the file system
-(``cursus.storage.durable``), a function that opens a directory for inspection without changing it,
+(``cursus.storage.disk.durable``), a function that opens a directory for inspection without changing it,
 the locks and the time. :func:`this_machine` returns the real machine. The crash tests supply a
 simulated machine with files in memory, and run the same startup code.
 """
@@ -15,15 +15,15 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Final
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats import timestamps
 from cursus.formats.timestamps import MonotonicClock, UnixClock
 from cursus.replay.interfaces import Evidence
-from cursus.storage.compaction import compact_copies
 from cursus.storage.compaction_child import compact_in_a_child
-from cursus.storage.durable import FileSystem, real_file_system
-from cursus.storage.locks import HeldLock, TakeLock, lock_log_directory, lock_partition
-from cursus.storage.partition_log import Compactor
+from cursus.storage.disk.durable import FileSystem, real_file_system
+from cursus.storage.disk.locks import HeldLock, TakeLock, lock_log_directory, lock_partition
+from cursus.storage.log.compaction import compact_copies
+from cursus.storage.log.partition_log import Compactor
 
 _FILES: Final = real_file_system()
 

@@ -44,9 +44,9 @@ from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.plan import Plan
 from cursus.replay.scan import Scanned, scan
 from cursus.replay.survey.survey import Survey, survey
-from cursus.storage.door import Door, ThreadDoor, through
+from cursus.storage.disk.executor import Door, ThreadDoor, through
+from cursus.storage.disk.locks import HeldLock
 from cursus.storage.errors import StoreError
-from cursus.storage.locks import HeldLock
 
 #: Error code for an operating system error at startup, if no finding describes this error.
 _SYSTEM_ERROR: Final = "file_unreadable"

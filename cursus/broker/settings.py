@@ -10,7 +10,7 @@ from cursus.compatibility import old_fields
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.table import DEFAULTS, corrected
 from cursus.storage.log_settings import LogSettings
-from cursus.storage.manifest_store import TopicLimits
+from cursus.storage.metadata.manifest_store import TopicLimits
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,11 +1,11 @@
 """The open storage of a broker, on one event loop.
 
 :meth:`Storage.open` makes the file changes that the startup plan lists, in the order of the
-recovery steps (``cursus.broker.opening``). The stores then start with the state from the plan. The
+recovery steps (``cursus.broker.startup_repairs``). The stores then start with the state from the plan. The
 files of a partition are opened on first use.
 
 One callback checks a request and adds its records, so no locks are needed. A call from another
-event loop or process is refused (``cursus.storage.owner``).
+event loop or process is refused (``cursus.storage.disk.loop_affinity``).
 
 Source: docs/spec/broker.md, section 2; docs/spec/journal.md, sections 2.2 and 4;
 docs/spec/manifest.md, section 5.
@@ -21,39 +21,56 @@ from functools import partial
 from typing import Any, TypeVar
 
 from cursus import layout
-from cursus.broker.active_logs import read_active_logs
-from cursus.broker.aggregates import Fetched
-from cursus.broker.coordinator import Coordinator
-from cursus.broker.groups import Groups
+from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.coordinator.transaction_coordinator import Coordinator
+from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.lifecycle import Lifecycle
 from cursus.broker.machine import Machine
-from cursus.broker.opening import Opener
-from cursus.broker.partition import Accepted, Key, Partition
+from cursus.broker.partition.aggregates import Fetched
+from cursus.broker.partition.partition import Accepted, Key, Partition
+from cursus.broker.partition.visibility import visible_after
 from cursus.broker.settings import Settings
+from cursus.broker.startup_repairs import Opener
 from cursus.broker.topics import Topics
-from cursus.broker.transactions import Transactions
-from cursus.broker.visibility import visible_after
 from cursus.findings import Step
 from cursus.formats.record import Record
-from cursus.replay.changes.storage_state import StorageState
-from cursus.replay.lifetime import ActiveLog
+from cursus.replay.changes.storage_state import PartitionKey, StorageState
 from cursus.replay.plan import Plan
-from cursus.storage.callers_loop import CallersLoop
-from cursus.storage.compaction import CompactionResult
-from cursus.storage.cut import Cut, Cuts
-from cursus.storage.door import WORKERS, Door, Job, inline_door, through
+from cursus.replay.retention_rules import ActiveLog
+from cursus.storage.blocking_lock import Turns
+from cursus.storage.blocking_loop import CallersLoop
+from cursus.storage.disk.cut import Cut, Cuts
+from cursus.storage.disk.executor import WORKERS, Door, Job, inline_door, through
+from cursus.storage.disk.free_space import FreeSpaceGuard
+from cursus.storage.disk.loop_affinity import ProcessDoor, is_inherited, is_on_loop, require_owner
+from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.errors import StoreError, WriteRefusedError
-from cursus.storage.free_space import FreeSpaceGuard
-from cursus.storage.journal_log import Journal
-from cursus.storage.journal_store import JournalStore
-from cursus.storage.manifest_store import ManifestStore
-from cursus.storage.open_logs import OpenLogs
-from cursus.storage.owner import ProcessDoor, is_inherited, is_on_loop, require_owner
-from cursus.storage.partition_files import take_lock
-from cursus.storage.partition_log import Surroundings
-from cursus.storage.retention import RetentionResult
-from cursus.storage.turns import Turns
-from cursus.wire.stored_frames import PublishedBatch
+from cursus.storage.log.compaction import CompactionResult
+from cursus.storage.log.partition_files import take_lock
+from cursus.storage.log.partition_log import Surroundings
+from cursus.storage.log.retention import RetentionResult, read_segment
+from cursus.storage.log_settings import LogSettings, topic_settings
+from cursus.storage.metadata.journal_log import Journal
+from cursus.storage.metadata.journal_store import JournalStore
+from cursus.storage.metadata.manifest_store import ManifestStore
+from cursus.wire.columnar.stored_frames import PublishedBatch
+
+# The active segments at startup, whose age the maintenance checks before its first interval.
+
+
+def read_active_logs(
+    machine: Machine, log_dir: str, defaults: LogSettings, state: StorageState
+) -> dict[PartitionKey, ActiveLog]:
+    """Return the active segments that have records. This runs as a file job."""
+    settings = {name: topic_settings(defaults, item) for name, item in state.definitions.items()}
+    found = {}
+    for key, log in state.logs.items():
+        if log.size and log.topic in settings:
+            with suppress(OSError):  # the regular check reports it
+                segment = read_segment(machine.files, f"{log_dir}/{log.active}", machine.now_ns())
+                found[key] = ActiveLog(log.topic, settings[log.topic], segment)
+    return found
+
 
 T = TypeVar("T")
 
@@ -220,7 +237,7 @@ class Storage:
         If the topic or the request is idempotent, the rules of docs/spec/journal.md, section 6.3
         apply: duplicates are not added again, and a batch that breaks a rule is refused as a whole.
 
-        So is a batch whose events break the rule of ``cursus.broker.event_batch``. This check can
+        So is a batch whose events break the rule of ``cursus.broker.partition.event_versions``. This check can
         read the log on the event loop. A server passes ``fetched`` to get ``NotReadyError``
         instead, and then the result of its ``prepare()``.
         """

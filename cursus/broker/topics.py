@@ -13,18 +13,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 
-from cursus.broker.names import Names
-from cursus.broker.partition import Key, Partition
-from cursus.broker.visibility import Visibility
+from cursus.broker.enum_names import Names
+from cursus.broker.partition.partition import Key, Partition
+from cursus.broker.partition.visibility import Visibility
+from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.timestamps import MonotonicClock
-from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.aggregates import FoundEvents
 from cursus.replay.checks.transaction_records import TransactionIndex
+from cursus.storage.disk.loop_affinity import require_owner
 from cursus.storage.errors import StoreError
+from cursus.storage.log.partition_log import PartitionLog, Surroundings
 from cursus.storage.log_settings import LogSettings, topic_settings
-from cursus.storage.owner import require_owner
-from cursus.storage.partition_log import PartitionLog, Surroundings
 
 
 class Topics:
@@ -226,3 +227,34 @@ def in_progress(topic: str) -> StoreError:
     """Create the error that requests receive while a topic is being deleted or truncated."""
     text = f'topic "{topic}" is being deleted or truncated'
     return StoreError("topic_lifecycle_in_progress", text, path=topic)
+
+
+# Find the partition of an aggregate.
+#
+# A new aggregate goes to the partition that the hash of its key selects, whatever the partitioner of
+# the topic is. The hash selects another partition after the topic has grown. So an aggregate that
+# already has events stays where they are. Otherwise it would begin again at version 1.
+#
+# Source: docs/spec/journal.md, section 7.4.
+
+
+def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
+    """Return the partition of an aggregate, for use in this callback only.
+
+    If ``events.is_ready`` of the result is False, the search is not complete. Wait for
+    ``events.ready()``, and call this function again. Raises the errors of :meth:`Topics.partition`,
+    and ``stream_index_gap``.
+    """
+    count = topics.definition(topic).partitions
+    home = topics.partition(topic, fnv1a64(key) % count)
+    if home.events.gap is not None:
+        raise home.events.gap.with_traceback(None)
+    if not home.events.is_ready or home.events.knows(key):
+        return home
+    for number in range(count):
+        if topics.offsets((topic, number))[2]:
+            other = topics.partition(topic, number)
+            events = other.events
+            if events.gap is None and (not events.is_ready or events.knows(key)):
+                return other
+    return home

@@ -26,12 +26,12 @@ from dataclasses import dataclass
 from typing import Final, Literal, Self
 
 from cursus import layout
-from cursus.broker.partition import Key
+from cursus.broker.partition.partition import Key
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
 from cursus.console.terminal import counted
-from cursus.replay.lifetime import ActiveLog, describe_overdue, has_to_close, roll_check_ms
+from cursus.replay.retention_rules import ActiveLog, describe_overdue, has_to_close, roll_check_ms
 from cursus.storage.errors import StoreError
 
 Work = Literal["checkpoint", "roll", "producers", "retention", "compaction", "transactions"]

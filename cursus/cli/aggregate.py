@@ -142,7 +142,7 @@ def read(
 
 
 def _document(history: History) -> dict[str, object]:
-    from cursus.formats.record_lines import data
+    from cursus.formats.recovery.jsonl import data
 
     saved = history.snapshot
     snapshot = None if saved is None else {"version": saved.version, "value": data(saved.value)}

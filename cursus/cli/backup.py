@@ -11,8 +11,8 @@ from typing import Final
 
 import click
 
-from cursus.backup.aside import back_up
-from cursus.backup.copying import BackupError, Progress
+from cursus.backup.copy_files import BackupError, Progress
+from cursus.backup.staging import back_up
 from cursus.cli.output import say
 from cursus.cli.signals import exit_code
 from cursus.console.display import safe_text

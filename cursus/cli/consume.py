@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final, Literal
 import click
 
 from cursus.cli.completion import topic_names
+from cursus.cli.option_types import unescaped
 from cursus.cli.output import for_terminal, json_for_terminal, say, without_effect, write
-from cursus.cli.records import last_records
+from cursus.cli.record_counts import last_records
 from cursus.cli.signals import blocking, cancelled_by_signals
 from cursus.cli.target import Target, partitions_option, run, target_options
-from cursus.cli.typed import unescaped
 from cursus.console.shell import quote
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def _parsed(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
 
 
 def _json_line(record: Record) -> bytes:
-    from cursus.formats.record_lines import RecordLine, data, encode
+    from cursus.formats.recovery.jsonl import RecordLine, data, encode
 
     return encode(
         RecordLine(

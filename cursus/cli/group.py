@@ -9,7 +9,7 @@ import click
 from cursus.cli.completion import group_names
 from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show, without_effect
-from cursus.cli.records import records_from
+from cursus.cli.record_counts import records_from
 from cursus.cli.target import REFUSED, Target, run, target_options
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
@@ -76,7 +76,7 @@ def register(
             await _register(client, name, topic, partitions)
             return 0
         from cursus.client import BrokerFailed, InvalidRequest, NotFound, PermissionDenied
-        from cursus.formats.expectations import decode
+        from cursus.formats.recovery.expectations import decode
 
         status, existing = 0, await client.groups()
         for item in read_file(str(file), decode).groups:
@@ -127,7 +127,7 @@ async def lags(client: Client, name: str) -> list[dict[str, Any]]:
 
 
 async def _topic_lags(client: Client, found: GroupStatus, topic: str) -> list[dict[str, Any]]:
-    from cursus.client.unread import beyond_the_end, unread_partitions
+    from cursus.client.consumer.warnings import beyond_the_end, unread_partitions
 
     name = found.group_name
     owners = {part: member.member_id for member in found.members for part in member.assignments}

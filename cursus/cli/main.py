@@ -14,7 +14,7 @@ from typing import Any, Final
 import click
 
 from cursus import __version__
-from cursus.cli.commands import Commands
+from cursus.cli.lazy_group import Commands
 from cursus.cli.output import ReaderGoneError, silence
 from cursus.system import require_unix
 

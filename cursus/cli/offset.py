@@ -17,7 +17,7 @@ from cursus.formats.topic_pattern import is_pattern, topic_matches
 
 if TYPE_CHECKING:
     from cursus.client import Client
-    from cursus.formats.positions import LastRecord
+    from cursus.formats.recovery.positions import LastRecord
 
 #: The most partitions that a message names.
 _NAMED: Final = 5
@@ -172,7 +172,7 @@ def _row(group: str | None, move: _Move) -> dict[str, object]:
 def _from_file(
     file: str, group: str | None, topic: str | None, partitions: Sequence[int]
 ) -> tuple[Mapping[str, _Wanted], Sequence[LastRecord] | None]:
-    from cursus.formats.positions import decode
+    from cursus.formats.recovery.positions import decode
 
     found: dict[str, dict[str, dict[int, int]]] = {}
     content = read_file(file, decode)
@@ -194,7 +194,7 @@ def _from_file(
 async def _by_access(client: Client, topics: Sequence[str]) -> tuple[list[str], dict[str, str]]:
     """The topics that this login may read, and for each other one a text with its logins."""
     from cursus.client import NotFound, PermissionDenied
-    from cursus.formats import access
+    from cursus.formats.metadata import access_risks as access
 
     readable, closed = [], {}
     for topic in topics:
@@ -240,7 +240,7 @@ async def _belongs_here(
     client: Client, file: str, topics: Sequence[str], expected: Sequence[LastRecord] | None
 ) -> bool:
     """Say why if a file is from another recovery, or if that cannot be checked."""
-    from cursus.restore.matching import match
+    from cursus.restore.positions_check import match
 
     doubt = "make sure that it is from the recovery that is in service"
     if expected is None:

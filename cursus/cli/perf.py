@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cursus.cli import typed
+from cursus.cli import option_types as typed
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import Target, acks_option, run, target_options
 

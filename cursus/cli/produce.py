@@ -19,10 +19,10 @@ import click
 
 from cursus.cli.completion import topic_names
 from cursus.cli.input import Input, StoppedError
+from cursus.cli.option_types import unescaped
 from cursus.cli.output import say, without_effect
 from cursus.cli.signals import exit_code, signals_to
 from cursus.cli.target import REFUSED, UNKNOWN, Target, acks_option, run, target_options
-from cursus.cli.typed import unescaped
 
 if TYPE_CHECKING:
     from cursus.client import Client, CursusError, Delivery, Extras
@@ -77,7 +77,7 @@ def _whole_files(files: _Files, key: bytes | None, source: Input) -> Iterator[It
 def _json_lines(files: _Files, key: bytes | None, source: Input) -> Iterator[Item | None]:
     from cursus.client import Extras
     from cursus.formats.record import MAX_RECORD_BYTES
-    from cursus.formats.record_lines import raw, read
+    from cursus.formats.recovery.jsonl import raw, read
 
     for file in files:
         for found in read(source.lines(file, _JSON_GROWTH * MAX_RECORD_BYTES)):

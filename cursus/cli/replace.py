@@ -11,8 +11,8 @@ from typing import Final
 import click
 
 from cursus.backup import replace_plan
-from cursus.backup.moving import ReplaceError
-from cursus.backup.replacing import Replacement, replacement
+from cursus.backup.replace import Replacement, replacement
+from cursus.backup.trees import ReplaceError
 from cursus.cli.output import say, silence
 from cursus.console.display import safe_line
 from cursus.console.progress_line import show_on_terminal

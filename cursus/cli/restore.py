@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from cursus.client import Client
-    from cursus.formats.positions import Position
+    from cursus.formats.recovery.positions import Position
     from cursus.restore import Plan, Progress
 
 #: The exit code if a part of the salvage cannot be carried over, as in ``inspect-db salvage``.
@@ -75,8 +75,9 @@ def restore(
         cursus restore saved --execute
     """
     from cursus import restore as library
-    from cursus.formats import access, expectations
-    from cursus.formats.positions import FILE_NAME
+    from cursus.formats.metadata import access_risks as access
+    from cursus.formats.recovery import expectations
+    from cursus.formats.recovery.positions import FILE_NAME
 
     expected = read_file(expect, expectations.decode) if expect else None
     file = Path(positions or Path(directory, FILE_NAME))
@@ -221,7 +222,7 @@ def _messages(plan: Plan) -> Iterator[str]:
 
 def _check_place(file: Path) -> None:
     """Refuse now, and not after hours, if the positions cannot be written."""
-    from cursus.formats.positions import decode
+    from cursus.formats.recovery.positions import decode
 
     if file.exists():
         read_file(str(file), decode, "; name another file with --positions")
@@ -233,7 +234,7 @@ def _write_positions(
     plan: Plan, file: Path, positions: Sequence[Position], unknown: Mapping[str, str]
 ) -> None:
     """Replace the file in one step. It keeps the positions of topics that this run has skipped."""
-    from cursus.formats.positions import Positions, decode, encode
+    from cursus.formats.recovery.positions import Positions, decode, encode
 
     names = {topic.wanted.name for topic in plan.topics}
     earlier = read_file(str(file), decode) if file.exists() else Positions(1, ())
@@ -251,7 +252,7 @@ def _write_positions(
 
 
 def _finish(plan: Plan, file: Path) -> None:
-    from cursus.formats.positions import UNPROVEN_NAME, UNPROVEN_RISK, warn_of_new_records
+    from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK, warn_of_new_records
 
     if plan.positions:
         _write_positions(plan, file, plan.positions, plan.unknown)

@@ -9,8 +9,9 @@ from typing import Any
 
 import click
 
-from cursus.cli import typed
-from cursus.server import logs, process, tls
+from cursus.cli import option_types as typed
+from cursus.server import logs, process
+from cursus.server.network import tls
 from cursus.settings.load import Loaded, load
 from cursus.settings.table import SETTINGS, ConfigError
 

@@ -22,25 +22,30 @@ from typing import Final, TypeVar
 from cursus import __version__
 from cursus.console.display import safe_text
 from cursus.console.progress_line import show_on_terminal
-from cursus.evidence.backup import BackupReport, backup_document, validate_backup
-from cursus.evidence.collector import collect_rarely
-from cursus.evidence.folder import require_log_directory
+from cursus.evidence.backup_validation import BackupReport, backup_document, validate_backup
+from cursus.evidence.confirm import Concern, reported
+from cursus.evidence.detect import require_log_directory
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.gc_tuning import collect_rarely
 from cursus.evidence.inventory import Inventory, InventoryError, Problem, take_inventory
-from cursus.evidence.inventory_documents import (
+from cursus.evidence.inventory_json import (
     consumer_document,
     inventory_document,
     orphan_document,
     problems_document,
 )
-from cursus.evidence.looking import Concern, reported
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.findings import FormatError
-from cursus.formats.canonical_json import Writable, pretty
+from cursus.formats.json.canonical import Writable, pretty
 from cursus.host.mounts import archive_warning
 from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError
 from cursus.replay.survey import guard
-from cursus.storage.orphan_archive import ArchiveError, ArchiveResult, ProblemView, archive_orphan
+from cursus.storage.metadata.orphan_archive import (
+    ArchiveError,
+    ArchiveResult,
+    ProblemView,
+    archive_orphan,
+)
 
 USAGE: Final = """\
 usage:
@@ -206,8 +211,8 @@ def _inventory(log_dir: str, *, held: bool = False) -> Inventory:
 
 
 def _copy(source: str, destination: str, dry_run: bool) -> None:
-    from cursus.backup.archiving import ArchiveTakenError, move_by_copy
-    from cursus.backup.moving import ReplaceError
+    from cursus.backup.archive import ArchiveTakenError, move_by_copy
+    from cursus.backup.trees import ReplaceError
 
     try:
         warnings = move_by_copy(source, destination, dry_run=dry_run)

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from cursus.cli import typed
+from cursus.cli import option_types as typed
 from cursus.cli.output import client_warnings, say, without_effect
 from cursus.console.shell import quote
-from cursus.formats.typed_text import decode_typed
+from cursus.formats.user_text import decode_typed
 from cursus.user_files import SETTINGS_BYTES, read_limited
 
 if TYPE_CHECKING:

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cursus.cli import typed
+from cursus.cli import option_types as typed
 from cursus.cli.completion import topic_names
 from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show, without_effect
-from cursus.cli.records import records_from
+from cursus.cli.record_counts import records_from
 from cursus.cli.signals import prompting
 from cursus.cli.target import Target, run, target_options
-from cursus.cli.unread import warn_of_groups
+from cursus.cli.unread_partitions import warn_of_groups
 
 if TYPE_CHECKING:
     from cursus.client import Client, TopicDefinition
-    from cursus.formats.expectations import Expectations
+    from cursus.formats.recovery.expectations import Expectations
 
 _name = click.argument("name", shell_complete=topic_names)
 
@@ -100,7 +100,7 @@ async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) 
 async def _warn_of_access(client: Client, wanted: Expectations) -> None:
     """A file also changes the topics that exist, and it may be outdated."""
     from cursus.client import NotFound, PermissionDenied
-    from cursus.formats import access
+    from cursus.formats.metadata import access_risks as access
 
     now = {}
     for name in wanted.policies:
@@ -153,7 +153,7 @@ def create(
             show(await _define(client, name, given), as_json)
             return
         from cursus.client import PermissionDenied
-        from cursus.formats.expectations import decode
+        from cursus.formats.recovery.expectations import decode
 
         wanted, made = read_file(str(file), decode), []
         await _warn_of_access(client, wanted)

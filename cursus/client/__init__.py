@@ -4,20 +4,9 @@
 use asyncio. :mod:`cursus.client.sync` has the same classes for programs without asyncio.
 """
 
-from cursus.client.answers import (
-    Assignment,
-    Deleted,
-    Description,
-    GroupMember,
-    GroupStatus,
-    PartitionOffsets,
-    TopicDefinition,
-    TransactionStatus,
-    Truncated,
-)
 from cursus.client.batches import Extras, Record
 from cursus.client.client import Client
-from cursus.client.consumer import Consumer, PartitionStatus
+from cursus.client.consumer.consumer import Consumer, PartitionStatus
 from cursus.client.errors import (
     AuthenticationFailed,
     BrokerFailed,
@@ -38,8 +27,19 @@ from cursus.client.errors import (
     VersionConflict,
 )
 from cursus.client.events import AggregateSnapshot, Appended, EventStore, History
-from cursus.client.lane import Delivery, Receipt
-from cursus.client.producer import Producer
+from cursus.client.network.responses import (
+    Assignment,
+    Deleted,
+    Description,
+    GroupMember,
+    GroupStatus,
+    PartitionOffsets,
+    TopicDefinition,
+    TransactionStatus,
+    Truncated,
+)
+from cursus.client.producer.producer import Producer
+from cursus.client.producer.sender import Delivery, Receipt
 from cursus.client.transaction import Transaction
 
 __all__ = [

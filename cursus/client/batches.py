@@ -17,14 +17,14 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.record_columns import RecordColumns
-from cursus.formats.text_column import TextColumn
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.text_column import TextColumn
 from cursus.wire.batch import Batch, BatchHead, decode_batch, decode_head, encode_batch, encode_head
+from cursus.wire.columnar.records import read_records, write_records
+from cursus.wire.columnar.writer import repeated, simplest
 from cursus.wire.frame import Payload
-from cursus.wire.plain_records import plain_batch
 from cursus.wire.record import CONTROL_TYPE, KEY, PRODUCER, TIMESTAMP, TRANSACTIONAL_ID, WireRecord
-from cursus.wire.record_columns import read_records, write_records
-from cursus.wire.rows import repeated, simplest
+from cursus.wire.simple_records import plain_batch
 
 #: Minimum numbers of records for which decoding and encoding by column are faster than processing
 #: one record at a time.

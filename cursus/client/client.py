@@ -26,9 +26,17 @@ from random import Random, SystemRandom
 from types import TracebackType
 from typing import Final, Protocol, Self, runtime_checkable
 
-from cursus.client import answers
-from cursus.client.address import Address, Dial, connect, dial, parse_address
-from cursus.client.answers import (
+from cursus.client.errors import CursusError, NotFound, OutcomeUnknown
+from cursus.client.loop_affinity import Move, Owner, keep_for_parent
+from cursus.client.network import responses as answers
+from cursus.client.network.address import Address, Dial, connect, dial, parse_address
+from cursus.client.network.backoff import Backoff
+from cursus.client.network.connection import READS, Link
+from cursus.client.network.requests import Attempts, closed, name_of
+from cursus.client.network.requests import Part as Part
+from cursus.client.network.requests import Shared as Shared
+from cursus.client.network.requests import sendable as sendable
+from cursus.client.network.responses import (
     Deleted,
     Description,
     GroupStatus,
@@ -37,14 +45,6 @@ from cursus.client.answers import (
     TransactionStatus,
     Truncated,
 )
-from cursus.client.backoff import Backoff
-from cursus.client.calls import Attempts, closed, name_of
-from cursus.client.calls import Part as Part
-from cursus.client.calls import Shared as Shared
-from cursus.client.calls import sendable as sendable
-from cursus.client.errors import CursusError, NotFound, OutcomeUnknown
-from cursus.client.link import READS, Link
-from cursus.client.owner import Move, Owner, keep_for_parent
 from cursus.client.transaction import Source, Transaction
 from cursus.wire.compression import Compression
 from cursus.wire.frame import Command
@@ -77,7 +77,7 @@ class Client:
     ``refresh`` seconds. Simulations pass ``dial`` and ``random`` to control the connections, the
     generated names and the delays.
 
-    The client belongs to one event loop at a time (:mod:`cursus.client.owner`).
+    The client belongs to one event loop at a time (:mod:`cursus.client.loop_affinity`).
     """
 
     def __init__(

@@ -19,9 +19,7 @@ from typing import Final
 
 import msgspec
 
-from cursus.client import answers
 from cursus.client.batches import Fetched, Record
-from cursus.client.calls import Attempts, exact, sendable
 from cursus.client.client import Client
 from cursus.client.errors import (
     CursusError,
@@ -32,7 +30,9 @@ from cursus.client.errors import (
     recast,
     refused,
 )
-from cursus.client.link import SEPARATOR
+from cursus.client.network import responses as answers
+from cursus.client.network.connection import SEPARATOR
+from cursus.client.network.requests import Attempts, exact, sendable
 from cursus.formats.enum_names import old_name
 from cursus.wire.command import CommandPayload
 from cursus.wire.error_reply import refusal

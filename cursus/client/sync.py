@@ -37,18 +37,27 @@ from typing import (
 )
 
 from cursus.client import client as core
-from cursus.client import consumer as consuming
-from cursus.client import events, waiting
-from cursus.client import producer as producing
+from cursus.client import events
+from cursus.client import introspection as waiting
 from cursus.client import transaction as transacting
 from cursus.client.batches import Extras, Record
-from cursus.client.callers import find_caller
-from cursus.client.cursor import check_max_records
+from cursus.client.consumer import consumer as consuming
+from cursus.client.consumer.cursor import check_max_records
 from cursus.client.errors import ClientClosed
-from cursus.client.lane import Receipt
-from cursus.client.line import NOTHING, RECEIPT, ROOM, Entry, closed, entry_for, invalid
-from cursus.client.losses import Flush
-from cursus.client.portal import Portal as Portal
+from cursus.client.loop_thread import Portal as Portal
+from cursus.client.producer import producer as producing
+from cursus.client.producer.callers import find_caller
+from cursus.client.producer.delivery_failures import Flush
+from cursus.client.producer.record_queue import (
+    NOTHING,
+    RECEIPT,
+    ROOM,
+    Entry,
+    closed,
+    entry_for,
+    invalid,
+)
+from cursus.client.producer.sender import Receipt
 
 _Result = TypeVar("_Result")
 _Given = ParamSpec("_Given")

@@ -27,8 +27,6 @@ from typing import Final, Literal, NamedTuple, Protocol, Self
 
 import msgspec
 
-from cursus.client import answers
-from cursus.client.calls import Attempts, Caller, Shared, exact, sendable
 from cursus.client.errors import (
     BrokerFailed,
     ClientClosed,
@@ -40,8 +38,10 @@ from cursus.client.errors import (
     Unavailable,
     recast,
 )
-from cursus.client.link import Link
-from cursus.client.owner import Move, Owner
+from cursus.client.loop_affinity import Move, Owner
+from cursus.client.network import responses as answers
+from cursus.client.network.connection import Link
+from cursus.client.network.requests import Attempts, Caller, Shared, exact, sendable
 from cursus.wire import reasons
 from cursus.wire.arguments import MAX_OFFSET_PAIRS, format_offsets
 from cursus.wire.command import CommandPayload

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from cursus.formats.checkpoints import ProducerEntry
+from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.storage.checkpoint_store import write_hwm, write_producers
-from cursus.storage.durable import FileSystem
+from cursus.storage.disk.durable import FileSystem
 from cursus.storage.errors import reason
 
 _INTERVAL_NS: Final = 250_000_000

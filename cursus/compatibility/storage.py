@@ -22,7 +22,7 @@ from cursus.broker.machine import Machine
 from cursus.broker.settings import Settings
 from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
-from cursus.storage.callers_loop import CallersLoop
+from cursus.storage.blocking_loop import CallersLoop
 
 #: While the maintenance keeps the loop busy, calls get a turn after this many seconds.
 _TURN: Final = 0.05

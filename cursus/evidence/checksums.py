@@ -14,9 +14,9 @@ from itertools import islice
 from typing import Final, cast
 
 from cursus import layout
-from cursus.evidence.hashing import digests
+from cursus.evidence.fs.hashing import digests
 from cursus.findings import Finding, finding
-from cursus.formats import checksum_list
+from cursus.formats.recovery import checksum_list
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 

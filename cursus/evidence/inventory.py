@@ -31,9 +31,12 @@ from typing import Final
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import checkpoints, compaction_marker, consumer_metadata, topic_manifest
-from cursus.formats.consumer_metadata import ConsumerRecord
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.consumer_offsets.records import ConsumerRecord
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, decode
+from cursus.formats.segment import compaction_marker
 from cursus.layout import FileKind
 from cursus.replay.checks.segments import seam_problem
 from cursus.replay.interfaces import (
@@ -45,7 +48,7 @@ from cursus.replay.interfaces import (
     UnreadableError,
     Visit,
 )
-from cursus.replay.snapshot_runs import ConsumerBatch, Run
+from cursus.replay.rows.snapshot_runs import ConsumerBatch, Run
 from cursus.replay.survey.partition_files import segment_ref
 from cursus.replay.survey.topics import unreadable_entries
 

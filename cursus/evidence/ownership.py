@@ -14,11 +14,11 @@ from itertools import islice
 from typing import Final
 
 from cursus import layout
-from cursus.evidence import folder
-from cursus.evidence.strays import was_renamed
+from cursus.evidence import detect as folder
+from cursus.evidence.misplaced import was_renamed
 from cursus.findings import FormatError
-from cursus.formats import checkpoints
-from cursus.formats.record_columns import record_prefix
+from cursus.formats.metadata import checkpoints
+from cursus.formats.segment.columns import record_prefix
 from cursus.host.access import can_write_in
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError

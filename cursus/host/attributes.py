@@ -28,7 +28,7 @@ File_contra = TypeVar("File_contra", bound=int | str, contravariant=True)
 
 
 class Changes(Protocol[File_contra]):
-    """The system calls. ``cursus.storage.durable.Durable`` has them too."""
+    """The system calls. ``cursus.storage.disk.durable.Durable`` has them too."""
 
     def change_owner(self, path: File_contra, user: int, group: int) -> None: ...
 

@@ -1,7 +1,7 @@
 """Start the threads that read, copy or sync files, so that one works while another waits.
 
 An account at its limit of processes gets no thread. The caller then does the work itself. The
-broker's threads are in ``cursus/storage/door.py``.
+broker's threads are in ``cursus/storage/disk/executor.py``.
 """
 
 from __future__ import annotations

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from cursus.formats.record_columns import (
+from cursus.formats.segment.columns import (
     RecordColumns,
 )
-from cursus.replay import replay_rows, settled, snapshot_runs
 from cursus.replay.interfaces import RowBatch, SegmentRef
-from cursus.replay.replay_rows import (
+from cursus.replay.rows import completed_transactions as settled
+from cursus.replay.rows import records as replay_rows
+from cursus.replay.rows import snapshot_runs
+from cursus.replay.rows.records import (
     NO_EVENTS,
     ScannedRecord,
     scanned,

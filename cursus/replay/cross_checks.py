@@ -17,8 +17,8 @@ from cursus.console.display import shorten
 from cursus.console.terminal import counted
 from cursus.findings import Finding, Lost, finding
 from cursus.formats import timestamps
-from cursus.formats.topic_manifest import TopicDefinition
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.metadata.journal import Transaction
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileKind
 from cursus.replay.changes.commit import staged_offsets, staged_records
 from cursus.replay.changes.storage_state import PartitionKey
@@ -26,8 +26,8 @@ from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay
+from cursus.replay.finding_limits import listed
 from cursus.replay.interfaces import Evidence
-from cursus.replay.limited import listed
 from cursus.replay.losses import keeps_head
 
 

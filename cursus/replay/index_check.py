@@ -14,10 +14,10 @@ from dataclasses import replace
 from typing import Final
 
 from cursus.findings import Finding, Step, finding
-from cursus.formats import offset_index
+from cursus.formats.segment import offset_index
 from cursus.layout import MAX_OFFSET
+from cursus.replay.finding_limits import not_a_file
 from cursus.replay.interfaces import ByteSource, Entry, Evidence, IndexMatch, UnreadableError
-from cursus.replay.limited import not_a_file
 
 #: Maximum number of bytes to read from an index.
 MAX_INDEX_BYTES: Final = 64 << 20

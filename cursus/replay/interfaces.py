@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal, Protocol
 
 from cursus.findings import Finding
-from cursus.formats.offset_index import Prefix
-from cursus.formats.record_columns import RecordColumns
-from cursus.formats.record_older import OlderLayout
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.older_records import OlderLayout
 from cursus.layout import FileKind
-from cursus.replay.replay_rows import (
+from cursus.replay.rows.completed_transactions import NONE_SETTLED, Settled
+from cursus.replay.rows.records import (
     NO_EVENTS,
     NO_PRODUCERS,
     AggregateEvents,
@@ -25,8 +26,7 @@ from cursus.replay.replay_rows import (
     ScannedRecord,
     TransactionRow,
 )
-from cursus.replay.settled import NONE_SETTLED, Settled
-from cursus.replay.snapshot_runs import ConsumerBatch
+from cursus.replay.rows.snapshot_runs import ConsumerBatch
 
 EntryType = Literal["file", "directory", "symlink", "fifo", "socket", "device", "gone"]
 

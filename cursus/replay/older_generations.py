@@ -13,9 +13,10 @@ import msgspec
 
 from cursus import layout
 from cursus.findings import Finding, FormatError, finding
-from cursus.formats import consumer_metadata, topic_manifest
-from cursus.formats.consumer_keys import SNAPSHOT
-from cursus.formats.consumer_metadata import ConsumerRecord, quoted
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.consumer_offsets.keys import SNAPSHOT
+from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.survey.manifest import ManifestReplay

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from cursus.findings import Step
-from cursus.formats.journal_copy import JournalCopy
+from cursus.formats.metadata.journal_compaction import JournalCopy
 from cursus.replay.interfaces import Entry
 
 

@@ -16,7 +16,7 @@ from itertools import groupby
 import numpy as np
 
 from cursus.findings import Effect, Finding, Step, finding
-from cursus.formats import offset_index
+from cursus.formats.segment import offset_index
 from cursus.replay.index_check import load_index
 from cursus.replay.interfaces import Evidence, IndexMatch, RecordBatch, RowBatch, SegmentScan, Visit
 from cursus.replay.survey.partition_files import SegmentFiles

@@ -39,7 +39,7 @@ from typing import cast
 
 from cursus import layout
 from cursus.findings import STEP_NAMES, Finding, Lost, Step, finding
-from cursus.formats.consumer_keys import INTERNAL_PARTITIONS
+from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
 from cursus.replay import older_generations, release
 from cursus.replay.batches import Batch
 from cursus.replay.changes.commit import Written
@@ -57,7 +57,7 @@ from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.checks.later_groups import LaterReplay
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog, judge_partition
-from cursus.replay.checks.settling import Settling, named_epochs
+from cursus.replay.checks.transaction_index_builder import Settling, named_epochs
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay, replay_journal
 from cursus.replay.cross_checks import (
@@ -67,11 +67,11 @@ from cursus.replay.cross_checks import (
     lost_commits,
     times_in_future,
 )
+from cursus.replay.finding_limits import listed, not_a_file
 from cursus.replay.interfaces import Evidence, RecordBatch
-from cursus.replay.limited import listed, not_a_file
 from cursus.replay.openings import Opening
 from cursus.replay.plan import Partition, Plan
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows.records import ScannedRecord
 from cursus.replay.scan import Scanned, SegmentReport, scan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey.manifest import ManifestReplay

@@ -17,8 +17,8 @@ has come, and an interrupted restore needs no state of its own. No committed off
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
 
-from cursus.restore.execution import execute
-from cursus.restore.planning import Plan, plan
+from cursus.restore.apply import execute
+from cursus.restore.plan import Plan, plan
 from cursus.restore.source import Progress, RestoreError, Salvage
 
 __all__ = ["Plan", "Progress", "RestoreError", "Salvage", "execute", "plan"]

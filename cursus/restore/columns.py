@@ -9,10 +9,10 @@ from typing import Any, Final
 import numpy as np
 
 from cursus.client.batches import text_column
-from cursus.formats.record_columns import RecordColumns
-from cursus.formats.text_column import TextColumn
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.text_column import TextColumn
 from cursus.restore.source import NUMBERS, TEXTS, Block
-from cursus.wire.rows import join_rows
+from cursus.wire.columnar.writer import join_rows
 
 #: Some fields of ``RecordColumns``. The others are zero or empty, and the texts have no gaps.
 Fields = Mapping[str, Any]

@@ -21,21 +21,22 @@ from typing import Final
 
 import numpy as np
 
-from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record, answers
+from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record
 from cursus.client.batches import Numbering, encode_columns
 from cursus.client.client import Shared
 from cursus.client.errors import unsendable
+from cursus.client.network import responses as answers
 from cursus.console.terminal import counted
-from cursus.formats.salvage_report import RESTORE_PRODUCER
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.restore import columns
 from cursus.restore.columns import Digests, Fields
 from cursus.restore.source import Block, Content, Progress, RestoreError, Row, SavedLog
 from cursus.wire import reasons
 from cursus.wire.batch import BatchHead, decode_head
+from cursus.wire.columnar.records import read_records
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
-from cursus.wire.record_columns import read_records
 
 #: The fields of a consumer's record that a restore carries over.
 row_of: Final = attrgetter(*Content._fields)

@@ -13,9 +13,9 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any, Final
 
 from cursus.client import Client, InvalidRequest
-from cursus.client.calls import Shared, overlapped, sendable
 from cursus.client.events import snapshot_in
-from cursus.client.producer import by_hash
+from cursus.client.network.requests import Shared, overlapped, sendable
+from cursus.client.producer.producer import by_hash
 from cursus.restore.source import Content, Progress, RestoreError, SavedLog
 from cursus.wire.frame import Command
 

@@ -1,4 +1,4 @@
-"""The files of a salvage. :mod:`cursus.formats.salvage_report` describes them.
+"""The files of a salvage. :mod:`cursus.formats.recovery.salvage_report` describes them.
 
 Files are read in blocks, so memory grows only with the number of aggregates in a topic. A block
 that a salvage wrote is decoded at once. Reading line by line defines the result, and takes over at
@@ -22,11 +22,12 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from cursus import layout
 from cursus.console.terminal import counted
-from cursus.formats import record_lines, salvage_report
-from cursus.formats.event_order import EventOrder
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
-from cursus.formats.record_lines import RecordLine, raw
-from cursus.formats.salvage_report import Report, Salvaged
+from cursus.formats.recovery import jsonl as record_lines
+from cursus.formats.recovery import salvage_report
+from cursus.formats.recovery.event_order import EventOrder
+from cursus.formats.recovery.jsonl import RecordLine, raw
+from cursus.formats.recovery.salvage_report import Report, Salvaged
 from cursus.user_files import read_limited
 
 #: Called with the name of a stage, and the number of records that it has just finished.

@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from typing import Any, Final
 
 from cursus.client import Client, CursusError, Description, NotAccepted, NotFound
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.restore.source import RestoreError
 
 _EVERYONE: Final = "*"

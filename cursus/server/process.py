@@ -32,18 +32,21 @@ from starlette.types import ASGIApp
 from cursus import __version__
 from cursus.broker.runtime import Progress, Runtime
 from cursus.console.terminal import counted
-from cursus.evidence.walk import LogDirectoryError
+from cursus.evidence.directory import LogDirectoryError
 from cursus.host.access import Account, directory_warning
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.verdict_text import headline, page
-from cursus.server import health, interpreter, listener, logs, metrics
-from cursus.server.clients import Clients
-from cursus.server.cuts import CutService
-from cursus.server.http import HttpServer
-from cursus.server.readiness import Phase, Readiness
+from cursus.server import gc_tuning as interpreter
+from cursus.server import logs
+from cursus.server.backup_endpoint import CutService
+from cursus.server.monitoring import health, metrics
+from cursus.server.monitoring.http import HttpServer
+from cursus.server.monitoring.readiness import Phase, Readiness
+from cursus.server.network import listener
+from cursus.server.network.connections import Clients
+from cursus.server.network.socket_server import Serving, storage_settings, within_descriptors
+from cursus.server.network.tls import Certificate
 from cursus.server.reload import Reloader
-from cursus.server.serving import Serving, storage_settings, within_descriptors
-from cursus.server.tls import Certificate
 from cursus.settings.load import Loaded, shown
 from cursus.storage.errors import StoreError
 

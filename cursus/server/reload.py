@@ -9,8 +9,8 @@ from typing import Final
 
 from cursus.console.terminal import counted
 from cursus.server import logs
-from cursus.server.clients import Clients
-from cursus.server.tls import Certificate
+from cursus.server.network.connections import Clients
+from cursus.server.network.tls import Certificate
 from cursus.settings.load import Loaded
 from cursus.settings.table import SETTINGS, Config, ConfigError
 

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import yaml
 
-from cursus.formats.json_syntax import mistake
-from cursus.formats.typed_text import decode_typed
+from cursus.formats.json.syntax_errors import mistake
+from cursus.formats.user_text import decode_typed
 from cursus.settings.table import ConfigError
 from cursus.user_files import read_limited
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Final, Self
 
 from cursus.compatibility import old_fields
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.settings.table import DEFAULTS, SETTINGS, checked_policy, corrected
 
 DELETE: Final = "delete"

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, fields
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from cursus.formats.topic_manifest import normalize_cleanup_policy
+from cursus.formats.metadata.manifest import normalize_cleanup_policy
 
 T = TypeVar("T")
 #: A function that replaces an unusable value. Its arguments are the configured value and the

@@ -13,7 +13,7 @@ from decimal import Decimal
 from types import MappingProxyType
 from typing import Any, Final
 
-from cursus.formats.consumer_keys import DEFAULT_GROUP
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.settings.document import NULL, Node
 from cursus.settings.keys import refuse_misplaced
 from cursus.settings.table import (

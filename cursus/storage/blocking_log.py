@@ -2,7 +2,7 @@
 
 Each call returns when its work is complete. Threads take turns (``turns``).
 
-Source: see ``cursus.storage.partition_log``.
+Source: see ``cursus.storage.log.partition_log``.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from cursus.formats.enum_names import plain_text
 from cursus.formats.record import Record
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
-from cursus.storage.callers_loop import CallersLoop
-from cursus.storage.compaction import CompactionResult, compact_copies
-from cursus.storage.door import inline_door
-from cursus.storage.durable import FileSystem
-from cursus.storage.locks import TakeLock, lock_partition
+from cursus.storage.blocking_lock import looking, writing
+from cursus.storage.blocking_loop import CallersLoop
+from cursus.storage.disk.durable import FileSystem
+from cursus.storage.disk.executor import inline_door
+from cursus.storage.disk.locks import TakeLock, lock_partition
+from cursus.storage.disk.open_logs import OpenLogs
+from cursus.storage.log.compaction import CompactionResult, compact_copies
+from cursus.storage.log.partition_log import PartitionLog, Surroundings
+from cursus.storage.log.retention import RetentionResult
 from cursus.storage.log_settings import LogSettings
-from cursus.storage.open_logs import OpenLogs
-from cursus.storage.partition_log import PartitionLog, Surroundings
-from cursus.storage.retention import RetentionResult
-from cursus.storage.turns import looking, writing
 
 _DEFAULTS = LogSettings()
 

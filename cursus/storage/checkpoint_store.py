@@ -1,7 +1,7 @@
 """The checkpoints of one partition: high watermark and producer state.
 
 The broker could derive both from the log at startup. Each file is replaced by one rename, so a
-failed write does not change the old file. ``cursus.broker.partition`` decides when to write the
+failed write does not change the old file. ``cursus.broker.partition.partition`` decides when to write the
 checkpoints.
 
 All records below the high watermark must be durable before the high watermark is written to its
@@ -19,9 +19,9 @@ import os
 from collections.abc import Mapping
 
 from cursus import compatibility, layout
-from cursus.formats import checkpoints
-from cursus.formats.checkpoints import ProducerEntry
-from cursus.storage.durable import FileSystem
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata.checkpoints import ProducerEntry
+from cursus.storage.disk.durable import FileSystem
 
 compatibility.forward(__name__)
 

@@ -25,7 +25,9 @@ from dataclasses import asdict
 from threading import Thread
 from typing import Any, Final
 
-from cursus.storage.compaction import (
+from cursus.storage.disk.durable import FileSystem, real_file_system
+from cursus.storage.errors import ReadError
+from cursus.storage.log.compaction import (
     CompactionResult,
     CompactionStoppedError,
     Known,
@@ -34,11 +36,9 @@ from cursus.storage.compaction import (
     compact_copies,
     remove_copies,
 )
-from cursus.storage.durable import FileSystem, real_file_system
-from cursus.storage.errors import ReadError
-from cursus.storage.log_reading import Extent
+from cursus.storage.log.read import Extent
+from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log_settings import LogSettings
-from cursus.storage.segment_files import PartitionPaths
 
 #: Interval between checks whether the child must stop, in milliseconds.
 _PATIENCE_MS: Final = 50

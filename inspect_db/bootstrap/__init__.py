@@ -20,12 +20,13 @@ import msgspec
 
 from cursus import layout
 from cursus.console.progress import stage
-from cursus.evidence import folder, ownership
-from cursus.evidence.identity import is_inside
+from cursus.evidence import detect as folder
+from cursus.evidence import ownership
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.ownership import Ownership
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
-from cursus.formats.access import Risk, risks
-from cursus.formats.expectations import Expectations
+from cursus.formats.metadata.access_risks import Risk, risks
+from cursus.formats.recovery.expectations import Expectations
 from cursus.layout import FileKind
 from cursus.replay import startup
 from cursus.replay.interfaces import Evidence

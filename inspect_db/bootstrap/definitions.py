@@ -9,10 +9,10 @@ from typing import Any, Final
 import msgspec
 
 from cursus import layout
-from cursus.formats.consumer_keys import DEFAULT_GROUP
-from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
-from cursus.formats.salvage_report import SavedGroup
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.recovery.expectations import Expectations, ExpectedGroup, ExpectedTopic
+from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import is_pattern
 from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.survey.survey import survey

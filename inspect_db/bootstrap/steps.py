@@ -17,7 +17,7 @@ import msgspec
 
 from cursus.console.display import safe_text
 from cursus.console.shell import quote as quote
-from cursus.formats import positions
+from cursus.formats.recovery import positions
 
 _ENDINGS: Final = ("saved", "archive", "expected.json")
 Steps = tuple[tuple[str, tuple[str, ...]], ...]

@@ -24,7 +24,7 @@ from inspect_db.recovery.checks import (
 
 if TYPE_CHECKING:
     from cursus.client import Client
-    from cursus.formats.expectations import Expectations
+    from cursus.formats.recovery.expectations import Expectations
 
 
 async def restarted(client: Client, seconds: float) -> str | None:
@@ -93,8 +93,8 @@ def command(
     import asyncio
 
     from cursus.client import CursusError
-    from cursus.client.address import parse_address
-    from cursus.formats.expectations import decode
+    from cursus.client.network.address import parse_address
+    from cursus.formats.recovery.expectations import decode
     from cursus.user_files import read_limited
 
     try:

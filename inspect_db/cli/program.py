@@ -18,8 +18,8 @@ from typing import Final, NoReturn
 import click
 
 from cursus import __version__
-from cursus.cli.commands import Commands
-from cursus.evidence.collector import collect_rarely
+from cursus.cli.lazy_group import Commands
+from cursus.evidence.gc_tuning import collect_rarely
 from cursus.system import require_unix
 from inspect_db.cli import completion
 from inspect_db.cli.options import ONE_COPY

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from cursus.console.display import safe_text
-from cursus.formats.typed_text import typed_lines
+from cursus.formats.user_text import typed_lines
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
 from inspect_db.cli.output import Format, say, show, show_list, write_reply
 from inspect_db.cli.queries import describe, list_queries

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import apsw
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from cursus.replay.release import Release
 from inspect_db import sources

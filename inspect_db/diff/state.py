@@ -9,7 +9,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.console.terminal import counted, spanned
 from cursus.findings import Finding, FormatError
-from cursus.formats import topic_manifest
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.replay import verdict_text
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.diff.result import Change, Values

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cursus.formats import aggregate_files
+from cursus.formats.metadata import aggregate_files
 from inspect_db.documents import LINES, Object, first, objects, payloads, total
 from inspect_db.documents.listing import Choice, Listing
 from inspect_db.documents.record_list import Place, Wanted, record_list

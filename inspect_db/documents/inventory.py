@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cursus.formats import canonical_json
+from cursus.formats.json import canonical as canonical_json
 from inspect_db.documents import (
     FINDING,
     LINES,

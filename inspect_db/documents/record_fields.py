@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus.formats import record as codec
-from cursus.formats.later_records import LAYOUTS
 from cursus.formats.record_fields import FIELDS, FORMS
-from cursus.formats.record_older import A
+from cursus.formats.segment.later_records import LAYOUTS
+from cursus.formats.segment.older_records import A
 
 #: The fields after each magic.
 _LAYOUTS: Final = {codec.MAGIC: tuple(FIELDS), **LAYOUTS}

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from cursus.findings import FormatError
 from cursus.formats import record as codec
-from cursus.formats.later_records import LAYOUTS
-from cursus.formats.record_generations import decode_any
+from cursus.formats.segment.later_records import LAYOUTS
+from cursus.formats.segment.versions import decode_any
 from inspect_db.documents import Object, findings_where, first, if_known, objects, staged
 from inspect_db.documents.record_fields import Field, fields_of
 from inspect_db.reading import (

@@ -6,7 +6,7 @@ from itertools import groupby
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.formats import transaction_journal as journal
+from cursus.formats.metadata import journal as journal
 from cursus.replay.checks.journal_scan import VERSIONS
 from inspect_db.documents import LINES, Object, first, objects, payloads, total
 from inspect_db.reading import DEFAULT_LIMIT, EvidenceReader, ReadRefused, Rows, read

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.identity import is_inside
+from cursus.evidence.fs.identity import is_inside
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db import sources

@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from cursus.evidence.collector import collect_rarely
+from cursus.evidence.gc_tuning import collect_rarely
 from cursus.host.processes import (
     Child,
     connect_to_parent,

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import transaction_journal
+from cursus.formats.metadata import journal as transaction_journal
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan

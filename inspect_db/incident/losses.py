@@ -11,10 +11,11 @@ from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
 from typing import Final
 
-from cursus.formats import control_marker, record
-from cursus.formats.event_order import EventOrder
+from cursus.formats import record
 from cursus.formats.record import Record
-from cursus.formats.salvage_report import Salvaged
+from cursus.formats.recovery.event_order import EventOrder
+from cursus.formats.recovery.salvage_report import Salvaged
+from cursus.formats.segment import control_record as control_marker
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Partition

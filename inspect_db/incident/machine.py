@@ -16,7 +16,7 @@ from cursus import layout
 from cursus.console.name_lists import listed
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
-from cursus.formats import replace_record
+from cursus.formats.recovery import replace_record
 from cursus.host import access
 from cursus.host.access import WRITE, WRITE_IN, Account
 from cursus.host.room import Room, mib

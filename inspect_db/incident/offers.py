@@ -9,8 +9,8 @@ from typing import Final
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
 from cursus.evidence.checksums import has_changed
-from cursus.formats import positions
-from cursus.replay.limited import listed
+from cursus.formats.recovery import positions
+from cursus.replay.finding_limits import listed
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap.steps import addresses
 from inspect_db.incident import places, replacement, rereading

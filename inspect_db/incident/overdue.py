@@ -13,8 +13,8 @@ from typing import Any, Final
 from cursus.formats import timestamps
 from cursus.host.birth import read_birth_ns
 from cursus.replay.interfaces import Evidence
-from cursus.replay.lifetime import ActiveLog, Segment, describe_overdue
 from cursus.replay.plan import Plan
+from cursus.replay.retention_rules import ActiveLog, Segment, describe_overdue
 from cursus.settings.logs import LogSettings, topic_settings
 from inspect_db.incident.result import Offer
 

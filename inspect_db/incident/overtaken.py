@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cursus.console.terminal import counted
-from cursus.replay.limited import listed
+from cursus.replay.finding_limits import listed
 from cursus.replay.plan import Plan
 from inspect_db.incident.result import Offer
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from cursus.evidence.identity import is_inside
+from cursus.evidence.fs.identity import is_inside
 from cursus.host import access, mounts
 from cursus.host.room import Room, mib
 from cursus.layout import FileKind

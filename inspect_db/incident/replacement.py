@@ -14,7 +14,7 @@ from cursus import layout
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
 from cursus.evidence.checksums import changed_backup
-from cursus.replay.limited import listed
+from cursus.replay.finding_limits import listed
 from cursus.replay.losses import select_faults
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan

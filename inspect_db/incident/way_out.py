@@ -13,13 +13,13 @@ from typing import Any, Final
 from msgspec import structs
 
 from cursus.console.terminal import counted
-from cursus.evidence.files import names_in
+from cursus.evidence.fs.files import names_in
 from cursus.findings import Finding
-from cursus.formats import positions, salvage_report
-from cursus.formats.replace_record import ReplaceRecord
+from cursus.formats.recovery import positions, salvage_report
+from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.finding_limits import listed
 from cursus.replay.interfaces import Evidence
-from cursus.replay.limited import listed
 from cursus.user_files import read_limited
 from inspect_db.bootstrap.steps import addresses, new_paths, quote
 from inspect_db.incident import places

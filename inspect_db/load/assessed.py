@@ -15,8 +15,8 @@ from typing import Final
 
 import apsw
 
-from cursus.evidence.files import names_in
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.fs.files import names_in
 from cursus.host.room import Room
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig

@@ -18,9 +18,9 @@ from typing import Final, NoReturn
 
 import apsw
 
-from cursus.evidence.identity import is_inside
-from cursus.evidence.looking import Looks, until_certain
-from cursus.evidence.walk import LogDirectoryError
+from cursus.evidence.confirm import Looks, until_certain
+from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.fs.identity import is_inside
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db import sources

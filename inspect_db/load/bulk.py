@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.console.progress import tick
-from cursus.formats.text_column import Int64s, UInt64s
+from cursus.formats.segment.text_column import Int64s, UInt64s
 from inspect_db.values import SIGNED_MAX, name, number
 
 #: Number of rows that one statement inserts.

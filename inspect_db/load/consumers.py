@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
-from cursus.formats.consumer_keys import REGISTRATION, TOMBSTONE
-from cursus.formats.consumer_metadata import ConsumerRecord
+from cursus.formats.consumer_offsets.keys import REGISTRATION, TOMBSTONE
+from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import (
     ConsumerResult,

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from cursus.evidence.files import EvidenceFile
-from cursus.evidence.walk import LogDirectory
-from cursus.evidence.window import OnBytes, OnHole
-from cursus.formats.offset_index import Prefix
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.fs.files import EvidenceFile
+from cursus.evidence.fs.read_buffer import OnBytes, OnHole
+from cursus.formats.segment.offset_index import Prefix
 from cursus.replay.interfaces import Entry, RecordBatch, SegmentRef, SegmentScan
 
 BLOCK_BYTES: Final = 1 << 20

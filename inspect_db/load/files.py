@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats import timestamps
 from cursus.layout import JOURNAL, FileClass, file_class
 from cursus.replay.interfaces import Entry

@@ -20,10 +20,10 @@ import apsw
 from msgspec import structs
 
 from cursus.console.progress import stage, tick
-from cursus.evidence.location import Location
-from cursus.evidence.looking import Looks, settled
-from cursus.evidence.segment_scan import DEFAULT
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.confirm import Looks, settled
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.fs.location import Location
+from cursus.evidence.scan.vectorized import DEFAULT
 from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.interfaces import Entry, Evidence, RowBatch, SegmentScan
 from cursus.replay.plan import Plan

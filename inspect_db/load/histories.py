@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from cursus.replay.checks.consumer_history import HistoryName, same_offsets
 from cursus.replay.checks.consumer_state import Snapshots
-from cursus.replay.snapshot_runs import Run
+from cursus.replay.rows.snapshot_runs import Run
 
 
 class Commit(NamedTuple):

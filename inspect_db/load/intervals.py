@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from cursus.formats.text_column import UInt64s
+from cursus.formats.segment.text_column import UInt64s
 
 _ONE = np.uint64(1)
 

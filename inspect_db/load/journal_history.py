@@ -16,8 +16,8 @@ from itertools import pairwise
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.formats import transaction_journal as tj
-from cursus.formats.transaction_journal import Envelope, Message, StagedRecord, Transaction
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.journal import Envelope, Message, StagedRecord, Transaction
 from cursus.replay.checks.journal_scan import VERSIONS, JournalFrame
 from cursus.replay.interfaces import ByteSource
 

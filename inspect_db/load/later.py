@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from cursus.formats.later_consumers import TRANSACTIONAL
+from cursus.formats.consumer_offsets.later_records import TRANSACTIONAL
 from cursus.replay.checks.consumer_state import ConsumerRow
 from cursus.replay.checks.later_groups import LaterRow
 from inspect_db.load.writer import Row, Writer

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from cursus.findings import Finding
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.checkpoints import judge_hwm
 from cursus.replay.checks.segments import CheckedLog

@@ -15,8 +15,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.record_columns import RecordColumns
-from cursus.formats.text_column import Int64s
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.text_column import Int64s
 
 _ONE: Final = np.uint64(1)
 #: Index of the kind for records that are not in a transaction and are not control records.

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.plan import Plan
 from inspect_db.failure import Failure
 from inspect_db.load.writer import Row, Writer

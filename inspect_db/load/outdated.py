@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.text_column import Int64s, Mask
+from cursus.formats.segment.text_column import Int64s, Mask
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import RowBatch
 from inspect_db.load.offset_runs import OffsetRuns

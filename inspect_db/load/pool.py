@@ -18,7 +18,7 @@ from typing import Final, NoReturn
 import apsw
 
 from cursus.console.display import safe_text
-from cursus.evidence.walk import LogDirectoryError
+from cursus.evidence.directory import LogDirectoryError
 from cursus.host.processes import Child, count_cores, start_child, wait_for_messages
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildError, BuildOptions

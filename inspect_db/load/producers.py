@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
+from cursus.formats.metadata.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition, Plan
-from cursus.replay.replay_rows import ProducerRuns
+from cursus.replay.rows.records import ProducerRuns
 from inspect_db.load.scan_cache import KnownSegments
 from inspect_db.load.sequences import Table, mark_heads, unite_sequences
 from inspect_db.load.writer import Row, Writer

@@ -14,8 +14,8 @@ import apsw
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.record_columns import ExtendedColumns, RecordColumns
-from cursus.formats.text_column import Int64s, TextColumn, UInt64s
+from cursus.formats.segment.columns import ExtendedColumns, RecordColumns
+from cursus.formats.segment.text_column import Int64s, TextColumn, UInt64s
 from cursus.replay.interfaces import SegmentRef
 from inspect_db.load.bulk import Column, insert_lists, store_unsigned
 from inspect_db.values import SqlName, name, name_or_none

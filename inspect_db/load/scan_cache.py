@@ -23,14 +23,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch, SegmentRef, SegmentScan
-from cursus.replay.replay_rows import (
+from cursus.replay.rows.completed_transactions import NONE_SETTLED, Settled
+from cursus.replay.rows.records import (
     AggregateEvents,
     ProducerRuns,
     TransactionRow,
 )
+from cursus.replay.rows.snapshot_runs import ConsumerBatch
 from cursus.replay.scan import Scanned, SegmentReport
-from cursus.replay.settled import NONE_SETTLED, Settled
-from cursus.replay.snapshot_runs import ConsumerBatch
 from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.load.offset_runs import OffsetRuns
 

@@ -14,9 +14,9 @@ import apsw
 import msgspec
 import numpy as np
 
-from cursus.formats.record_columns import RecordColumns
-from cursus.replay import replay_rows
+from cursus.formats.segment.columns import RecordColumns
 from cursus.replay.interfaces import Entry, RecordBatch, SegmentScan
+from cursus.replay.rows import records as replay_rows
 from cursus.replay.scan import SegmentReport, scan_segment
 from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.load.digests import Blocks, DigestingDirectory

@@ -13,8 +13,8 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.text_column import Mask, UInt64s
-from cursus.replay.replay_rows import ProducerRuns
+from cursus.formats.segment.text_column import Mask, UInt64s
+from cursus.replay.rows.records import ProducerRuns
 from inspect_db.load.outdated import LowestEpochs
 
 #: Arrays of equal length, by column of ``producer_runs``. ``producer`` is the number of a name.

@@ -23,11 +23,11 @@ import apsw
 import msgspec
 
 from cursus.formats import timestamps
-from cursus.formats.consumer_keys import SNAPSHOT, offset_key
-from cursus.formats.consumer_written import Item
+from cursus.formats.consumer_offsets.fast_decoder import Item
+from cursus.formats.consumer_offsets.keys import SNAPSHOT, offset_key
 from cursus.replay.checks.consumer_history import HistoryName
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.snapshot_runs import Run
+from cursus.replay.rows.snapshot_runs import Run
 from inspect_db.values import SqlValue, name, number, time_text
 
 #: Maximum length of ``moves``. SQLite may copy the whole value for each partition that it reads.

@@ -19,9 +19,9 @@ from cursus.evidence.inventory import (
     in_inventory_order,
     take_inventory,
 )
-from cursus.evidence.inventory_documents import consumer_entry, inventory_document
-from cursus.formats import canonical_json
-from cursus.formats.consumer_metadata import ConsumerRecord
+from cursus.evidence.inventory_json import consumer_entry, inventory_document
+from cursus.formats.consumer_offsets.records import ConsumerRecord
+from cursus.formats.json import canonical as canonical_json
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.interfaces import Evidence, SegmentRef
 from inspect_db.load.scan_cache import KnownSegments, decode_rows

@@ -14,9 +14,11 @@ from typing import Final
 from cursus import layout
 from cursus.console.progress import tick
 from cursus.findings import FormatError
-from cursus.formats import canonical_json, timestamps, transaction_journal
-from cursus.formats.canonical_json import JsonError
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats import timestamps
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json.canonical import JsonError
+from cursus.formats.metadata import journal as transaction_journal
+from cursus.formats.metadata.journal import Transaction
 from cursus.replay.checks.journal_scan import VERSIONS, JournalFrame
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import Evidence, UnreadableError

@@ -28,7 +28,7 @@ from typing import Any, Final, cast
 import apsw
 
 from cursus import __version__
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.host.threads import FileThreads
 from cursus.replay.index_check import index_prefix
 from cursus.replay.interfaces import Entry

@@ -15,9 +15,9 @@ from typing import Final
 
 import apsw
 
-from cursus.evidence.collector import collect_rarely
-from cursus.evidence.location import Location
-from cursus.evidence.walk import LogDirectoryError
+from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.fs.location import Location
+from cursus.evidence.gc_tuning import collect_rarely
 from cursus.host.processes import Channel, connect_to_parent
 from inspect_db.load.digests import DigestingDirectory
 from inspect_db.load.options import BuildOptions

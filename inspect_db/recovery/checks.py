@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final, Literal
 
 if TYPE_CHECKING:
     from cursus.client import Client
-    from cursus.formats.expectations import Expectations
-    from cursus.formats.topic_manifest import TopicDefinition
+    from cursus.formats.metadata.manifest import TopicDefinition
+    from cursus.formats.recovery.expectations import Expectations
 
 Result = Literal["ok", "failed", "not checked"]
 #: Restarts the broker. Returns ``None``, or the reason why it was not restarted.

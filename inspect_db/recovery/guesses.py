@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator
 
 from msgspec import structs
 
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
-from cursus.formats.expectations import ExpectedTopic
-from cursus.formats.salvage_report import Report
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.formats.recovery.expectations import ExpectedTopic
+from cursus.formats.recovery.salvage_report import Report
 from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.failure import Failure

@@ -7,9 +7,9 @@ from typing import Final
 
 from cursus import restore
 from cursus.console.terminal import counted, spanned
-from cursus.formats.positions import UNPROVEN_NAME, UNPROVEN_RISK
-from cursus.formats.salvage_report import Report, Salvaged, SavedGroup
-from cursus.replay.limited import listed
+from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
+from cursus.formats.recovery.salvage_report import Report, Salvaged, SavedGroup
+from cursus.replay.finding_limits import listed
 from inspect_db.recovery.result import Missing, Topic
 
 _NO_TRACE: Final = "Other groups may be lost, and would read from the beginning"

@@ -1,4 +1,4 @@
-"""Start and stop the private broker, which is ``cursus.server.private`` in a child process."""
+"""Start and stop the private broker, which is ``cursus.server.child_broker`` in a child process."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from typing import Any, Final
 from msgspec import structs
 
 from cursus.client import Client
-from cursus.client.address import Address, dial
-from cursus.client.link import Link
+from cursus.client.network.address import Address, dial
+from cursus.client.network.connection import Link
 from cursus.host.threads import call_in_thread
-from cursus.server.private_child import (
+from cursus.server.child_launcher import (
     PROCESS_LIMIT,
     PrivateChild,
     describe_start_error,

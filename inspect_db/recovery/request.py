@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from cursus import layout
-from cursus.evidence.identity import is_inside
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
-from cursus.formats.expectations import Expectations
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.identity import is_inside
+from cursus.formats.recovery.expectations import Expectations
 from cursus.host.room import Room, mib
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry

@@ -12,8 +12,8 @@ import msgspec
 from cursus import restore
 from cursus.client import Client, CursusError
 from cursus.console.progress import stage, tick
-from cursus.formats.expectations import Expectations, ExpectedGroup, ExpectedTopic
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.recovery.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.host.threads import call_in_thread
 from cursus.restore.topics import accessible, admitting, settings_of
 from inspect_db.failure import Failure

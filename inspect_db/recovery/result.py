@@ -10,8 +10,8 @@ from typing import Literal
 
 import msgspec
 
-from cursus.formats import typed_json
-from cursus.formats.access import Risk
+from cursus.formats.json import user_json as typed_json
+from cursus.formats.metadata.access_risks import Risk
 from inspect_db.incident.result import Step
 
 
@@ -66,7 +66,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     steps: tuple[Step, ...]
     request: str
     checksum_list: str
-    #: The resolved path of a source directory, and its digest; see ``cursus.evidence.recovered``.
+    #: The resolved path of a source directory, and its digest; see ``cursus.evidence.recovery_report``.
     source_state: tuple[str, str] | None = None
     #: The warnings about settings that come from copies.
     borrowed: tuple[str, ...] = ()

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.console.terminal import counted
-from cursus.evidence import recovered
-from cursus.formats import positions
-from cursus.formats.salvage_report import DatedPositions
+from cursus.evidence import recovery_report as recovered
+from cursus.formats.recovery import positions
+from cursus.formats.recovery.salvage_report import DatedPositions
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
 from inspect_db.bootstrap.steps import about_owner_access, addresses, quote, warn_of_address

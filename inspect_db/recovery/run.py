@@ -13,11 +13,12 @@ from cursus import restore
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.terminal import counted, spanned
-from cursus.evidence import recovered
-from cursus.evidence.in_use import is_path_in_use
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
-from cursus.formats import access, expectations, positions
-from cursus.formats.salvage_report import Report
+from cursus.evidence import recovery_report as recovered
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.lock_probe import is_path_in_use
+from cursus.formats.metadata import access_risks as access
+from cursus.formats.recovery import expectations, positions
+from cursus.formats.recovery.salvage_report import Report
 from cursus.host import mounts
 from cursus.user_files import read_limited
 from inspect_db import sources

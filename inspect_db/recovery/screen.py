@@ -8,7 +8,7 @@ from typing import Final
 
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, counted, fits_one_screen
-from cursus.formats import access
+from cursus.formats.metadata import access_risks as access
 from inspect_db.recovery.result import Missing, Result
 from inspect_db.recovery.route import BUILT, STOP, Beside
 

@@ -9,13 +9,13 @@ from contextlib import closing
 from typing import BinaryIO, Final
 
 from cursus import layout, restore
-from cursus.evidence import forked_scan
-from cursus.evidence.backup import validate_backup
-from cursus.evidence.hashing import digests
+from cursus.evidence import parallel_scan as forked_scan
+from cursus.evidence.backup_validation import validate_backup
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.hashing import digests
 from cursus.evidence.inventory import InventoryError
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
-from cursus.formats import checksum_list
-from cursus.formats.offset_index import ENTRY_BYTES
+from cursus.formats.recovery import checksum_list
+from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.host.access import owner_of
 from cursus.host.attributes import Attributes, Direct
 from cursus.host.threads import for_each_file

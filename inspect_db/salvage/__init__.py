@@ -26,12 +26,12 @@ nothing in the directory shows a loss. Nothing is written to the log directory.
     transactions   which records are committed, and which are only in the journal
     gaps           why an offset has no record
     problems       other signs of a loss
-    output         the new directory; ``cursus.formats.salvage_report`` describes its files
+    output         the new directory; ``cursus.formats.recovery.salvage_report`` describes its files
 
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """
 
-from cursus.formats.salvage_report import Filled, Gap, Reason, Report, Salvaged
+from cursus.formats.recovery.salvage_report import Filled, Gap, Reason, Report, Salvaged
 from inspect_db.salvage.copies import Copy, opened_copies
 from inspect_db.salvage.directory import Directory, salvage, salvage_with_report
 

@@ -14,17 +14,18 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.evidence.frame_walk import walk
-from cursus.formats import record_lines, record_older
+from cursus.evidence.scan.frame_boundaries import walk
 from cursus.formats.record import MAGIC, MIN_RECORD_BYTES, Record
-from cursus.formats.record_columns import (
+from cursus.formats.recovery import jsonl as record_lines
+from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment.columns import (
     SLACK,
     RecordColumns,
     decode_frames,
     decode_older,
     record_prefix,
 )
-from cursus.formats.text_column import Mask, TextColumn
+from cursus.formats.segment.text_column import Mask, TextColumn
 from inspect_db.salvage.frames import Segment
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.stretches import Stretch, Stretches

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from cursus import layout
-from cursus.evidence.strays import topic_in
+from cursus.evidence.misplaced import topic_in
 from cursus.formats import timestamps
 from cursus.replay import startup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
-from cursus.replay.readable import find_foreign_folders
+from cursus.replay.record_counts import find_foreign_folders
 from cursus.replay.survey import guard
 from inspect_db import sources
 from inspect_db.failure import Failure

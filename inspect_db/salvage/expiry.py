@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from cursus import layout
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import keeps_head
 from cursus.settings.table import DEFAULTS

@@ -19,7 +19,7 @@ from cursus import layout
 from cursus.console.terminal import spanned
 from cursus.evidence.checksums import has_changed
 from cursus.formats.record import Record
-from cursus.formats.salvage_report import Filled, Gap
+from cursus.formats.recovery.salvage_report import Filled, Gap
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.plan import Plan

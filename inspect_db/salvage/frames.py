@@ -28,25 +28,25 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from cursus.evidence.segment_scan import revisit
-from cursus.evidence.window import ShortReadError, Window
+from cursus.evidence.fs.read_buffer import ShortReadError, Window
+from cursus.evidence.scan.vectorized import revisit
 from cursus.findings import FormatError
-from cursus.formats import record_older
-from cursus.formats.later_records import (
+from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
+from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment.columns import record_prefix
+from cursus.formats.segment.later_records import (
     LAYOUTS,
     ExtendedRecord,
     checksum_matches,
     decode,
     record_length,
 )
-from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
-from cursus.formats.record_columns import record_prefix
-from cursus.formats.record_generations import decode_any
+from cursus.formats.segment.versions import decode_any
 from cursus.layout import MAX_OFFSET
 from cursus.replay import release
 from cursus.replay.batches import Batch
 from cursus.replay.interfaces import ByteSource, Evidence, RecordBatch, SegmentRef, SegmentScan
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows.records import ScannedRecord
 from inspect_db.failure import Failure
 from inspect_db.salvage import stretches
 from inspect_db.salvage.stretches import NO_STRETCHES, STRETCH, Stretch, Stretches

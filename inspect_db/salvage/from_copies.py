@@ -11,9 +11,9 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.evidence.checksums import has_changed
-from cursus.formats.consumer_keys import DEFAULT_GROUP, TOMBSTONE
-from cursus.formats.salvage_report import DatedPositions, SavedGroup
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP, TOMBSTONE
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.recovery.salvage_report import DatedPositions, SavedGroup
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from cursus import layout
-from cursus.formats.salvage_report import Gap, Reason
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.formats.recovery.salvage_report import Gap, Reason
 from cursus.replay.losses import keeps_head
 from cursus.replay.survey.partition_files import PartitionListing
 from inspect_db.salvage.frames import Segment

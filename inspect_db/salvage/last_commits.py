@@ -19,7 +19,7 @@ from msgspec import structs
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.formats import timestamps
-from cursus.formats.salvage_report import DatedPositions, SavedGroup
+from cursus.formats.recovery.salvage_report import DatedPositions, SavedGroup
 from cursus.formats.topic_pattern import group_reads
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan

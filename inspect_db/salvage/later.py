@@ -13,12 +13,12 @@ from typing import Final
 
 from cursus import layout
 from cursus.findings import Finding
-from cursus.formats.later_consumers import RESERVATIONS
+from cursus.formats.consumer_offsets.later_records import RESERVATIONS
 from cursus.layout import FileKind
 from cursus.replay import release
 from cursus.replay.checks.later_groups import LaterResult
+from cursus.replay.finding_limits import listed
 from cursus.replay.interfaces import Evidence
-from cursus.replay.limited import listed
 from cursus.replay.plan import Plan
 
 _CLUSTER: Final = frozenset({FileKind.RAFT_FILE, FileKind.RAFT_FORMAT})

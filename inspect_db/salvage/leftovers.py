@@ -8,9 +8,9 @@ from typing import Final, Literal
 
 from cursus import layout
 from cursus.console.terminal import counted
-from cursus.formats.salvage_report import SavedGroup
+from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.readable import readable_records
+from cursus.replay.record_counts import readable_records
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Copy
 

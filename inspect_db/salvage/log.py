@@ -9,10 +9,10 @@ import numpy as np
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import checkpoints
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
-from cursus.formats.salvage_report import Filled, Gap
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.recovery.salvage_report import Filled, Gap
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.partial import is_incremental

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import IO, Final
 
 from cursus import layout
-from cursus.evidence.identity import is_inside
-from cursus.formats import salvage_report
+from cursus.evidence.fs.identity import is_inside
+from cursus.formats.recovery import salvage_report
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure

@@ -18,14 +18,15 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.console.terminal import counted
-from cursus.formats import later_snapshots, record_lines
-from cursus.formats.later_records import ExtendedRecord, checksum_matches
+from cursus.formats.metadata import later_snapshots
 from cursus.formats.record import Record
-from cursus.formats.record_columns import RecordColumns
-from cursus.formats.salvage_report import Salvaged
+from cursus.formats.recovery import jsonl as record_lines
+from cursus.formats.recovery.salvage_report import Salvaged
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.later_records import ExtendedRecord, checksum_matches
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
-from cursus.replay.limited import listed
+from cursus.replay.finding_limits import listed
 from inspect_db.salvage import blocks, output
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.stretches import Stretch, Stretches

@@ -11,9 +11,11 @@ import msgspec
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import access, canonical_json, topic_manifest
-from cursus.formats.salvage_report import Report
-from cursus.formats.topic_manifest import Policy
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.metadata import access_risks as access
+from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.metadata.manifest import Policy
+from cursus.formats.recovery.salvage_report import Report
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.plan import Plan
 from inspect_db.salvage.comparison import Comparison

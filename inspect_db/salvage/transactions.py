@@ -17,9 +17,10 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import control_marker, transaction_journal
+from cursus.formats.metadata import journal as transaction_journal
+from cursus.formats.metadata.journal import StagedRecord, Transaction
 from cursus.formats.record import Record
-from cursus.formats.transaction_journal import StagedRecord, Transaction
+from cursus.formats.segment import control_record as control_marker
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.journal_scan import VERSIONS, Profile, import_problem

@@ -15,8 +15,8 @@ from functools import partial
 from typing import Final
 
 from cursus.console.progress import stage, tick
-from cursus.evidence.collector import return_freed_memory
-from cursus.formats.salvage_report import Salvaged
+from cursus.evidence.gc_tuning import return_freed_memory
+from cursus.formats.recovery.salvage_report import Salvaged
 from cursus.host.processes import Channel, Child, fork_child, usable_processes, wait_for_messages
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.failure import Failure

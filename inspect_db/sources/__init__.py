@@ -28,8 +28,8 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.display import safe_text
-from cursus.evidence.files import names_in
-from cursus.evidence.location import Location
+from cursus.evidence.fs.files import names_in
+from cursus.evidence.fs.location import Location
 from cursus.system import UNIX, require_unix
 from inspect_db.failure import Failure
 from inspect_db.sources import folders, split_parts

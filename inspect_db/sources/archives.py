@@ -23,9 +23,9 @@ from decimal import Decimal
 from typing import IO, Any, Final, cast
 
 from cursus.console.progress import stage, tick
-from cursus.evidence import decompressing
-from cursus.evidence.decompressing import OPENERS
-from cursus.evidence.files import open_untouched
+from cursus.evidence.fs import decompress as decompressing
+from cursus.evidence.fs.decompress import OPENERS
+from cursus.evidence.fs.files import open_untouched
 from inspect_db.failure import Failure
 from inspect_db.sources import unpacking
 from inspect_db.sources.file_types import is_tar_header

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.location import Archived, Location
+from cursus.evidence.fs.location import Archived, Location
 from cursus.layout import FileKind
 from inspect_db.sources.unpacking import Unpacked
 

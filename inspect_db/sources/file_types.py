@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from cursus.evidence.files import read_head
+from cursus.evidence.fs.files import read_head
 
 ARCHIVES: Final = ("tar", "gz", "bz2", "xz", "zst", "zip")
 _SIGNATURES: Final = {

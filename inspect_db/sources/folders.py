@@ -14,11 +14,13 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.display import safe_text
-from cursus.evidence import folder
-from cursus.evidence.files import entries_at, names_in, open_file
-from cursus.evidence.location import Location
+from cursus.evidence import detect as folder
+from cursus.evidence.fs.files import entries_at, names_in, open_file
+from cursus.evidence.fs.location import Location
 from cursus.findings import FormatError
-from cursus.formats import later_records, record, record_older
+from cursus.formats import record
+from cursus.formats.segment import later_records
+from cursus.formats.segment import older_records as record_older
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import ARCHIVES, file_type
 from inspect_db.sources.source import Place, Source

@@ -15,16 +15,16 @@ from typing import Final
 
 from cursus import layout
 from cursus.findings import Finding, FormatError, finding
-from cursus.formats import consumer_metadata
-from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, OffsetItem
-from cursus.formats.consumer_metadata import ConsumerRecord, TopicSnapshot
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS, OffsetItem
+from cursus.formats.consumer_offsets.records import ConsumerRecord, TopicSnapshot
 from cursus.formats.record import Record
 from cursus.replay import partial
 from cursus.replay.batches import Batch
 from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.interfaces import RowBatch, SegmentRef
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows.records import ScannedRecord
 from inspect_db.sources import reports
 from inspect_db.sources.reports import Reports
 

@@ -20,10 +20,11 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from cursus import layout
-from cursus.evidence.files import open_file
-from cursus.evidence.location import Location
-from cursus.formats import canonical_json, typed_json
-from cursus.formats.typed_text import decode_typed, encoding_of
+from cursus.evidence.fs.files import open_file
+from cursus.evidence.fs.location import Location
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json import user_json as typed_json
+from cursus.formats.user_text import decode_typed, encoding_of
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import file_type
 

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Literal
 
-from cursus.evidence.location import Location
+from cursus.evidence.fs.location import Location
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from itertools import count, islice, product
 from typing import Final
 
 from cursus.console.shell import quote
-from cursus.evidence.files import names_in
-from cursus.evidence.location import Location
+from cursus.evidence.fs.files import names_in
+from cursus.evidence.fs.location import Location
 from inspect_db.sources.file_types import ARCHIVES, file_type
 
 #: The digits of ``split``, of ``split -d`` and 7-Zip, and of ``split -x``.

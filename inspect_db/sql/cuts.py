@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from cursus.console.terminal import counted
-from cursus.replay.limited import listed
+from cursus.replay.finding_limits import listed
 from inspect_db.schema import Rows
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import gaps, notes

@@ -10,7 +10,7 @@ from typing import Final
 from cursus.console.terminal import counted
 from cursus.formats.record import MAX_RECORD_BYTES
 from cursus.layout import INTERNAL_TOPIC
-from cursus.replay.limited import listed
+from cursus.replay.finding_limits import listed
 from inspect_db.reading import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, Rows
 from inspect_db.schema.coverage import coverage_of, journal_lack

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.formats import transaction_journal as journal
+from cursus.formats.metadata import journal as journal
 from cursus.replay.checks.journal_scan import VERSIONS
 from inspect_db.reading import EvidenceReader, Excerpt, ReadRefused, Rows, read, read_frame
 from inspect_db.sql.functions import decoded
@@ -240,7 +240,7 @@ def _bounds(found: Excerpt, positions: list[int]) -> list[tuple[int, int]]:
     """Where the payloads begin and end, up to the first record of another format."""
     import numpy as np
 
-    from cursus.formats.record_columns import MAGICS, SLACK, decode_frames
+    from cursus.formats.segment.columns import MAGICS, SLACK, decode_frames
 
     first = _frame(found, positions[0])
     if first[:4] not in MAGICS:

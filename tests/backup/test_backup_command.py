@@ -22,18 +22,19 @@ from support.broker_process import BrokerProcess
 from support.warm_commands import warm_commands
 
 from cursus import layout
-from cursus.backup import aside, copying
-from cursus.backup.aside import back_up
-from cursus.backup.copying import BackupError
+from cursus.backup import copy_files as copying
+from cursus.backup import staging as aside
+from cursus.backup.copy_files import BackupError
 from cursus.backup.sources import source_of
+from cursus.backup.staging import back_up
 from cursus.cli import storage
 from cursus.client.sync import Client, Consumer, Producer
-from cursus.evidence.looking import judged
+from cursus.evidence.confirm import judged
 from cursus.host.room import Room
 from cursus.replay.verdict_text import briefly
-from cursus.server import cuts
-from cursus.storage.cut import CutLostError
-from cursus.storage.locks import StorageLockedError, lock_log_directory
+from cursus.server import backup_endpoint as cuts
+from cursus.storage.disk.cut import CutLostError
+from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
 from inspect_db.cli.program import run
 
 LOG = f"rides/{layout.segment_log(0, 0)}"
@@ -304,7 +305,7 @@ def test_a_full_disk_leaves_nothing(broker, tmp_path, monkeypatch) -> None:
 
 def test_a_killed_command_leaves_no_backup(broker, tmp_path, capsys) -> None:
     program = (
-        "import os, sys; from cursus.backup.aside import back_up;"
+        "import os, sys; from cursus.backup.staging import back_up;"
         "back_up(*sys.argv[1:], lambda *_: os.kill(os.getpid(), 9))"
     )
     words = [sys.executable, "-c", program, str(broker.log_dir), str(tmp_path / "new")]
@@ -399,7 +400,7 @@ def broker_after(change: str, log_dir: Path, **settings: object) -> BrokerProces
 def test_a_broker_without_memfd_hands_out_files_and_names_an_unexpected_error(tmp_path) -> None:
     change = f"""
 vars(os).pop("memfd_create", None)
-from cursus.server import cuts
+from cursus.server import backup_endpoint as cuts
 usual = cuts.log_bytes
 cuts.log_bytes = lambda *given: 1 / 0 if os.path.exists("{tmp_path}/bug") else usual(*given)
 """

@@ -10,9 +10,9 @@ import pytest
 from cursus import layout
 from cursus.broker.runtime import Runtime
 from cursus.formats.record import Record
-from cursus.storage.cut import Cut, CutLostError, Cuts
-from cursus.storage.door import inline_door
-from cursus.storage.durable import real_file_system
+from cursus.storage.disk.cut import Cut, CutLostError, Cuts
+from cursus.storage.disk.durable import real_file_system
+from cursus.storage.disk.executor import inline_door
 
 
 def test_a_cut_waits_for_a_running_write_and_for_a_running_step(tmp_path: Path) -> None:

@@ -12,10 +12,10 @@ import pytest
 
 from backup.test_replace import LOG, WHOLE, files, here, made, refused, replace
 from cursus import layout
-from cursus.backup import moving
-from cursus.backup.aside import back_up
+from cursus.backup import trees as moving
+from cursus.backup.staging import back_up
 from cursus.cli import storage
-from cursus.evidence.files import open_file
+from cursus.evidence.fs.files import open_file
 from inspect_db.cli.program import run
 
 __all__ = ["here", "made"]

@@ -18,7 +18,7 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.main import main
 from cursus.client import sync
-from cursus.server.serving import storage_settings
+from cursus.server.network.socket_server import storage_settings
 from cursus.settings.load import load
 from inspect_db.cli.program import run as inspect_db
 

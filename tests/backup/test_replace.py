@@ -20,23 +20,23 @@ import pytest
 from click.testing import CliRunner
 
 from cursus import layout
-from cursus.backup import moving
-from cursus.backup.aside import BackupError, back_up
-from cursus.backup.guarding import Guard
-from cursus.backup.replacing import replacement
+from cursus.backup import trees as moving
+from cursus.backup.guard import Guard
+from cursus.backup.replace import replacement
+from cursus.backup.staging import BackupError, back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
 from cursus.cli import storage
 from cursus.cli.main import main
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record
-from cursus.formats.replace_record import ReplaceRecord
+from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.host import threads
 from cursus.host.attributes import Attributes
 from cursus.host.room import Room
 from cursus.replay import startup
-from cursus.storage.durable import Durable
-from cursus.storage.locks import StorageLockedError, lock_log_directory
+from cursus.storage.disk.durable import Durable
+from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
 from cursus.storage.log_settings import LogSettings
 from inspect_db.cli.program import run
 
@@ -497,7 +497,7 @@ def test_every_command_that_finishes_the_job_keeps_the_configuration(here, monke
         raise OSError(errno.EIO, "the disk has failed")
 
     Path("broker.yaml").write_text("log_retention_hours: -1\n")
-    monkeypatch.setattr("cursus.backup.replacing.Replacement._place", fail)
+    monkeypatch.setattr("cursus.backup.replace.Replacement._place", fail)
     command = (
         f"cursus replace --log-dir {here}/log --with {here}/backup --archive {here}/archive "
         f"--config {here}/broker.yaml --execute"

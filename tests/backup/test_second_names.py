@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from backup.test_replace import files, here, made
-from cursus.evidence.identity import is_inside
+from cursus.evidence.fs.identity import is_inside
 
 __all__ = ["here", "made"]
 

@@ -17,10 +17,10 @@ from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.formats import timestamps
 from cursus.formats.record import Record
+from cursus.storage.disk.locks import lock_log_directory, lock_partition
 from cursus.storage.errors import StoreError
-from cursus.storage.locks import lock_log_directory, lock_partition
 from cursus.storage.log_settings import LogSettings
-from cursus.storage.manifest_store import TopicChange
+from cursus.storage.metadata.manifest_store import TopicChange
 
 #: Every operation that writes files or opens them.
 OPERATIONS: Final[dict[str, Callable[[BlockingStorage, BlockingRuntime], object]]] = {

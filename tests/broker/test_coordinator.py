@@ -9,7 +9,7 @@ import pytest
 from support import group_storage
 from support.group_storage import SETTINGS, Storage
 
-from cursus.broker.coordinator import Owner, Published
+from cursus.broker.coordinator.transaction_coordinator import Owner, Published
 from cursus.storage.errors import StoreError
 
 

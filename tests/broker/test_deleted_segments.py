@@ -6,7 +6,7 @@ import pytest
 from support.upkeep_help import COMPACTS, HOUR, MINUTE, World, store
 
 from cursus import layout
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import plan
 
 

@@ -15,7 +15,7 @@ from cursus.broker.runtime import Runtime
 from cursus.formats.record import Record
 from cursus.replay.checks import aggregates as check
 from cursus.storage.errors import StoreError
-from cursus.storage.partition_log import PartitionLog
+from cursus.storage.log.partition_log import PartitionLog
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.frame import Command
 from cursus.wire.record import WireRecord

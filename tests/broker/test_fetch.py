@@ -5,8 +5,8 @@ from random import Random
 import pytest
 from support import interleaved_logs as logs
 
-from cursus.broker import fetch as fetching
 from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.partition import fetch as fetching
 from cursus.formats.record import decode
 
 

@@ -15,9 +15,9 @@ from support.group_storage import SETTINGS, Storage
 from support.store_help import NOW
 
 from cursus import layout
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats import timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.replay.startup import plan
 from cursus.storage.errors import StoreError
 

@@ -7,7 +7,7 @@ from enum import Enum
 import pytest
 
 from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.coordinator import Owner, Published
+from cursus.broker.coordinator.transaction_coordinator import Owner, Published
 from cursus.formats.record import Record
 
 

@@ -14,10 +14,10 @@ from support.group_storage import Storage
 from support.store_help import NOW, Tape, plan_of
 
 from cursus import layout
-from cursus.broker.groups import MAX_GROUP_NAME_BYTES
+from cursus.broker.coordinator.group_offsets import MAX_GROUP_NAME_BYTES
 from cursus.catalogue import explained
-from cursus.formats import consumer_metadata as cm
-from cursus.formats.consumer_keys import (
+from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets.keys import (
     SNAPSHOT,
     TOMBSTONE,
     OffsetItem,
@@ -28,7 +28,7 @@ from cursus.formats.consumer_keys import (
 )
 from cursus.formats.record import Record
 from cursus.storage.errors import StoreError, WriteRefusedError
-from cursus.storage.partition_log import PartitionLog
+from cursus.storage.log.partition_log import PartitionLog
 
 
 def refuse(*_: object, **__: object) -> None:

@@ -12,8 +12,8 @@ import pytest
 from support.consumer_vectors import as_vector, fed
 from support.store_help import NOW
 
-from cursus.broker.groups import Groups
-from cursus.formats.consumer_metadata import ConsumerRecord
+from cursus.broker.coordinator.group_offsets import Groups
+from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.formats.record import Record
 from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.storage.errors import (

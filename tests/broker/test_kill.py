@@ -26,7 +26,7 @@ from campaigns.crash.load import SETTINGS, TOPICS
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.cli import storage as storage_cli
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats import timestamps
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan

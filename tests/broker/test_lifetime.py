@@ -10,7 +10,7 @@ from support.upkeep_help import HOUR, MINUTE, SETTINGS, SMALL, World, store
 
 from cursus.formats.record import Record
 from cursus.host.birth import read_birth_ns
-from cursus.storage import durable
+from cursus.storage.disk import durable
 
 DAY = 24 * HOUR
 DAILY = replace(SETTINGS, log=replace(SMALL, log_segment_roll_ms=86_400_000))

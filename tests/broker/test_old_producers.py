@@ -13,8 +13,8 @@ from support.upkeep_help import MINUTE, SETTINGS, World, ends_clean, producers_o
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from cursus.storage.compaction import compact_copies
 from cursus.storage.compaction_child import compact_in_a_child
+from cursus.storage.log.compaction import compact_copies
 
 
 @pytest.fixture(autouse=True)

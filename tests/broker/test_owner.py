@@ -17,12 +17,12 @@ import pytest
 from support.forks import Child, outcome
 
 from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.coordinator import Owner
+from cursus.broker.coordinator.transaction_coordinator import Owner
 from cursus.broker.runtime import Runtime
 from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
-from cursus.storage.durable import real_file_system
-from cursus.storage.locks import StorageLockedError
+from cursus.storage.disk.durable import real_file_system
+from cursus.storage.disk.locks import StorageLockedError
 
 REFUSED = "storage_not_owned"
 ONE = [Record(payload=b"one")]

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.producers import Producers
-from cursus.formats import transaction_journal as tj
-from cursus.formats.checkpoints import ProducerEntry
+from cursus.broker.partition.producer_state import Producers
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.record import Record
 from cursus.storage.errors import WriteRefusedError
 

@@ -20,7 +20,7 @@ from support.upkeep_help import (
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.storage.errors import StoreError
 
 # -- producers ---------------------------------------------------------------------------------

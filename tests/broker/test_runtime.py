@@ -23,16 +23,16 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.broker.machine import Machine, this_machine
 from cursus.broker.settings import Settings
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import FormatError
 from cursus.formats import timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record, encode_frame
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
-from cursus.storage.durable import Operation, real_file_system
+from cursus.storage.disk.durable import Operation, real_file_system
+from cursus.storage.disk.locks import StorageLockedError
 from cursus.storage.errors import StoreError
-from cursus.storage.locks import StorageLockedError
 from cursus.storage.log_settings import LogSettings
 from inspect_db import fixtures
 

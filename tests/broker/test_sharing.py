@@ -17,7 +17,7 @@ from cursus.broker.machine import this_machine
 from cursus.broker.runtime import Runtime
 from cursus.broker.settings import Settings
 from cursus.formats.record import Record
-from cursus.storage.durable import Durable
+from cursus.storage.disk.durable import Durable
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings
 

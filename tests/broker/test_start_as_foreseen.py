@@ -28,12 +28,12 @@ from support.directory_entries import entries
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import Machine, this_machine
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import topic_manifest
+from cursus.evidence.directory import LogDirectory
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record, encode_frame
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
-from cursus.storage.durable import FileSystem, WritableFile, real_file_system
+from cursus.storage.disk.durable import FileSystem, WritableFile, real_file_system
 from cursus.storage.errors import StoreError
 
 STARTS = {"starts_clean", "starts_with_repairs", "starts_with_damage"}

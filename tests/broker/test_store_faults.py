@@ -20,10 +20,10 @@ from campaigns.crash.workloads import state_of
 
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.broker.settings import Settings
-from cursus.formats import transaction_journal as tj
-from cursus.formats.consumer_keys import group_key, offset_key, partition_of
+from cursus.formats.consumer_offsets.keys import group_key, offset_key, partition_of
+from cursus.formats.metadata import journal as tj
 from cursus.layout import INTERNAL_TOPIC, JOURNAL
-from cursus.storage.durable import Operation
+from cursus.storage.disk.durable import Operation
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings
 

@@ -21,12 +21,13 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.catalogue import explained
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import FormatError
-from cursus.formats import control_marker, timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats import timestamps
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.segment import control_record as control_marker
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.interfaces import RecordBatch
 from cursus.replay.plan import Plan

@@ -27,7 +27,7 @@ sys.exit(main())
     ("entry", "words"),
     [("inspect_db.__main__", ["verdict", "."]), ("cursus.cli.__main__", ["manifest", "inspect"])],
 )
-@pytest.mark.parametrize("module", ["cursus.layout", "numpy", "cursus.evidence.walk"])
+@pytest.mark.parametrize("module", ["cursus.layout", "numpy", "cursus.evidence.directory"])
 def test_an_import_that_is_interrupted_is_no_traceback(
     entry: str, words: list[str], module: str
 ) -> None:

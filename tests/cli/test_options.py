@@ -5,9 +5,10 @@ import shlex
 import click
 import pytest
 
-from cursus.cli import serve, typed
+from cursus.cli import option_types as typed
+from cursus.cli import serve
 from cursus.cli.target import resolve
-from cursus.formats import expectations
+from cursus.formats.recovery import expectations
 
 
 @pytest.mark.parametrize(

@@ -20,15 +20,15 @@ import pytest
 from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.cli import storage as cli
+from cursus.evidence import directory as walk
 from cursus.evidence import inventory as inv
-from cursus.evidence import walk
-from cursus.evidence.inventory_documents import orphan_document
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.inventory_json import orphan_document
 from cursus.findings import FormatError
-from cursus.formats import consumer_metadata as cm
-from cursus.formats.consumer_keys import REGISTRATION, OffsetItem
+from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets.keys import REGISTRATION, OffsetItem
 from cursus.formats.record import Record, encode_frame
-from cursus.storage import orphan_archive as oa
+from cursus.storage.metadata import orphan_archive as oa
 
 ROOT = Path(__file__).resolve().parents[2]
 GOLDEN = ROOT / "fixtures" / "golden" / "manifest"

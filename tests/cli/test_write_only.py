@@ -12,7 +12,7 @@ import pytest
 from server.running import RunningBroker
 
 from cursus.client import Client
-from cursus.formats import expectations
+from cursus.formats.recovery import expectations
 from inspect_db.cli.bootstrap_check import Checks, check_definitions
 
 EXPECTED = {

@@ -9,8 +9,8 @@ from typing import Any, Self
 
 from support.broker_process import BrokerProcess as BrokerProcess
 
-from cursus.client.address import Address, dial
-from cursus.client.link import Link
+from cursus.client.network.address import Address, dial
+from cursus.client.network.connection import Link
 from cursus.wire.frame import Command
 
 

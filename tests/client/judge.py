@@ -27,7 +27,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 
 from client.runners import Simulated, call
 from cursus import client as core
-from cursus.client import CursusError, RecordsLost, TransactionAborted, fetching
+from cursus.client import CursusError, RecordsLost, TransactionAborted
+from cursus.client.consumer import fetcher as fetching
 from cursus.wire.batch import decode_batch
 from cursus.wire.frame import Command
 

@@ -16,7 +16,7 @@ from random import Random
 
 from client.help import Proxy, everything, first
 from cursus.client import Client, CursusError, OutcomeUnknown, Producer, RecordsLost, sync
-from cursus.client.portal import Portal
+from cursus.client.loop_thread import Portal
 
 TOPICS = ("a", "b", "c")
 OPTIONS = {"timeout": 0.25, "buffer_bytes": 6000, "batch_records": 5}

@@ -7,7 +7,7 @@ import pytest
 
 from client.help import Proxy, run
 from cursus.client import Client, ConnectionFailed, EventStore, OutcomeUnknown, Producer
-from cursus.client.calls import sendable
+from cursus.client.network.requests import sendable
 from cursus.wire.frame import Command
 
 SHORT = 0.02

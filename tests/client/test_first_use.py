@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from cursus.client import Record
-from cursus.client.first_use import Watch
+from cursus.client.consumer.first_use import Watch
 from cursus.types import Message
 
 try:

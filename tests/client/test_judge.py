@@ -9,7 +9,8 @@ from server.running import RunningBroker
 
 from client.judge import judge
 from client.runners import Blocking
-from cursus.client import Consumer, lane, sync
+from cursus.client import Consumer, sync
+from cursus.client.producer import sender as lane
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from cursus.client import (
     OutcomeUnknown,
     Producer,
 )
-from cursus.client.backoff import Backoff
 from cursus.client.errors import refused
+from cursus.client.network.backoff import Backoff
 from cursus.wire.error_reply import refusal
 
 DOWN = ConnectionFailed("nothing listens on this port", code="connection_refused", host="b:9000")

@@ -29,10 +29,10 @@ from cursus.client import (
     NotFound,
     Producer,
     RecordsLost,
-    losses,
     sync,
 )
-from cursus.client.portal import Portal
+from cursus.client.loop_thread import Portal
+from cursus.client.producer import delivery_failures as losses
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from cursus.client import (
     NotFound,
     Producer,
 )
-from cursus.client.fetching import Stream
+from cursus.client.consumer.fetcher import Stream
 
 RECORDED = steps("transcripts/stream.jsonl")
 

@@ -20,8 +20,8 @@ from cursus.client import (
     Consumer,
     CursusError,
     Producer,
-    calls,
 )
+from cursus.client.network import requests as calls
 
 
 def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from server.running import RunningBroker
 
 from client.help import run
 from cursus.client import Client, Consumer, Producer
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 
 NOW = 1_790_000_000 * 10**9
 

@@ -7,7 +7,7 @@ import pytest
 from support.damaged_logs import DAMAGE, FORMATS, damaged_log, frame
 from support.segment_scans import TUNINGS, Source, ref, scan_plain
 
-from cursus.evidence.segment_scan import revisit, scan_segment
+from cursus.evidence.scan.vectorized import revisit, scan_segment
 from cursus.formats.record import Record, encode_frame
 from cursus.replay.batches import ColumnBatch
 

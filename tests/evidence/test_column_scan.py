@@ -35,16 +35,16 @@ from support.segment_scans import (
     scan_plain,
 )
 
-from cursus.evidence import frame_walk
-from cursus.evidence.segment_scan import Tuning, scan_segment
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import offset_index
-from cursus.formats.offset_index import Prefix
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.scan import frame_boundaries as frame_walk
+from cursus.evidence.scan.vectorized import Tuning, scan_segment
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode_frame
-from cursus.formats.record_columns import SLACK, decode_frames, record_prefix
+from cursus.formats.segment import offset_index
+from cursus.formats.segment.columns import SLACK, decode_frames, record_prefix
+from cursus.formats.segment.offset_index import Prefix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows.records import ScannedRecord
 from cursus.replay.startup import plan
 from inspect_db import fixtures
 

@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from cursus import layout
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding
-from cursus.formats import compaction_marker, text_mode
-from cursus.formats import transaction_journal as tj
+from cursus.formats import crlf as text_mode
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.segment import compaction_marker
 from cursus.replay.startup import plan
 
 SECTOR = 512

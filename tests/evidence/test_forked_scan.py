@@ -18,8 +18,8 @@ from bench import index_data
 
 PROGRAM = """
 import os, sys
-from cursus.evidence import forked_scan
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence import parallel_scan as forked_scan
+from cursus.evidence.directory import LogDirectory
 from cursus.replay import startup
 
 forked_scan.MIN_SHARE = forked_scan.MIN_SEGMENT = 1

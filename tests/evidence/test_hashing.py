@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from cursus.evidence.hashing import digests
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.fs.hashing import digests
 
 MIB = 1 << 20
 #: The size of each file, and where it has data.

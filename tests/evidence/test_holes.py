@@ -13,8 +13,8 @@ from support.segment_scans import scan_plain
 from support.sources import Positioned
 
 from cursus import layout
-from cursus.evidence.segment_scan import scan_segment
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.scan.vectorized import scan_segment
 from cursus.replay.checks import aggregates
 from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.startup import plan

@@ -28,22 +28,17 @@ from support.segment_scans import ByColumns, Plainly, judged_by
 from support.sources import Positioned
 
 from cursus.catalogue import FINDINGS
-from cursus.evidence.segment_scan import scan_segment
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import FormatError
-from cursus.formats import (
-    aggregate_files,
-    canonical_json,
-    checkpoints,
-    compaction_marker,
-    consumer_metadata,
-    offset_index,
-    record,
-    timestamps,
-    topic_manifest,
-    transaction_journal,
-)
-from cursus.formats.record_generations import decode_any
+from cursus.formats import record, timestamps
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.metadata import aggregate_files, checkpoints
+from cursus.formats.metadata import journal as transaction_journal
+from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.segment import compaction_marker, offset_index
+from cursus.formats.segment.versions import decode_any
 from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.plan import Plan

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from support.warm_commands import warm_commands
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 
 TESTS = Path(__file__).resolve().parents[1]
 

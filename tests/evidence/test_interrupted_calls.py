@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 from support import database_help
 
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.replay.startup import plan
 from inspect_db import sources
 

@@ -22,15 +22,16 @@ from support.upkeep_help import COMPACTS, DELETES, Store, World, store
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.evidence import listing, looking
+from cursus.evidence import confirm as looking
+from cursus.evidence.confirm import Concern, judged, reported
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.fs import listing
 from cursus.evidence.inventory import Inventory, InventoryError, take_inventory
-from cursus.evidence.looking import Concern, judged, reported
-from cursus.evidence.walk import LogDirectory
 from cursus.formats import timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
 from cursus.replay.startup import plan
-from cursus.storage.durable import Operation
+from cursus.storage.disk.durable import Operation
 
 #: System calls of a reader.
 CALLS = ("listdir", "lstat", "open", "fstat", "pread", "preadv")

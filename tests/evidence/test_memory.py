@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from cursus import layout
-from cursus.formats import record, topic_manifest
+from cursus.formats import record
+from cursus.formats.metadata import manifest as topic_manifest
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +23,7 @@ LIMIT_MIB = 200
 #: ``ru_maxrss``: the latter begins with the size of the process that started this one.
 JUDGE = """
 import sys
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import plan
 with LogDirectory.at(sys.argv[1]) as evidence:
     result = plan(evidence)

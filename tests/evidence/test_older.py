@@ -14,8 +14,8 @@ from support.segment_scans import TUNINGS, Source, ref, scan_plain
 
 import inspect_db
 from cursus import layout
-from cursus.evidence.segment_scan import scan_segment
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.scan.vectorized import scan_segment
 from cursus.replay.startup import plan
 from inspect_db.dump import Row, dump
 from inspect_db.reading import EvidenceReader

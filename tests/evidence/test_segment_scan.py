@@ -17,17 +17,17 @@ from support.plan_help import scanned_log
 from support.sources import Positioned
 
 from cursus.catalogue import FINDINGS
-from cursus.evidence import after_damage
-from cursus.evidence.segment_scan import scan_segment
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.scan import resync as after_damage
+from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding, Lost
-from cursus.formats import compaction_marker, offset_index
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode, encode_frame
-from cursus.formats.record_generations import crc32c
+from cursus.formats.segment import compaction_marker, offset_index
+from cursus.formats.segment.versions import crc32c
 from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
-from cursus.replay.limited import MAX_FINDINGS
-from cursus.replay.replay_rows import MarkerRow, OpenRun, ScannedRecord
+from cursus.replay.rows.records import MarkerRow, OpenRun, ScannedRecord
 from cursus.replay.survey.manifest import replay_manifest
 from cursus.replay.survey.topics import judge_topics
 

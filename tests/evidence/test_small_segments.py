@@ -20,12 +20,12 @@ from msgspec import structs
 from support.segment_scans import Plainly, entries_of, log_of, mutations, prefix_of, records
 
 from cursus import layout
-from cursus.evidence import small_segments
-from cursus.evidence.segment_scan import DEFAULT
-from cursus.evidence.small_segments import SmallSegments
-from cursus.evidence.walk import LogDirectory
-from cursus.formats.offset_index import Prefix
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.scan import small_segments
+from cursus.evidence.scan.small_segments import SmallSegments
+from cursus.evidence.scan.vectorized import DEFAULT
 from cursus.formats.record import encode_frame
+from cursus.formats.segment.offset_index import Prefix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, RecordBatch, SegmentRef, SegmentScan
 

@@ -3,9 +3,9 @@
 import pytest
 from support.fixture_cases import FIXTURES
 
-from cursus.evidence.backup import backup_document, validate_backup
+from cursus.evidence.backup_validation import backup_document, validate_backup
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.inventory import InventoryError
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
 from cursus.replay import startup
 from inspect_db import fixtures
 

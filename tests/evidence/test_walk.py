@@ -16,15 +16,15 @@ from support.sources import Positioned
 
 from cursus import layout
 from cursus.console.display import safe_bytes, safe_text
-from cursus.evidence import in_use as use
-from cursus.evidence import listing
-from cursus.evidence.entry_findings import unreadable
-from cursus.evidence.walk import LogDirectory, LogDirectoryError
-from cursus.evidence.window import ShortReadError, Window, read_exactly
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs import listing
+from cursus.evidence.fs import lock_probe as use
+from cursus.evidence.fs.entry_findings import unreadable
+from cursus.evidence.fs.read_buffer import ShortReadError, Window, read_exactly
 from cursus.findings import Finding
 from cursus.layout import FileKind
+from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import SegmentRef, UnreadableError
-from cursus.replay.limited import MAX_FINDINGS
 
 LOG = layout.segment_log(0, 0)
 

@@ -5,9 +5,10 @@ from itertools import product
 
 import pytest
 
-from cursus.formats import access, expectations
-from cursus.formats.topic_manifest import Policy, TopicDefinition
-from cursus.server.security import may_use
+from cursus.formats.metadata import access_risks as access
+from cursus.formats.metadata.manifest import Policy, TopicDefinition
+from cursus.formats.recovery import expectations
+from cursus.server.context.auth import may_use
 
 LISTS = [(), ("ann",), (" ann", "bob"), ("*",), ("",)]
 POLICIES = [

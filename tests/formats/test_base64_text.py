@@ -2,7 +2,7 @@
 
 import pytest
 
-from cursus.formats import base64_text
+from cursus.formats.json import base64_text
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cursus.formats import canonical_json as cj
-from cursus.formats.canonical_json import INT64, UINT64, JsonError, Number
+from cursus.formats.json import canonical as cj
+from cursus.formats.json.canonical import INT64, UINT64, JsonError, Number
 
 
 def refused(data: bytes, **options: Any) -> JsonError:

@@ -17,10 +17,11 @@ from support.consumer_vectors import decode_unversioned
 
 from cursus.catalogue import explained
 from cursus.findings import FormatError
-from cursus.formats import consumer_metadata as cm
-from cursus.formats import consumer_written, timestamps
-from cursus.formats.consumer_evidence import LaterRecord
-from cursus.formats.consumer_keys import (
+from cursus.formats import timestamps
+from cursus.formats.consumer_offsets import fast_decoder as consumer_written
+from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets.foreign_records import LaterRecord
+from cursus.formats.consumer_offsets.keys import (
     SNAPSHOT,
     TOMBSTONE,
     OffsetItem,

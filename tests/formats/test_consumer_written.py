@@ -8,9 +8,9 @@ import re
 import pytest
 
 from cursus.findings import FormatError
-from cursus.formats import consumer_metadata as cm
-from cursus.formats import consumer_written
-from cursus.replay import snapshot_runs
+from cursus.formats.consumer_offsets import fast_decoder as consumer_written
+from cursus.formats.consumer_offsets import records as cm
+from cursus.replay.rows import snapshot_runs
 
 ITEMS = ",".join(f'{{"partition":{at},"offset":{at * 11}}}' for at in range(40))
 TIME = '"timestamp":"2024-02-29T23:59:59.25Z"}'

@@ -10,8 +10,8 @@ import pytest
 from support.journal_vectors import GOLDEN
 
 from cursus.findings import FormatError
-from cursus.formats import canonical_json
-from cursus.formats import transaction_journal as tj
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.metadata import journal as tj
 
 PROFILES = (frozenset({1}), frozenset({1, 2, 3}))
 LIMITS = [2**15, 2**32, 2**63, 2**64]

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from cursus.formats import canonical_json, json_syntax
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json import syntax_errors as json_syntax
 
 NAME = "Expecting property name enclosed in double quotes"
 

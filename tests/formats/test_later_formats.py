@@ -8,15 +8,11 @@ from support import later_storage as later
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import (
-    checkpoints,
-    later_consumers,
-    later_manifest,
-    later_records,
-    later_snapshots,
-    record,
-)
-from cursus.formats.record_generations import decode_any
+from cursus.formats import record
+from cursus.formats.consumer_offsets import later_records as later_consumers
+from cursus.formats.metadata import checkpoints, later_manifest, later_snapshots
+from cursus.formats.segment import later_records
+from cursus.formats.segment.versions import decode_any
 from inspect_db.documents.record_fields import fields_of
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures/golden/later"

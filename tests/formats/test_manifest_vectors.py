@@ -10,8 +10,8 @@ from support.manifest_vectors import GOLDEN, VECTORS, definition_of, plain, poli
 
 from cursus.catalogue import explained
 from cursus.findings import FormatError
-from cursus.formats import topic_manifest as tm
-from cursus.formats.json_members import written
+from cursus.formats.json.schema import written
+from cursus.formats.metadata import manifest as tm
 
 OVERRIDES = {
     item["name"]: item

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from cursus.catalogue import explained
 from cursus.findings import FormatError
-from cursus.formats import compaction_marker, offset_index
 from cursus.formats.record import (
     MAX_RECORD_BYTES,
     MIN_RECORD_BYTES,
@@ -28,7 +27,8 @@ from cursus.formats.record import (
     record_length,
 )
 from cursus.formats.record_fields import MAX_EPOCH
-from cursus.formats.record_generations import crc32c, decode_any
+from cursus.formats.segment import compaction_marker, offset_index
+from cursus.formats.segment.versions import crc32c, decode_any
 from cursus.layout import MAX_PARTITION
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden" / "segments"

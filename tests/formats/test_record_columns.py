@@ -15,19 +15,19 @@ from hypothesis import strategies as st
 from support.plan_help import scanned_log
 from support.producer_runs import count_runs
 
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import text_column
+from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record
-from cursus.formats.record_columns import from_records
 from cursus.formats.record_fields import VALUES
-from cursus.formats.text_column import TextColumn
-from cursus.replay import replay_rows
+from cursus.formats.segment import text_column
+from cursus.formats.segment.columns import from_records
+from cursus.formats.segment.text_column import TextColumn
 from cursus.replay.batches import Batch
 from cursus.replay.checks.aggregates import AggregateIndex
 from cursus.replay.checks.producers import ProducerIndex
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.interfaces import RecordBatch, RowBatch, SegmentRef
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows import records as replay_rows
+from cursus.replay.rows.records import ScannedRecord
 from cursus.replay.survey.partition_files import PartitionListing
 
 FEW = st.sampled_from([b"", b"a", b"b", b"a\0", b"a\0\0", b"longer than eight bytes"])

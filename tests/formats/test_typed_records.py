@@ -4,9 +4,10 @@ import io
 
 import pytest
 
-from cursus.formats import expectations, record_lines
-from cursus.formats.expectations import Expectations, ExpectedGroup
-from cursus.formats.record_lines import RecordLine
+from cursus.formats.recovery import expectations
+from cursus.formats.recovery import jsonl as record_lines
+from cursus.formats.recovery.expectations import Expectations, ExpectedGroup
+from cursus.formats.recovery.jsonl import RecordLine
 
 # In UTF-16, U+4E0A contains the byte of a line feed. U+2028 ends a line only for str.splitlines.
 VALUE = "Zo\u00eb \u4e0a\u2028\U0001f600\ufeff"

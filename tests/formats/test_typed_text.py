@@ -2,7 +2,7 @@
 
 import pytest
 
-from cursus.formats.typed_text import decode_typed
+from cursus.formats.user_text import decode_typed
 
 TEXT = "topic: café\nkey: 🙂\u2028\n"
 

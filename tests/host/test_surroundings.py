@@ -13,8 +13,8 @@ from backup.test_replace import LOCK, LOG, WHOLE, files, here, made, publish, re
 from support.broker_process import BrokerProcess
 
 from cursus import layout
-from cursus.backup import moving
-from cursus.backup.aside import BackupError, back_up
+from cursus.backup import trees as moving
+from cursus.backup.staging import BackupError, back_up
 from cursus.cli import storage
 from cursus.host import mounts
 from cursus.host.access import Account, broker_account, owner_of

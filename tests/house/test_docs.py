@@ -14,7 +14,7 @@ import pytest
 from cursus.broker.settings import UpkeepSettings
 from cursus.catalogue import FINDINGS, REFUSALS, FindingCode, Refusal
 from cursus.catalogue.traits import ACTION_KINDS
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import Lost, finding
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.startup import plan

@@ -26,10 +26,10 @@ GUARDED = sorted(
     )
 )
 EXEMPT = {
-    "cursus/storage/durable.py": "the door itself",
+    "cursus/storage/disk/durable.py": "the door itself",
     "cursus/storage/compaction_child.py": "starts a process and reads its answer from a pipe",
-    "cursus/storage/locks.py": "flock needs a descriptor; lock files are never written",
-    "cursus/storage/orphan_archive.py": "moves between two directories that it holds open",
+    "cursus/storage/disk/locks.py": "flock needs a descriptor; lock files are never written",
+    "cursus/storage/metadata/orphan_archive.py": "moves between two directories that it holds open",
 }
 #: The inspector reads evidence through ``cursus.evidence`` too. These modules read other files.
 INSPECTOR = sorted((ROOT / "inspect_db").glob("**/*.py"))

@@ -14,17 +14,17 @@ from house.syntax import is_name, nodes
 
 ROOT = Path(__file__).resolve().parents[2]
 EXEMPT = {
-    "cursus/storage/locks.py": "locks of files, against other processes",
+    "cursus/storage/disk/locks.py": "locks of files, against other processes",
     "cursus/console/progress.py": "only asks whether it runs in the main thread",
-    "cursus/evidence/hashing.py": "hashes the files of a backup, which a broker never does",
+    "cursus/evidence/fs/hashing.py": "hashes the files of a backup, which a broker never does",
     "cursus/host/threads.py": "the threads of hashing.py",
     "cursus/host/processes.py": "tells hashing.py the number of cores",
-    "cursus/storage/turns.py": "threads take turns on the blocking engine",
-    "cursus/storage/owner.py": "only asks which thread is calling",
-    "cursus/storage/callers_loop.py": "notes which thread runs it, as every event loop does",
-    "cursus/storage/door.py": "the pool of threads in which file jobs run",
+    "cursus/storage/blocking_lock.py": "threads take turns on the blocking engine",
+    "cursus/storage/disk/loop_affinity.py": "only asks which thread is calling",
+    "cursus/storage/blocking_loop.py": "notes which thread runs it, as every event loop does",
+    "cursus/storage/disk/executor.py": "the pool of threads in which file jobs run",
     "cursus/storage/compaction_child.py": "ends the child process with its parent",
-    "cursus/storage/cut.py": "file jobs save old files for the thread that serves a backup",
+    "cursus/storage/disk/cut.py": "file jobs save old files for the thread that serves a backup",
 }
 MODULES = {"threading", "_thread", "queue", "multiprocessing", "concurrent"}
 OF_ASYNCIO = {

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 from support import database_help
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats import record as codec
 from inspect_db import digest, fixtures, load
 from inspect_db.cli.program import cli

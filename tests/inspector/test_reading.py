@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from support import database_help as help_
 from support.browse_help import Site
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record, decode, encode_frame
 from cursus.replay.interfaces import UnreadableError
 from inspect_db import fixtures, load

@@ -14,11 +14,11 @@ import pytest
 
 from cursus.broker.runtime import Runtime
 from cursus.compatibility import MOVED, RENAMED
-from cursus.formats.checkpoints import ProducerEntry
+from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.record import Record
-from cursus.storage.durable import Durable
+from cursus.storage.disk.durable import Durable
+from cursus.storage.disk.locks import StorageLockedError
 from cursus.storage.errors import StoreError
-from cursus.storage.locks import StorageLockedError
 
 
 def eventually(condition):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay import verdict_text
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan

@@ -19,12 +19,12 @@ from support.producer_runs import count_runs
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, FormatError
-from cursus.formats import aggregate_files as af
-from cursus.formats import checkpoints
-from cursus.formats.checkpoints import ProducerEntry
 from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.metadata import aggregate_files as af
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.record import Record
 from cursus.layout import FileKind
 from cursus.replay.checks import aggregates as aggregates_module

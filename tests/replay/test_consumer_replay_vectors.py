@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from support.consumer_vectors import VECTORS, as_vector, fed, feed, replay
 
-from cursus.broker.membership import shares
+from cursus.broker.coordinator.group_membership import shares
 from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_state import infrastructure_failure
-from cursus.replay.limited import MAX_FINDINGS
+from cursus.replay.finding_limits import MAX_FINDINGS
 
 #: Dispositions that the orphan counter does not count.
 NOT_ORPHANS = {"lifecycle_current", "snapshot_current", "snapshot_superseded"}

@@ -17,17 +17,19 @@ from support.sources import Positioned
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import FormatError
-from cursus.formats import canonical_json, control_marker, timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats import timestamps
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
+from cursus.formats.segment import control_record as control_marker
 from cursus.replay.batches import Batch
 from cursus.replay.checks import journal_scan
 from cursus.replay.checks import transaction_records as in_logs
 from cursus.replay.checks import transactions as tx
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows.records import ScannedRecord
 
 #: Refused by docs/spec/README.md, decisions 16 and 30 wherever they stand, so no reader of
 #: ours accepts them.

@@ -17,13 +17,13 @@ from support.segment_vectors import LOGS, OVERRIDES, SEGMENTS, WRITING
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding
-from cursus.formats import offset_index
+from cursus.formats.segment import offset_index
 from cursus.layout import FileKind
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import RecordBatch, SegmentScan
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows.records import ScannedRecord
 from cursus.replay.survey.manifest import persisted_topics, replay_manifest
 from cursus.replay.survey.topics import judge_topics
 

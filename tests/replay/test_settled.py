@@ -8,14 +8,15 @@ from msgspec import structs
 from support.transaction_histories import NOW, TOPIC, write_history
 
 from cursus import layout
-from cursus.broker.visibility import Visibility
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import control_marker, topic_manifest
+from cursus.broker.partition.visibility import Visibility
+from cursus.evidence.directory import LogDirectory
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.segment import control_record as control_marker
 from cursus.replay import startup
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.replay_rows import ScannedRecord, columns_of
+from cursus.replay.rows.records import ScannedRecord, columns_of
 from inspect_db.load.scan_cache import CacheError, decode_rows, encode_rows
 
 CONTRADICTS = {b"commit": {"open", "aborted"}, b"abort": {"open", "committing", "committed"}}

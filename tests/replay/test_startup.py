@@ -15,11 +15,11 @@ from support.plan_help import plan_with_records
 
 from cursus import layout
 from cursus.catalogue.traits import ACTION_KINDS
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import EFFECT_ORDER, finding
 from cursus.formats import timestamps
-from cursus.formats.offset_index import Prefix
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.segment.offset_index import Prefix
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.openings import Replace
 from cursus.replay.plan import Plan

@@ -13,11 +13,11 @@ from support.database_help import FIXTURES
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding
-from cursus.formats import topic_manifest
+from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record, encode_frame
-from cursus.formats.topic_manifest import TopicDefinition
 from cursus.replay import startup
 from cursus.replay.survey.manifest import ManifestReplay, replay_manifest
 from cursus.replay.survey.topics import TopicsReplay, judge_topics

@@ -13,7 +13,7 @@ from cursus.client.batches import Numbering, encode_columns
 from cursus.restore import columns, source
 from cursus.restore.source import LinesFile, RestoreError
 from cursus.wire.batch import Batch, BatchHead, decode_batch, decode_head, encode_batch
-from cursus.wire.record_columns import read_records
+from cursus.wire.columnar.records import read_records
 
 
 def written(seed):

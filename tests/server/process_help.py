@@ -14,8 +14,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+from cursus.server.network.tls import Certificate
 from cursus.server.process import Process
-from cursus.server.tls import Certificate
 from cursus.settings.load import load
 from server.running import free_port
 

@@ -19,13 +19,13 @@ from typing import Any, Self
 from support.transports import TCP, Transport
 
 from cursus.broker.machine import Machine, this_machine
-from cursus.broker.partition import Partition
+from cursus.broker.partition.partition import Partition
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
-from cursus.server.serving import Serving, storage_settings
-from cursus.server.tls import Certificate
+from cursus.server.network.socket_server import Serving, storage_settings
+from cursus.server.network.tls import Certificate
 from cursus.settings.load import load
-from cursus.storage.durable import Durable, Operation
+from cursus.storage.disk.durable import Durable, Operation
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.connection import ClientConnection, Negotiated, Reply

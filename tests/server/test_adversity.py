@@ -16,7 +16,7 @@ from support.batches import batch
 from support.transports import Transport
 
 from cursus.broker.machine import this_machine
-from cursus.storage.durable import Durable, Operation
+from cursus.storage.disk.durable import Durable, Operation
 from cursus.wire.batch import decode_batch
 from cursus.wire.command import BATCH_START, CommandPayload
 from cursus.wire.compression import Compression
@@ -106,7 +106,7 @@ def test_a_frame_has_its_own_time_after_an_idle_period(
     transport: Transport,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("cursus.server.clients.LOOK_SECONDS", 3600)
+    monkeypatch.setattr("cursus.server.network.connections.LOOK_SECONDS", 3600)
     with RunningBroker(tmp_path / "logs", transport=transport) as broker, broker.client() as client:
         look(broker, 100)
         header, _ = client.wire.request(Command.PUBLISH, batch(bytes(10_000)))[1]

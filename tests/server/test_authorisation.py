@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from wire.vectors import GOLDEN
 
-from cursus.formats.topic_manifest import Policy, TopicDefinition
-from cursus.server.registry import COMMANDS as REGISTRY
-from cursus.server.security import may_use
+from cursus.formats.metadata.manifest import Policy, TopicDefinition
+from cursus.server.commands.registry import COMMANDS as REGISTRY
+from cursus.server.context.auth import may_use
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.frame import Command
 from cursus.wire.record import WireRecord

@@ -19,7 +19,7 @@ from support.batches import batch
 
 from cursus import layout
 from cursus.broker.machine import this_machine
-from cursus.storage.durable import Durable
+from cursus.storage.disk.durable import Durable
 from cursus.wire.batch import decode_batch
 from cursus.wire.frame import Command
 from server.process_help import fetch, is_open
@@ -242,7 +242,7 @@ def test_a_failed_write_is_logged_once(broken, command, fields, expected, tmp_pa
 def test_a_shutdown_runs_no_job_for_a_clean_partition(tmp_path: Path, monkeypatch) -> None:
     closed = []
     monkeypatch.setattr(
-        "cursus.storage.partition_files.PartitionFiles.close",
+        "cursus.storage.log.partition_files.PartitionFiles.close",
         lambda files: (closed.append(files.paths), files.rest()),
     )
     with RunningBroker(tmp_path) as broker, broker.client() as client:

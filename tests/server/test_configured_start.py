@@ -19,7 +19,7 @@ from cursus.broker.settings import Settings
 from cursus.formats.record import Record
 from cursus.server.process import FatalError
 from cursus.settings.table import ConfigError
-from cursus.storage.locks import lock_log_directory
+from cursus.storage.disk.locks import lock_log_directory
 from cursus.storage.log_settings import LogSettings
 from inspect_db.cli import findings, verdict
 from inspect_db.failure import Failure

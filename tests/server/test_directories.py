@@ -10,7 +10,7 @@ import pytest
 from support.directory_entries import entries
 
 from cursus import layout
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import Plan, plan
 from cursus.replay.verdict_text import page
 from cursus.server.process import Process

@@ -11,7 +11,7 @@ import httpx
 import pytest
 from wire.vectors import GOLDEN
 
-from cursus.server import health
+from cursus.server.monitoring import health
 
 VECTORS = json.loads((GOLDEN.parent / "broker" / "vectors.json").read_text("utf-8"))
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from wire.sessions import session_files, steps
 
-from cursus.server.answers import AfterDisk, Streaming
-from cursus.server.dispatch import failure, handle
-from cursus.server.services import Services
-from cursus.server.session import Session
+from cursus.server.commands.dispatch import failure, handle
+from cursus.server.context.responses import AfterDisk, Streaming
+from cursus.server.context.services import Services
+from cursus.server.context.session import Session
 from cursus.wire.command import CommandPayload, RequestDecoder
 from cursus.wire.connection import Request
 from cursus.wire.error_reply import ErrorReply, encode_error

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 import inspect_db
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import plan
 from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch
 from cursus.wire.frame import Command

@@ -6,10 +6,10 @@ import pytest
 
 from cursus.client.sync import Client, Consumer
 from cursus.wire.batch import decode_head
-from cursus.wire.even_batch import even_frames
+from cursus.wire.columnar.records import read_records
+from cursus.wire.columnar.uniform_batch import even_frames
 from cursus.wire.frame import Command
-from cursus.wire.plain_records import plain_records
-from cursus.wire.record_columns import read_records
+from cursus.wire.simple_records import plain_records
 from server.running import RefusedError, RunningBroker
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from cursus.server.listener import Listener, bind
+from cursus.server.network.listener import Listener, bind
 from cursus.server.process import Process
 from server.process_help import get, run_process
 from server.running import wait_for

@@ -12,7 +12,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families
 
 from cursus.client import sync
-from cursus.server.metrics import METRICS
+from cursus.server.monitoring.metrics import METRICS
 from cursus.server.process import Process
 from server.process_help import fetch, get, run_process
 from server.running import Client, RefusedError

@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from cursus.formats.record import Record
+from cursus.server.network.tls import Certificate
 from cursus.server.process import FatalError, Process
-from cursus.server.tls import Certificate
 from cursus.settings.load import load
 from cursus.settings.table import ConfigError
-from cursus.storage.locks import StorageLockedError, lock_log_directory
+from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
 from server.process_help import get, is_open, run_process
 from server.running import free_port
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from wire.vectors import GOLDEN
 
-from cursus.formats.topic_manifest import Policy, TopicDefinition
+from cursus.formats.metadata.manifest import Policy, TopicDefinition
 from cursus.server.commands.publish import choose_partition
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.frame import Command

@@ -75,7 +75,7 @@ def test_a_stalled_sender_loses_its_memory_only_if_another_needs_it(
 def test_senders_that_exceed_the_limit_together_all_get_through(
     tmp_path: Path, transport: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cursus.server.admission._PACE_SECONDS", 3600)
+    monkeypatch.setattr("cursus.server.context.admission._PACE_SECONDS", 3600)
     with RunningBroker(
         tmp_path, transport=transport, max_inflight_request_bytes=MIB, publish_reply_timeout_ms=0
     ) as broker:

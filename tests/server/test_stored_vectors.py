@@ -9,8 +9,8 @@ from msgspec import structs
 from wire.vectors import GOLDEN
 
 from cursus.broker.blocking import BlockingRuntime
-from cursus.formats import control_marker
 from cursus.formats.record import Record
+from cursus.formats.segment import control_record as control_marker
 from cursus.wire.batch import decode_batch
 from server.running import RunningBroker
 

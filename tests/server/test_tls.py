@@ -57,7 +57,7 @@ def test_an_unfinished_handshake_ends(
     broker: RunningBroker, leaves: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("cursus.server.listener._HANDSHAKE_SECONDS", 600 if leaves else 0.05)
+        patch.setattr("cursus.server.network.listener._HANDSHAKE_SECONDS", 600 if leaves else 0.05)
         with TCP.connect(broker.port) as client:
             if leaves:
                 client.shutdown(socket.SHUT_WR)

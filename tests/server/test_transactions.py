@@ -13,11 +13,11 @@ from dataclasses import replace
 import pytest
 
 from cursus import layout
-from cursus.broker import coordinator
+from cursus.broker.coordinator import transaction_coordinator as coordinator
 from cursus.broker.machine import this_machine
 from cursus.broker.upkeep import Upkeep
-from cursus.formats import transaction_journal as tj
-from cursus.storage.durable import Durable
+from cursus.formats.metadata import journal as tj
+from cursus.storage.disk.durable import Durable
 from cursus.wire.batch import decode_batch
 from server.running import Client, Controls, RefusedError, RunningBroker, wait_for
 

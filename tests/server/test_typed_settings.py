@@ -5,7 +5,7 @@ import pytest
 
 from cursus.broker.settings import Settings
 from cursus.cli.target import Target, resolve
-from cursus.server.serving import storage_settings
+from cursus.server.network.socket_server import storage_settings
 from cursus.settings.load import load
 from cursus.settings.table import Config, ConfigError, StaticGroup
 

@@ -6,8 +6,8 @@ import pytest
 
 from cursus.client import Client, CursusError
 from cursus.host.access import Account
-from cursus.storage import journal_store
-from cursus.storage.durable import Durable
+from cursus.storage.disk.durable import Durable
+from cursus.storage.metadata import journal_store
 from server.process_help import get, run_process
 
 

@@ -12,17 +12,17 @@ from support.checkpoint_vectors import event as scanned
 from support.store_help import Tape, files
 
 from cursus import layout
-from cursus.broker.aggregates import EventTable
 from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.partition.aggregates import EventTable
 from cursus.catalogue import explained
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import aggregate_files as af
+from cursus.evidence.directory import LogDirectory
+from cursus.formats.metadata import aggregate_files as af
 from cursus.formats.record import Record
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateFiles as Judged
 from cursus.replay.checks.aggregates import AggregateIndex
-from cursus.storage.aggregate_files import AggregateFiles, Event
 from cursus.storage.errors import StoreError
+from cursus.storage.metadata.aggregate_store import AggregateFiles, Event
 
 INDEX = layout.aggregate_file(0, FileKind.AGGREGATE_INDEX)
 KEYS = layout.aggregate_file(0, FileKind.AGGREGATE_KEYS)

@@ -9,8 +9,8 @@ from support.checkpoint_vectors import VECTORS, log_of
 from support.store_help import Tape, files, tree_of
 
 from cursus import layout
-from cursus.evidence.walk import LogDirectory
-from cursus.formats.checkpoints import ProducerEntry
+from cursus.evidence.directory import LogDirectory
+from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.replay.checks.checkpoints import judge_hwm
 from cursus.replay.checks.producers import ProducerIndex
 from cursus.storage.checkpoint_store import write_hwm, write_producers

@@ -14,11 +14,11 @@ import pytest
 from support.compactable_logs import TOPIC, compactable
 
 from cursus.storage import compaction_child
-from cursus.storage.compaction import CompactionStoppedError, compact_copies
 from cursus.storage.compaction_child import compact_in_a_child
-from cursus.storage.durable import real_file_system
+from cursus.storage.disk.durable import real_file_system
 from cursus.storage.errors import ReadError
-from cursus.storage.segment_files import PartitionPaths
+from cursus.storage.log.compaction import CompactionStoppedError, compact_copies
+from cursus.storage.log.segment_files import PartitionPaths
 
 #: A parent that is about to wait for its child, with the child's process id on stdout.
 PARENT = """

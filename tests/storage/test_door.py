@@ -5,8 +5,8 @@ import threading
 
 import pytest
 
-from cursus.storage import door as door_module
-from cursus.storage.door import ThreadDoor, through
+from cursus.storage.disk import executor as door_module
+from cursus.storage.disk.executor import ThreadDoor, through
 
 
 def test_blocked_jobs_do_not_delay_others_up_to_the_limit():

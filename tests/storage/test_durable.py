@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from cursus.storage.durable import Durable, Operation, WriteUnavailableError
-from cursus.storage.locks import StorageLockedError, lock_log_directory, lock_partition
+from cursus.storage.disk.durable import Durable, Operation, WriteUnavailableError
+from cursus.storage.disk.locks import StorageLockedError, lock_log_directory, lock_partition
 
 HOLD = """
 import sys
-from cursus.storage.locks import lock_log_directory
+from cursus.storage.disk.locks import lock_log_directory
 lock = lock_log_directory(sys.argv[1])
 print("held", flush=True)
 sys.stdin.read()

@@ -15,12 +15,12 @@ from cursus import layout
 from cursus.catalogue import explained
 from cursus.findings import FormatError
 from cursus.formats import timestamps
-from cursus.formats import transaction_journal as tj
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.journal import Transaction
 from cursus.replay.changes.storage_state import JournalState
-from cursus.storage import journal_store
 from cursus.storage.errors import StoreError
-from cursus.storage.journal_store import JournalStore, compaction_due
+from cursus.storage.metadata import journal_store
+from cursus.storage.metadata.journal_store import JournalStore, compaction_due
 
 WEEK = 604_800 * timestamps.SECOND
 

@@ -18,15 +18,15 @@ from msgspec import structs
 from support.storage_help import judge_log, put_in_order
 
 from cursus.formats.record import Record, decode, encode_frame
-from cursus.formats.record_frames import frames_in
-from cursus.storage.compaction import compact_copies
-from cursus.storage.door import ThreadDoor
-from cursus.storage.durable import Durable, Operation
+from cursus.formats.segment.frames import frames_in
+from cursus.storage.disk.durable import Durable, Operation
+from cursus.storage.disk.executor import ThreadDoor
+from cursus.storage.disk.locks import lock_partition
+from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.errors import ReadError, StoreError, UnwritableError, WriteFailedError
-from cursus.storage.locks import lock_partition
+from cursus.storage.log.compaction import compact_copies
+from cursus.storage.log.partition_log import PartitionLog, Surroundings
 from cursus.storage.log_settings import LogSettings
-from cursus.storage.open_logs import OpenLogs
-from cursus.storage.partition_log import PartitionLog, Surroundings
 
 TOPIC = "orders"
 SETTINGS = LogSettings(log_index_size_bytes=4096, log_retention_hours=-1)

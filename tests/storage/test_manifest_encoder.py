@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from cursus.findings import FormatError
-from cursus.formats.manifest_encoder import ManifestEncoder
-from cursus.formats.topic_manifest import TopicDefinition, encode
+from cursus.formats.metadata.manifest import ManifestEncoder, TopicDefinition, encode
 
 
 def test_every_change_reaches_the_manifest() -> None:

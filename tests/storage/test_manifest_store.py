@@ -16,10 +16,10 @@ from support.store_help import Tape, Topics, files, plan_of, refusal_of, tree_of
 from cursus import layout
 from cursus.catalogue import explained
 from cursus.findings import FormatError
-from cursus.formats import checkpoints
-from cursus.formats import topic_manifest as tm
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata import manifest as tm
 from cursus.storage.errors import StoreError
-from cursus.storage.manifest_store import TopicLimits
+from cursus.storage.metadata.manifest_store import TopicLimits
 
 LOG = layout.segment_log(0, 0)
 

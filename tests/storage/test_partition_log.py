@@ -19,7 +19,7 @@ from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats.record import MAX_RECORD_BYTES, Record
 from cursus.storage.blocking_log import BlockingLog
-from cursus.storage.durable import Durable, Operation
+from cursus.storage.disk.durable import Durable, Operation
 from cursus.storage.errors import (
     ReadError,
     RefusedError,

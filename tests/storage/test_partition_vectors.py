@@ -17,7 +17,7 @@ from cursus.catalogue import FINDINGS
 from cursus.findings import FormatError
 from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
-from cursus.storage.durable import real_file_system
+from cursus.storage.disk.durable import real_file_system
 from cursus.storage.errors import RefusedError, WriteRefusedError
 from cursus.storage.log_settings import LogSettings
 

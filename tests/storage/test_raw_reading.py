@@ -5,10 +5,10 @@ from itertools import pairwise, product
 from support.compactable_logs import TOPIC, opened
 
 from cursus.formats.record import Record, decode
-from cursus.storage.durable import real_file_system
-from cursus.storage.log_reading import Extent
-from cursus.storage.raw_reading import read_raw
-from cursus.storage.segment_files import PartitionPaths
+from cursus.storage.disk.durable import real_file_system
+from cursus.storage.log.read import Extent
+from cursus.storage.log.read_raw import read_raw
+from cursus.storage.log.segment_files import PartitionPaths
 
 COUNT = 20
 

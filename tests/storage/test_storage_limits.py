@@ -13,8 +13,8 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.broker.settings import Settings
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import topic_manifest
+from cursus.evidence.directory import LogDirectory
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record
 from cursus.replay.startup import plan
 from cursus.storage.errors import WriteRefusedError

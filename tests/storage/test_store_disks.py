@@ -14,12 +14,12 @@ from support.store_help import NOW, Topics, append, files, plan_of, tree_of
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings
-from cursus.formats import transaction_journal as tj
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.journal import Transaction
 from cursus.replay.changes.storage_state import JournalState
 from cursus.storage.errors import StoreError
-from cursus.storage.journal_store import JournalStore
 from cursus.storage.log_settings import LogSettings
+from cursus.storage.metadata.journal_store import JournalStore
 
 _READ_ONLY, _REMOUNT = 1, 32
 

@@ -12,7 +12,7 @@ from cursus.formats.record import Record
 from cursus.replay.batches import Batch
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows.records import ScannedRecord
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads((GOLDEN / "journal" / "vectors.json").read_text("utf-8"))

@@ -7,8 +7,9 @@ import random
 from pathlib import Path
 
 from cursus import layout
-from cursus.formats import record, topic_manifest
-from cursus.formats.consumer_keys import group_key, offset_key, partition_of
+from cursus.formats import record
+from cursus.formats.consumer_offsets.keys import group_key, offset_key, partition_of
+from cursus.formats.metadata import manifest as topic_manifest
 
 ACCIDENTS = (
     *("repeat", "conflict", "regress", "drop", "widen", "skip", "clock", "spaces", "zone"),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
-from cursus.storage.durable import Durable, Operation
+from cursus.storage.disk.durable import Durable, Operation
 from cursus.storage.log_settings import LogSettings
 from support.storage_help import judge_log, put_in_order
 

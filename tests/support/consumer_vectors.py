@@ -7,15 +7,15 @@ import json
 from pathlib import Path
 from typing import Any
 
-from cursus.formats import canonical_json
-from cursus.formats.canonical_json import JsonError
-from cursus.formats.consumer_evidence import UnversionedRecord, unversioned
+from cursus.formats.consumer_offsets.foreign_records import UnversionedRecord, unversioned
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json.canonical import JsonError
 from cursus.formats.record import Record
 from cursus.replay.batches import Batch
 from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_state import ConsumerResult, GroupState
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.replay_rows import ScannedRecord
+from cursus.replay.rows.records import ScannedRecord
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads(

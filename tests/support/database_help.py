@@ -11,7 +11,7 @@ from tempfile import mkdtemp
 
 import apsw
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
 from inspect_db import fixtures, load

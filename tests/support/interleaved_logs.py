@@ -5,9 +5,12 @@ import time
 from msgspec.structs import replace
 
 from cursus import layout
-from cursus.formats import checkpoints, control_marker, timestamps, topic_manifest
-from cursus.formats import transaction_journal as tj
+from cursus.formats import timestamps
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.segment import control_record as control_marker
 
 TOPIC = "orders"
 _NAMES = ["a", "b", "writer-with-a-longer-name"]

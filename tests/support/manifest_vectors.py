@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from cursus.formats import topic_manifest as tm
-from cursus.formats.json_members import written
+from cursus.formats.json.schema import written
+from cursus.formats.metadata import manifest as tm
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads((GOLDEN / "manifest" / "vectors.json").read_text("utf-8"))

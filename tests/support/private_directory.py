@@ -10,7 +10,7 @@ from pathlib import Path
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats import timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
 
 #: Every secret contains this. Its hex and base64 forms are easy to search for.

@@ -10,8 +10,8 @@ import pytest
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
+from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord
 from cursus.formats.record import Record
-from cursus.formats.transaction_journal import Message, StagedOffset, StagedRecord
 from inspect_db import sources, verdict
 from support.warm_commands import warm_commands
 

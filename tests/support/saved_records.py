@@ -2,7 +2,7 @@
 
 from base64 import b64decode
 
-from cursus.formats.record_lines import decode
+from cursus.formats.recovery.jsonl import decode
 
 
 def saved_lines(folder):

@@ -11,14 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from cursus.evidence.plain_scan import Scan
-from cursus.evidence.segment_scan import Tuning, scan_segment
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import offset_index
-from cursus.formats.offset_index import Prefix
+from cursus.evidence.directory import LogDirectory
+from cursus.evidence.scan.reference import Scan
+from cursus.evidence.scan.vectorized import Tuning, scan_segment
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.segment import offset_index
+from cursus.formats.segment.offset_index import Prefix
 from cursus.replay.checks.consumer_state import Snapshots
-from cursus.replay.checks.settling import named_epochs
+from cursus.replay.checks.transaction_index_builder import named_epochs
 from cursus.replay.checks.transaction_records import Marker, OpenRecords
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.startup import plan
@@ -220,6 +220,6 @@ def scan_plain(
 ) -> SegmentScan:
     """Scan ``ref`` from byte 0, one record after another.
 
-    Returns the same result as :func:`cursus.evidence.segment_scan.scan_segment`.
+    Returns the same result as :func:`cursus.evidence.scan.vectorized.scan_segment`.
     """
     return Scan(source, ref, visit, index).run()

@@ -6,15 +6,15 @@ import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from cursus.broker.opening import Opener
-from cursus.evidence.walk import LogDirectory
+from cursus.broker.startup_repairs import Opener
+from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding
 from cursus.replay.changes.planner import Planner
 from cursus.replay.changes.storage_state import JournalState, LogState, StorageState
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.survey.manifest import replay_manifest
 from cursus.replay.survey.topics import judge_topics
-from cursus.storage.durable import FileSystem, real_file_system
+from cursus.storage.disk.durable import FileSystem, real_file_system
 from cursus.storage.errors import RefusedError
 from support.plan_help import scanned_log
 

@@ -6,15 +6,15 @@ import errno
 from collections.abc import Callable
 from pathlib import Path
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats import timestamps
-from cursus.formats.topic_manifest import TopicDefinition
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.metadata.journal import Transaction
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
-from cursus.storage.durable import Durable, Operation
-from cursus.storage.journal_store import JournalStore, encoded, refuse_to_take_back
-from cursus.storage.manifest_store import ManifestStore
+from cursus.storage.disk.durable import Durable, Operation
+from cursus.storage.metadata.journal_store import JournalStore, encoded, refuse_to_take_back
+from cursus.storage.metadata.manifest_store import ManifestStore
 
 NOW = timestamps.parse("2026-09-02T00:00:00Z")
 
@@ -53,7 +53,7 @@ def plan_of(directory: Path, as_of: int = NOW) -> Plan:
 
 
 def append(journal: JournalStore, state: Transaction) -> None:
-    """Make one state durable, as the journal on the loop does (``cursus.storage.journal_log``)."""
+    """Make one state durable, as the journal on the loop does (``cursus.storage.metadata.journal_log``)."""
     frame = encoded(state)
     refuse_to_take_back(journal.transactions.get(state.id), state)
     journal.append_all([(state, frame)])

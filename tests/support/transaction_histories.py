@@ -9,9 +9,11 @@ from pathlib import Path
 from msgspec import structs
 
 from cursus import layout
-from cursus.formats import control_marker, timestamps, topic_manifest
-from cursus.formats import transaction_journal as tj
+from cursus.formats import timestamps
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.segment import control_record as control_marker
 
 TOPIC = "t"
 PARTITIONS = 2

@@ -15,12 +15,12 @@ from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.broker.machine import Machine, this_machine
 from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.broker.upkeep import SWEEP_SECONDS, Upkeep
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import checkpoints
+from cursus.evidence.directory import LogDirectory
+from cursus.formats.metadata import checkpoints
 from cursus.formats.record import Record
 from cursus.replay.startup import plan
-from cursus.storage.callers_loop import CallersLoop
-from cursus.storage.durable import Operation, real_file_system
+from cursus.storage.blocking_loop import CallersLoop
+from cursus.storage.disk.durable import Operation, real_file_system
 from cursus.storage.log_settings import LogSettings
 
 CHECKPOINT, MINUTE, HOUR = 250 * 10**6, 60 * 10**9, 3600 * 10**9

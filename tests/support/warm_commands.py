@@ -54,9 +54,9 @@ IMPORTED_LATER = [
     "cursus.cli.storage",
     "cursus.cli.serve",
     "cursus.server.process",
-    "cursus.server.serving",
+    "cursus.server.network.socket_server",
     "cursus.client",
-    "cursus.restore.execution",
+    "cursus.restore.apply",
     "importlib.metadata",
 ]
 

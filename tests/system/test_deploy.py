@@ -17,8 +17,8 @@ from server.process_help import run_process
 from server.running import free_port
 
 import cursus
-from cursus.server.metrics import METRICS
-from cursus.server.readiness import Phase
+from cursus.server.monitoring.metrics import METRICS
+from cursus.server.monitoring.readiness import Phase
 from cursus.settings.load import load
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -38,7 +38,8 @@ def run(main, line):
 
 codes = []
 run(storage.main, "backup validate --log-dir log")
-from cursus.evidence import forked_scan, hashing
+from cursus.evidence import parallel_scan as forked_scan
+from cursus.evidence.fs import hashing
 from cursus.host import threads
 from inspect_db.salvage import workers
 forked_scan.MIN_SHARE = forked_scan.MIN_SEGMENT = workers.MIN_SHARE = 1

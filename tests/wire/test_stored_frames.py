@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 
 from cursus.findings import FormatError
 from cursus.formats.record import MAX_TEXT, Record, decode, encode_frame
-from cursus.formats.record_frames import frames_in
-from cursus.wire import stored_frames
+from cursus.formats.segment.frames import frames_in
 from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch
+from cursus.wire.columnar import stored_frames
+from cursus.wire.columnar.records import read_records
+from cursus.wire.columnar.stored_frames import batch_of_columns, columns_of_frames, frames_of_batch
+from cursus.wire.columnar.uniform_batch import Sent
 from cursus.wire.errors import WireError
-from cursus.wire.even_batch import Sent
 from cursus.wire.record import WireRecord, from_stored, to_stored
-from cursus.wire.record_columns import read_records
-from cursus.wire.stored_frames import batch_of_columns, columns_of_frames, frames_of_batch
 from wire.strategies import batches
 
 

@@ -21,14 +21,14 @@ from cursus import layout
 from cursus.console.display import shorten
 from cursus.console.terminal import counted
 from cursus.findings import FormatError
-from cursus.formats import control_marker
 from cursus.formats import record as record_format
-from cursus.formats.checkpoints import ProducerEntry
-from cursus.formats.consumer_keys import SNAPSHOT, OffsetItem
-from cursus.formats.consumer_metadata import ConsumerRecord
+from cursus.formats.consumer_offsets.keys import SNAPSHOT, OffsetItem
+from cursus.formats.consumer_offsets.records import ConsumerRecord
+from cursus.formats.metadata.checkpoints import ProducerEntry
+from cursus.formats.metadata.journal import StagedRecord, Transaction
 from cursus.formats.record import Record
+from cursus.formats.segment import control_record as control_marker
 from cursus.formats.topic_pattern import topic_matches
-from cursus.formats.transaction_journal import StagedRecord, Transaction
 from cursus.replay.changes.storage_state import LogAppend, PartitionKey, StorageState, raised
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.checks.idempotence import Idempotence, rejected

@@ -16,16 +16,16 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import consumer_metadata as cm
-from cursus.formats import transaction_journal as tj
-from cursus.formats.canonical_json import UINT64
-from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
-from cursus.formats.consumer_keys import partition_of
-from cursus.formats.consumer_metadata import ConsumerRecord
-from cursus.formats.journal_copy import JournalCopy, require_writable_times
+from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets.keys import partition_of
+from cursus.formats.consumer_offsets.records import ConsumerRecord
+from cursus.formats.json.canonical import UINT64
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.checkpoints import ProducerCheckpoint, ProducerEntry
+from cursus.formats.metadata.journal import Transaction
+from cursus.formats.metadata.journal_compaction import JournalCopy, require_writable_times
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import FrameEncoder, Record
-from cursus.formats.topic_manifest import TopicDefinition
-from cursus.formats.transaction_journal import Transaction
 from cursus.replay.checks.consumer_state import ConsumerResult, GroupState
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.transactions import JournalReplay

@@ -27,11 +27,12 @@ import numpy as np
 from cursus import layout
 from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
-from cursus.formats import aggregate_files as af
-from cursus.formats import later_snapshots
 from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.metadata import aggregate_files as af
+from cursus.formats.metadata import later_snapshots
 from cursus.layout import FileKind
 from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.finding_limits import not_a_file
 from cursus.replay.interfaces import (
     ByteSource,
     Evidence,
@@ -39,8 +40,7 @@ from cursus.replay.interfaces import (
     SegmentRef,
     UnreadableError,
 )
-from cursus.replay.limited import not_a_file
-from cursus.replay.replay_rows import AggregateEvents
+from cursus.replay.rows.records import AggregateEvents
 
 MAX_GAPS: Final = 100
 #: Maximum number of keys and snapshots to read from one file. The rest is ignored.

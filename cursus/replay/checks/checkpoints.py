@@ -24,10 +24,10 @@ from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
-from cursus.formats import checkpoints
+from cursus.formats.metadata import checkpoints
 from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.finding_limits import not_a_file
 from cursus.replay.interfaces import Evidence, UnreadableError
-from cursus.replay.limited import not_a_file
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,10 +22,10 @@ from functools import cache, partial
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.formats import consumer_metadata as cm
-from cursus.formats.consumer_evidence import LaterRecord, UnversionedRecord
-from cursus.formats.consumer_keys import INTERNAL_PARTITIONS, TOMBSTONE, offset_key
-from cursus.formats.consumer_metadata import ConsumerRecord, quoted
+from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
+from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS, TOMBSTONE, offset_key
+from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
 from cursus.formats.fnv1a import fnv1a64
 from cursus.layout import MAX_OFFSET, name_order
 from cursus.replay.checks.consumer_history import (
@@ -48,7 +48,7 @@ from cursus.replay.checks.consumer_state import (
 )
 from cursus.replay.checks.consumer_status import Place, StatusKeeper
 from cursus.replay.interfaces import RecordBatch
-from cursus.replay.snapshot_runs import ConsumerBatch, OtherRecord, Run
+from cursus.replay.rows.snapshot_runs import ConsumerBatch, OtherRecord, Run
 
 _KEPT_PAYLOAD: Final = 4096
 #: Maximum number of partitions to try when checking whether a record is in the right partition.

@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from cursus.replay.snapshot_runs import Run, exactly_encoded
+from cursus.replay.rows.snapshot_runs import Run, exactly_encoded
 
 #: Group, topic and epoch.
 HistoryName = tuple[str, str, int]

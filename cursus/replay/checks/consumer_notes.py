@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from cursus.console.terminal import counted
 from cursus.findings import Finding, finding
-from cursus.formats.consumer_metadata import quoted
+from cursus.formats.consumer_offsets.records import quoted
 from cursus.layout import INTERNAL_TOPIC, name_order
 from cursus.replay.checks.consumer_state import GroupState
 

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import le
 
-from cursus.formats.consumer_metadata import quoted
+from cursus.formats.consumer_offsets.records import quoted
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.checks.consumer_state import Disposition, GroupState
-from cursus.replay.snapshot_runs import Run
+from cursus.replay.rows.snapshot_runs import Run
 
 
 @dataclass(frozen=True, slots=True)

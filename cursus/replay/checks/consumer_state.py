@@ -10,12 +10,12 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Final, Literal
 
 from cursus.findings import Finding
-from cursus.formats.consumer_evidence import LaterRecord, UnversionedRecord
-from cursus.formats.consumer_metadata import ConsumerRecord
+from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
+from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.checks.consumer_history import Held, History, HistoryName, RecordState
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.snapshot_runs import Address
+from cursus.replay.rows.snapshot_runs import Address
 
 Phase = Literal[
     "internal_topic_validation",

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 from cursus.console.display import shorten
 from cursus.findings import Finding, finding
 from cursus.replay.checks.consumer_state import Failure, RecoveryStatus
+from cursus.replay.finding_limits import Limit
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.limited import Limit
-from cursus.replay.snapshot_runs import Address
+from cursus.replay.rows.snapshot_runs import Address
 
 #: Messages of the findings about rejected records. The status of the broker uses the wording of the
 #: specification instead.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import MutableMapping
 from dataclasses import dataclass, field
 
-from cursus.formats.checkpoints import ProducerEntry
+from cursus.formats.metadata.checkpoints import ProducerEntry
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.metadata.journal import Transaction
 
 
 @dataclass(slots=True)

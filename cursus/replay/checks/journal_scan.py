@@ -19,9 +19,11 @@ from typing import Final, Literal
 from cursus.console.display import shorten
 from cursus.console.terminal import counted
 from cursus.findings import FormatError
-from cursus.formats import canonical_json, text_mode, timestamps
-from cursus.formats import transaction_journal as tj
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats import crlf as text_mode
+from cursus.formats import timestamps
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.journal import Transaction
 from cursus.replay.checks.journal_commits import GroupCommits, add_commit
 from cursus.replay.interfaces import ByteSource
 

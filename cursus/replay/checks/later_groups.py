@@ -20,10 +20,11 @@ from typing import Final
 from msgspec import structs
 
 from cursus.findings import FormatError
-from cursus.formats import control_marker, later_consumers
-from cursus.formats.consumer_keys import REGISTRATION, SNAPSHOT
-from cursus.formats.consumer_metadata import ConsumerRecord, quoted
-from cursus.formats.later_consumers import LIFECYCLE, RESERVATIONS, GroupRecord
+from cursus.formats.consumer_offsets import later_records as later_consumers
+from cursus.formats.consumer_offsets.keys import REGISTRATION, SNAPSHOT
+from cursus.formats.consumer_offsets.later_records import LIFECYCLE, RESERVATIONS, GroupRecord
+from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
+from cursus.formats.segment import control_record as control_marker
 from cursus.layout import MAX_PARTITION, name_order
 from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_history import Held
@@ -31,7 +32,7 @@ from cursus.replay.checks.consumer_offsets import Committed, Objection
 from cursus.replay.checks.consumer_state import ConsumerResult, ConsumerRow, GroupState
 from cursus.replay.checks.consumer_status import Place
 from cursus.replay.checks.transactions import JournalReplay
-from cursus.replay.snapshot_runs import Run
+from cursus.replay.rows.snapshot_runs import Run
 
 #: Reasons to reject a record that do not depend on its version.
 _IN_EVERY_RELEASE: Final = frozenset({"lifecycle_conflict", "record_offset_not_increasing"})

@@ -15,8 +15,8 @@ from itertools import islice, pairwise
 from cursus import layout
 from cursus.console.terminal import spanned
 from cursus.findings import Finding, Lost, finding
+from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import SegmentRef, SegmentScan
-from cursus.replay.limited import MAX_FINDINGS
 from cursus.replay.survey.numbered import ends_early
 
 

@@ -21,11 +21,11 @@ from itertools import pairwise
 
 from cursus import layout
 from cursus.findings import Finding, FormatError, finding
-from cursus.formats import checkpoints
-from cursus.formats.checkpoints import ProducerCheckpoint, ProducerEntry
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.finding_limits import listed, not_a_file
 from cursus.replay.interfaces import Evidence, RowBatch, UnreadableError
-from cursus.replay.limited import listed, not_a_file
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,8 +18,8 @@ from itertools import pairwise
 from cursus import layout
 from cursus.console.terminal import spanned
 from cursus.findings import Finding, Lost, Step, finding
-from cursus.formats.compaction_marker import follows
-from cursus.formats.record_older import OlderLayout
+from cursus.formats.segment.compaction_marker import follows
+from cursus.formats.segment.older_records import OlderLayout
 from cursus.replay.checks.older_offsets import is_older, judge_offsets
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.scan import SegmentReport

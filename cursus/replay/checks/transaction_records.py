@@ -23,10 +23,10 @@ from cursus.console.display import shorten
 from cursus.console.terminal import counted
 from cursus.findings import Finding, Severity, finding
 from cursus.formats.record import Record
-from cursus.formats.text_column import UInt64s
+from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import RowBatch
-from cursus.replay.replay_rows import (
+from cursus.replay.rows.records import (
     MAX_ADDRESSES,
     MarkerRow,
     OpenRun,

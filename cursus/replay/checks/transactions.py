@@ -15,9 +15,9 @@ from cursus import layout
 from cursus.console.display import shorten
 from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
-from cursus.formats import transaction_journal as tj
-from cursus.formats.canonical_json import UINT64
-from cursus.formats.transaction_journal import Transaction
+from cursus.formats.json.canonical import UINT64
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.journal import Transaction
 from cursus.replay.checks.journal_commits import GroupCommits
 from cursus.replay.checks.journal_scan import (
     JournalFrame,
@@ -25,8 +25,8 @@ from cursus.replay.checks.journal_scan import (
     import_problem,
     scan_journal,
 )
+from cursus.replay.finding_limits import not_a_file
 from cursus.replay.interfaces import Evidence, UnreadableError
-from cursus.replay.limited import not_a_file
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
 
 #: Expiry time that means "never". It is later than any valid time.

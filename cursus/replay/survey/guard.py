@@ -1,4 +1,4 @@
-"""Recognise the guard of an unfinished ``cursus replace`` (``cursus/backup/guarding.py``)."""
+"""Recognise the guard of an unfinished ``cursus replace`` (``cursus/backup/guard.py``)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.findings import Finding, finding
-from cursus.formats import replace_record
+from cursus.formats.recovery import replace_record
 from cursus.replay.interfaces import Evidence, UnreadableError
 
 CODE: Final = "replace_interrupted"

@@ -10,12 +10,13 @@ from dataclasses import dataclass, replace
 from cursus import layout
 from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, finding
-from cursus.formats import later_manifest, topic_manifest
-from cursus.formats.canonical_json import INT64
-from cursus.formats.later_manifest import LaterManifest
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.json.canonical import INT64
+from cursus.formats.metadata import later_manifest
+from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.metadata.later_manifest import LaterManifest
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.replay.finding_limits import not_a_file
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
-from cursus.replay.limited import not_a_file
 
 
 @dataclass(frozen=True, slots=True)

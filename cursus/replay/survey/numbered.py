@@ -16,8 +16,8 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from cursus import layout
-from cursus.formats import record_older
 from cursus.formats.record import MAGIC
+from cursus.formats.segment import older_records as record_older
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, SegmentRef, SegmentScan
 

@@ -15,10 +15,11 @@ from typing import Final
 from cursus import layout
 from cursus.console.terminal import counted
 from cursus.findings import Finding, Step, finding
-from cursus.formats import compaction_marker, text_mode
+from cursus.formats import crlf as text_mode
+from cursus.formats.segment import compaction_marker
 from cursus.layout import FileKind
+from cursus.replay.finding_limits import not_a_file
 from cursus.replay.interfaces import Entry, Evidence, SegmentRef, UnreadableError
-from cursus.replay.limited import not_a_file
 from cursus.replay.survey.numbered import counted_once, segment_number
 
 _TEMP: Final = FileKind.COMPACTION_TEMP

@@ -8,7 +8,8 @@ from typing import Final
 
 from cursus import layout
 from cursus.findings import Finding, FormatError, Lost, finding
-from cursus.formats import checkpoints, offset_index
+from cursus.formats.metadata import checkpoints
+from cursus.formats.segment import offset_index
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.survey.manifest import ManifestReplay

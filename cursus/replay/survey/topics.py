@@ -21,11 +21,11 @@ from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, finding
-from cursus.formats import checkpoints
-from cursus.formats.topic_manifest import TopicDefinition
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileClass, FileKind
+from cursus.replay.finding_limits import not_a_file
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
-from cursus.replay.limited import not_a_file
 from cursus.replay.survey.manifest import ManifestReplay, persisted_topics
 from cursus.replay.survey.numbered import older_names, segment_number
 from cursus.replay.survey.partition_files import PartitionListing

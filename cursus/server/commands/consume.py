@@ -15,27 +15,27 @@ from typing import Final, TypeVar
 from weakref import ref
 
 from cursus import layout
-from cursus.broker.fetch import Fetched, fetch
-from cursus.broker.membership import MAX_MEMBER_ID
-from cursus.broker.partition import Partition
+from cursus.broker.coordinator.group_membership import MAX_MEMBER_ID
+from cursus.broker.partition.fetch import Fetched, fetch
+from cursus.broker.partition.partition import Partition
 from cursus.findings import FormatError
-from cursus.formats.consumer_keys import DEFAULT_GROUP
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.record import decode
-from cursus.formats.record_frames import RecordFrames
+from cursus.formats.segment.frames import RecordFrames
 from cursus.formats.topic_pattern import topic_matches
-from cursus.server.answers import refuse
-from cursus.server.calls import Call
-from cursus.server.security import may_use
-from cursus.server.services import Services, require_access
-from cursus.server.session import CursorKey, Session
+from cursus.server.context.auth import may_use
+from cursus.server.context.request import Call
+from cursus.server.context.responses import refuse
+from cursus.server.context.services import Services, require_access
+from cursus.server.context.session import CursorKey, Session
 from cursus.storage.errors import StoreError
-from cursus.storage.raw_reading import LargeRecordError
+from cursus.storage.log.read_raw import LargeRecordError
 from cursus.wire.arguments import signed, unsigned
 from cursus.wire.batch import Batch, BatchHead, encode_batch
+from cursus.wire.columnar.stored_frames import FEW_RECORDS, batch_of_columns, columns_of_frames
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Payload
 from cursus.wire.record import from_stored
-from cursus.wire.stored_frames import FEW_RECORDS, batch_of_columns, columns_of_frames
 
 MAX_RECORDS: Final = 8192
 MAX_WAIT_MS: Final = 30_000

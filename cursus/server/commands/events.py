@@ -12,19 +12,19 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from cursus import layout
-from cursus.broker.event_streams import partition_of
-from cursus.broker.partition import Accepted, Partition
+from cursus.broker.partition.partition import Accepted, Partition
+from cursus.broker.topics import partition_of
 from cursus.findings import FormatError
-from cursus.formats import canonical_json
+from cursus.formats.json import canonical as canonical_json
 from cursus.formats.record import Record
-from cursus.formats.record_frames import RecordFrames
-from cursus.server.answers import AfterDisk, Answer, Outcome, TwoFrames, ok, refuse
-from cursus.server.calls import Call
+from cursus.formats.segment.frames import RecordFrames
 from cursus.server.commands.consume import MOST_BYTES, USUAL_BYTES, encoded_batch, require_readable
-from cursus.server.security import Access
-from cursus.server.services import require_access
+from cursus.server.context.auth import Access
+from cursus.server.context.request import Call
+from cursus.server.context.responses import AfterDisk, Answer, Outcome, TwoFrames, ok, refuse
+from cursus.server.context.services import require_access
+from cursus.storage.disk.write_queue import Told
 from cursus.storage.errors import StoreError, reason
-from cursus.storage.log_queue import Told
 from cursus.wire.arguments import unsigned
 from cursus.wire.batch import MAX_RECORDS
 from cursus.wire.error_reply import ErrorReply, refusal

@@ -10,15 +10,16 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from cursus import layout
-from cursus.broker.membership import FencedError, Member, Members
+from cursus.broker.coordinator.group_membership import FencedError, Member, Members
 from cursus.findings import FormatError
-from cursus.formats import canonical_json, timestamps
+from cursus.formats import timestamps
+from cursus.formats.json import canonical as canonical_json
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.checks.consumer_state import GroupState
-from cursus.server.answers import AfterDisk, Outcome, ok, refuse
-from cursus.server.calls import Call
 from cursus.server.commands.consume import MAX_PATTERN
-from cursus.server.services import require_access
+from cursus.server.context.request import Call
+from cursus.server.context.responses import AfterDisk, Outcome, ok, refuse
+from cursus.server.context.services import require_access
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import parse_offsets, signed, unsigned
 from cursus.wire.error_reply import ErrorReply

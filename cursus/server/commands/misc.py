@@ -5,8 +5,8 @@ Source: docs/spec/wire-v2.md, sections 7.3, 8.8 and 11.
 
 from __future__ import annotations
 
-from cursus.server.answers import ok, refuse
-from cursus.server.calls import Call
+from cursus.server.context.request import Call
+from cursus.server.context.responses import ok, refuse
 
 
 def auth(call: Call) -> bytes:

@@ -15,15 +15,16 @@ from functools import partial
 from typing import Any, Final
 
 from cursus import layout
-from cursus.broker.aggregates import Fetched, NotReadyError
-from cursus.broker.coordinator import PRODUCER_PREFIX
-from cursus.broker.partition import Accepted
+from cursus.broker.coordinator.transaction_coordinator import PRODUCER_PREFIX
+from cursus.broker.partition.aggregates import Fetched, NotReadyError
+from cursus.broker.partition.partition import Accepted
 from cursus.findings import FormatError
-from cursus.formats.canonical_json import quote
 from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.json.canonical import quote
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
-from cursus.formats.topic_manifest import TopicDefinition
-from cursus.server.answers import (
+from cursus.server.context.request import Call
+from cursus.server.context.responses import (
     NO_ANSWER,
     AfterDisk,
     Answer,
@@ -32,16 +33,20 @@ from cursus.server.answers import (
     TwoFrames,
     refuse,
 )
-from cursus.server.calls import Call
-from cursus.server.services import Services, require_access
-from cursus.server.session import Session
+from cursus.server.context.services import Services, require_access
+from cursus.server.context.session import Session
 from cursus.storage.errors import StoreError, UnwritableError, WriteFailedError
 from cursus.wire.arguments import sent_acks, signed, unsigned
 from cursus.wire.batch import BatchHead, decode_head
+from cursus.wire.columnar.stored_frames import (
+    FEW_RECORDS,
+    PublishedBatch,
+    few_records,
+    frames_of_batch,
+)
 from cursus.wire.error_codes import ErrorClass
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.errors import WireError
-from cursus.wire.stored_frames import FEW_RECORDS, PublishedBatch, few_records, frames_of_batch
 
 #: Batches of this size in bytes or more may take too long to decode on the event loop.
 _LARGE: Final = 1 << 16

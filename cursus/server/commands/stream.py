@@ -12,10 +12,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from cursus.broker.partition import Partition
+from cursus.broker.partition.partition import Partition
 from cursus.findings import FormatError
-from cursus.server.answers import Outlet, RefusalError, Streaming, refuse
-from cursus.server.calls import Call
 from cursus.server.commands.consume import (
     Wanted,
     Watch,
@@ -28,10 +26,12 @@ from cursus.server.commands.consume import (
     start_offset,
     take_room,
 )
-from cursus.server.services import Services
-from cursus.server.session import Session
+from cursus.server.context.request import Call
+from cursus.server.context.responses import Outlet, RefusalError, Streaming, refuse
+from cursus.server.context.services import Services
+from cursus.server.context.session import Session
 from cursus.storage.errors import StoreError
-from cursus.storage.raw_reading import LargeRecordError
+from cursus.storage.log.read_raw import LargeRecordError
 from cursus.wire.frame import Payload
 
 #: Existing clients wait 5 seconds for a frame.

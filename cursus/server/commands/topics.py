@@ -12,14 +12,14 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats import canonical_json
-from cursus.formats import topic_manifest as tm
-from cursus.formats.consumer_keys import DEFAULT_GROUP
-from cursus.formats.json_members import written
-from cursus.formats.topic_manifest import TopicDefinition
-from cursus.server.answers import RefusalError, ok, refuse
-from cursus.server.calls import Call
-from cursus.server.security import may_use
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json.schema import written
+from cursus.formats.metadata import manifest as tm
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.server.context.auth import may_use
+from cursus.server.context.request import Call
+from cursus.server.context.responses import RefusalError, ok, refuse
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import signed, unsigned
 

@@ -10,15 +10,15 @@ from __future__ import annotations
 from typing import Any, Final
 
 from cursus import layout
-from cursus.broker.coordinator import Owner, Published
-from cursus.broker.membership import FencedError
+from cursus.broker.coordinator.group_membership import FencedError
+from cursus.broker.coordinator.transaction_coordinator import Owner, Published
 from cursus.findings import FormatError
-from cursus.formats.transaction_journal import Transaction
-from cursus.server.answers import AfterDisk, Answer, Outcome, RefusalError, ok, refuse
-from cursus.server.calls import Call
+from cursus.formats.metadata.journal import Transaction
 from cursus.server.commands.groups import offset_list, topic_of
 from cursus.server.commands.publish import choose_partition, partition_number
-from cursus.server.services import require_access
+from cursus.server.context.request import Call
+from cursus.server.context.responses import AfterDisk, Answer, Outcome, RefusalError, ok, refuse
+from cursus.server.context.services import require_access
 from cursus.storage.errors import StoreError
 from cursus.wire import reasons
 from cursus.wire.arguments import parse_offsets, signed, unsigned

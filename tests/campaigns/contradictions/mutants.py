@@ -15,8 +15,8 @@ from unittest.mock import patch
 
 from campaigns.contradictions import encoding
 from cursus import layout
-from cursus.broker.opening import Opener
-from cursus.formats import control_marker
+from cursus.broker.startup_repairs import Opener
+from cursus.formats.segment import control_record as control_marker
 from cursus.replay import openings, startup
 from cursus.replay.changes import commit, planner, storage_state
 from cursus.replay.checks import aggregates, transactions

@@ -1,7 +1,7 @@
 """A tree in memory as evidence, judged by the same code as a real directory.
 
 Names are classified by ``cursus.layout``, entries and what their names say come
-from ``cursus.evidence.walk``, segments are scanned by the one scan. Only the
+from ``cursus.evidence.directory``, segments are scanned by the one scan. Only the
 system calls are missing: no entry is unreadable here and nothing changes while
 it is read. ``test_memory_file_system.py`` compares the plan over a tree in
 memory with the plan over the same tree on disk.
@@ -19,10 +19,10 @@ from support.sources import Positioned
 
 from campaigns.crash.memory import ROOT, Leaf, Tree
 from cursus import layout
-from cursus.evidence.entry_findings import findings_of_names, unreadable
-from cursus.evidence.segment_scan import scan_segment
+from cursus.evidence.fs.entry_findings import findings_of_names, unreadable
+from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding
-from cursus.formats.offset_index import Prefix
+from cursus.formats.segment.offset_index import Prefix
 from cursus.replay.interfaces import (
     Entry,
     RecordBatch,
@@ -30,7 +30,7 @@ from cursus.replay.interfaces import (
     SegmentScan,
     UnreadableError,
 )
-from cursus.storage.durable import DIRECTORY_MODE
+from cursus.storage.disk.durable import DIRECTORY_MODE
 
 
 @lru_cache(maxsize=65536)

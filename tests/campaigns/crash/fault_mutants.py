@@ -12,12 +12,12 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from campaigns.crash.mutants import WORLD, Mutant, law
-from cursus.broker.groups import Groups
+from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.topics import Topics
-from cursus.storage.durable import FileSystem, WritableFile
-from cursus.storage.journal_store import JournalStore
-from cursus.storage.log_queue import LogQueue
-from cursus.storage.segment_files import ActiveSegment
+from cursus.storage.disk.durable import FileSystem, WritableFile
+from cursus.storage.disk.write_queue import LogQueue
+from cursus.storage.log.segment_files import ActiveSegment
+from cursus.storage.metadata.journal_store import JournalStore
 
 
 class _ForgivingFile:

@@ -66,9 +66,9 @@ from campaigns.crash.world import Fact, Seen, World, fact
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.findings import FormatError
 from cursus.layout import INTERNAL_TOPIC
-from cursus.storage.durable import Operation as Effect
+from cursus.storage.disk.durable import Operation as Effect
 from cursus.storage.errors import StoreError
-from cursus.storage.retention import RetentionResult
+from cursus.storage.log.retention import RetentionResult
 
 #: What an operation may raise. Anything else is a fault of the engine.
 RAISED = (StoreError, FormatError, OSError)

@@ -29,7 +29,7 @@ from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep
 from cursus.formats import timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
 from cursus.storage.errors import StoreError
 from cursus.storage.log_settings import LogSettings

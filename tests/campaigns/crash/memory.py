@@ -1,6 +1,6 @@
-"""An in-memory file system that fits ``cursus.storage.durable.FileSystem``.
+"""An in-memory file system that fits ``cursus.storage.disk.durable.FileSystem``.
 
-It does what :class:`cursus.storage.durable.Durable` does on a real one, with
+It does what :class:`cursus.storage.disk.durable.Durable` does on a real one, with
 the same errors, and writes down every durable effect in a :class:`Trace`: which
 inode, which name in which directory, which bytes. Paths are not enough for
 that: a file that was renamed is still written to through its open handle. From
@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, Self
 
 from support.sources import Positioned
 
-from cursus.storage.durable import (
+from cursus.storage.disk.durable import (
     DIRECTORY_MODE,
     FILE_MODE,
     FileStatus,
@@ -384,7 +384,7 @@ def _replay(inodes: dict[int, File | Directory], event: Event, clock: int) -> No
 
 
 class MemoryFile:
-    """A handle on a file; see ``cursus.storage.durable.AppendFile``."""
+    """A handle on a file; see ``cursus.storage.disk.durable.AppendFile``."""
 
     def __init__(self, system: MemoryFileSystem, path: str, file: File) -> None:
         self.path = path

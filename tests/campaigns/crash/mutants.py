@@ -20,20 +20,20 @@ from msgspec import structs
 from campaigns.crash.memory import ROOT
 from campaigns.crash.recording import Wrap
 from cursus import layout
-from cursus.broker.groups import Groups
-from cursus.broker.opening import Opener
-from cursus.broker.partition import Partition
-from cursus.broker.transactions import Transactions
-from cursus.formats.transaction_journal import Transaction
+from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.coordinator.transaction_state import Transactions
+from cursus.broker.partition.partition import Partition
+from cursus.broker.startup_repairs import Opener
+from cursus.formats.metadata.journal import Transaction
 from cursus.replay.openings import Sync
-from cursus.storage import compaction, retention
-from cursus.storage.aggregate_files import AggregateFiles
 from cursus.storage.checkpoint_store import write_hwm
-from cursus.storage.durable import FileSystem, WritableFile
-from cursus.storage.log_queue import LogQueue
-from cursus.storage.manifest_store import ManifestStore
-from cursus.storage.partition_log import PartitionLog
-from cursus.storage.topic_directories import TopicDirectories
+from cursus.storage.disk.durable import FileSystem, WritableFile
+from cursus.storage.disk.write_queue import LogQueue
+from cursus.storage.log import compaction, retention
+from cursus.storage.log.partition_log import PartitionLog
+from cursus.storage.metadata.aggregate_store import AggregateFiles
+from cursus.storage.metadata.manifest_store import ManifestStore
+from cursus.storage.metadata.topic_directories import TopicDirectories
 
 Forgets = Callable[[str, str], bool]
 """(kind, path) of an operation that this file system forgets."""
@@ -349,7 +349,7 @@ MUTANTS: Final = {
         "retention removes the newest closed segment first",
         "retention",
         WORLD,
-        patched=lambda: patch("cursus.storage.partition_files.retain", _newest_first),
+        patched=lambda: patch("cursus.storage.log.partition_files.retain", _newest_first),
     ),
     "compacted-log-not-synced": Mutant(
         "a compacted log replaces the old log without an fsync of the file",
@@ -361,7 +361,7 @@ MUTANTS: Final = {
         "a compacted log replaces the old log before the compaction marker exists",
         "compaction",
         law("starts"),
-        patched=lambda: patch("cursus.storage.partition_files.replace_segment", _marker_late),
+        patched=lambda: patch("cursus.storage.log.partition_files.replace_segment", _marker_late),
     ),
     "marker-directory-not-synced": Mutant(
         "the engine replaces a log before it syncs the directory entry of the compaction marker",
@@ -416,7 +416,7 @@ MUTANTS: Final = {
         "the engine stores a high watermark above the end of the durable records",
         "groups",
         law("starts", "settled"),
-        patched=lambda: patch("cursus.broker.partition.write_hwm", _written_ahead),
+        patched=lambda: patch("cursus.broker.partition.partition.write_hwm", _written_ahead),
     ),
     "forgotten-in-memory": Mutant(
         "the engine forgets a producer before it removes the producer from the checkpoint",

@@ -19,7 +19,7 @@ from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.broker.machine import Machine
 from cursus.broker.settings import Settings
 from cursus.layout import INTERNAL_TOPIC
-from cursus.storage.durable import FileSystem, Observer
+from cursus.storage.disk.durable import FileSystem, Observer
 from cursus.storage.log_settings import LogSettings
 
 #: 2026-09-01T12:00:00Z, in nanoseconds since 1970.

@@ -14,7 +14,7 @@ from pathlib import Path
 from campaigns.crash.harness import read_tree
 from campaigns.crash.memory import ROOT, Event, MemoryFileSystem, Tree
 from campaigns.crash.model import Disk
-from cursus.storage.durable import Operation
+from cursus.storage.disk.durable import Operation
 
 
 class Mirror:

@@ -11,9 +11,9 @@ import pytest
 
 from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.memory import ROOT, Leaf, MemoryFileSystem, replayed
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import plan
-from cursus.storage.durable import Durable, FileSystem
+from cursus.storage.disk.durable import Durable, FileSystem
 from inspect_db import fixtures
 
 FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"

@@ -11,7 +11,7 @@ import pytest
 
 from campaigns.crash.memory import ROOT, Leaf, MemoryFileSystem, ShortWriteError, Tree
 from campaigns.crash.model import Disk, crash_states, fingerprint
-from cursus.storage.durable import Operation, WriteUnavailableError
+from cursus.storage.disk.durable import Operation, WriteUnavailableError
 
 
 def left(script: Callable[[MemoryFileSystem], None]) -> set[str]:

@@ -14,14 +14,14 @@ from campaigns.crash.memory import Leaf
 from campaigns.crash.model import crash_states
 from campaigns.crash.replacing import Mirror
 from cursus import layout
-from cursus.backup import moving
-from cursus.backup.archiving import move_by_copy
-from cursus.backup.moving import ReplaceError
-from cursus.backup.replacing import replacement
+from cursus.backup import trees as moving
+from cursus.backup.archive import move_by_copy
+from cursus.backup.replace import replacement
+from cursus.backup.trees import ReplaceError
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 from cursus.replay import startup
-from cursus.storage.durable import Durable
+from cursus.storage.disk.durable import Durable
 
 LITTER = {"lost+found/#1": b"x", "orders/.DS_Store": b"y"}
 WAYS = pytest.mark.parametrize("way", ["rename", "copy"])

@@ -41,7 +41,7 @@ from campaigns.crash.operations import (
 from campaigns.crash.recording import NOON, SEGMENT_BYTES, Workload
 from campaigns.crash.world import World
 from cursus.formats import timestamps
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
 from cursus.layout import INTERNAL_TOPIC
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from campaigns.incidents.laws import consumed
-from cursus.broker.coordinator import Owner, Published
-from cursus.broker.event_streams import partition_of
+from cursus.broker.coordinator.transaction_coordinator import Owner, Published
+from cursus.broker.topics import partition_of
 from cursus.formats.record import Record
 
 OFFICE = ("drivers", "tariffs", "wages")

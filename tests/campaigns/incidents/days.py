@@ -13,7 +13,7 @@ from campaigns.incidents.history import Files, copy_of, put
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.broker.settings import Settings
-from cursus.storage.durable import Durable
+from cursus.storage.disk.durable import Durable
 from cursus.storage.log_settings import LogSettings
 
 OFFSETS, JOURNAL = "__consumer_offsets", "__transaction_state.journal"

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
+from cursus.formats.metadata.journal import Message, StagedRecord
 from cursus.formats.record import Record
-from cursus.formats.transaction_journal import Message, StagedRecord
-from cursus.storage.compaction import compact_copies
+from cursus.storage.log.compaction import compact_copies
 
 TOPICS = {
     "orders": {"partitions": 2},

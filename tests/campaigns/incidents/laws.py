@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from campaigns.incidents.history import PARTITIONS
 from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.fetch import fetch
+from cursus.broker.partition.fetch import fetch
 from cursus.formats.record import decode
 
 MANIFEST = "__topic_metadata.json"

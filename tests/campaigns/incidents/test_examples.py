@@ -15,8 +15,8 @@ from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.laws import lines_in
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.formats import salvage_report
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.recovery import salvage_report
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report
 

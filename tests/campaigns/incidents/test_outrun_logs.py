@@ -9,8 +9,8 @@ from support.rides import ACTIVE, SECOND, assessed, bill, copy, history, logs, s
 from campaigns.incidents.recovery import Operator
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.formats import replace_record
 from cursus.formats.record import Record
+from cursus.formats.recovery import replace_record
 from inspect_db.cli.program import run
 
 WARNING = 'Groups had read beyond the end of "rides". If producers may have written to it'

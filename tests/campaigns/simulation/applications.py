@@ -29,13 +29,13 @@ from campaigns.simulation.universe import Accidents, Universe
 from campaigns.simulation.visitors import SETTINGS
 from cursus.broker.runtime import Runtime
 from cursus.client import Client, Consumer, NotAccepted, OutcomeUnknown, Producer
-from cursus.client.address import Address
-from cursus.client.link import Link as ClientLink
-from cursus.server.clients import Clients as Server
-from cursus.server.connection import Connection
-from cursus.server.services import Services
+from cursus.client.network.address import Address
+from cursus.client.network.connection import Link as ClientLink
+from cursus.server.context.services import Services
+from cursus.server.network.connection import Connection
+from cursus.server.network.connections import Clients as Server
 from cursus.settings.load import load
-from cursus.storage.door import Done, Job
+from cursus.storage.disk.executor import Done, Job
 
 PARTITIONS = 3
 TIMEOUT = 4.0

@@ -23,12 +23,12 @@ from campaigns.simulation.bank_audit import Book, Served, served
 from campaigns.simulation.bank_clients import Staff, open_bank
 from campaigns.simulation.ledger import law
 from campaigns.simulation.run import Report
-from cursus.backup import copying
+from cursus.backup import copy_files as copying
 from cursus.broker.storage import Storage
-from cursus.evidence.backup import validate_backup
+from cursus.evidence.backup_validation import validate_backup
 from cursus.formats.record import Record
-from cursus.storage import cut as cuts
-from cursus.storage.cut import Cut, CutLostError
+from cursus.storage.disk import cut as cuts
+from cursus.storage.disk.cut import Cut, CutLostError
 
 #: Topics whose records are removed all the time. The value of each record is its offset.
 SHRINKING = {"retained": {"retention_bytes": 1500}, "compacted": {"cleanup_policy": "compact"}}

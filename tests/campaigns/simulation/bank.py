@@ -35,15 +35,15 @@ from campaigns.simulation.visitors import SETTINGS
 from cursus.broker.runtime import Runtime
 from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.client import Client
-from cursus.client.address import Address
-from cursus.client.link import Link as ClientLink
-from cursus.formats import transaction_journal
-from cursus.server.clients import Clients as Server
-from cursus.server.connection import Connection
-from cursus.server.services import Services
+from cursus.client.network.address import Address
+from cursus.client.network.connection import Link as ClientLink
+from cursus.formats.metadata import journal as transaction_journal
+from cursus.server.context.services import Services
+from cursus.server.network.connection import Connection
+from cursus.server.network.connections import Clients as Server
 from cursus.settings.load import load
-from cursus.storage.door import Done, Job
-from cursus.storage.durable import Operation
+from cursus.storage.disk.durable import Operation
+from cursus.storage.disk.executor import Done, Job
 
 CONFIG = load(
     SETTINGS

@@ -15,7 +15,7 @@ from campaigns.simulation.clients import Clients
 from campaigns.simulation.run import Report, Simulation
 from campaigns.simulation.universe import Universe
 from campaigns.simulation.visitors import Visitors
-from cursus.broker import groups
+from cursus.broker.coordinator import group_offsets as groups
 from cursus.broker.storage import Storage
 
 

@@ -17,7 +17,7 @@ from campaigns.simulation.ledger import Deal, GroupLife, Ledger, TopicLife, law
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.findings import FormatError
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
 from cursus.storage.errors import StoreError, UnwritableError, WriteRefusedError
 

@@ -13,18 +13,18 @@ from dataclasses import dataclass
 from typing import Any, Final
 from unittest.mock import patch
 
-from cursus.broker.groups import Groups
+from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.lifecycle import Lifecycle
-from cursus.broker.producers import Producers
+from cursus.broker.partition.producer_state import Producers
 from cursus.broker.topics import Topics
-from cursus.broker.transactions import Transactions
-from cursus.formats.consumer_keys import REGISTRATION
+from cursus.formats.consumer_offsets.keys import REGISTRATION
 from cursus.replay.checks.consumer_state import GroupState
-from cursus.storage.aggregate_files import AggregateFiles
-from cursus.storage.log_queue import LogQueue
-from cursus.storage.partition_files import PartitionFiles
-from cursus.storage.partition_log import PartitionLog
-from cursus.storage.segment_files import ActiveSegment
+from cursus.storage.disk.write_queue import LogQueue
+from cursus.storage.log.partition_files import PartitionFiles
+from cursus.storage.log.partition_log import PartitionLog
+from cursus.storage.log.segment_files import ActiveSegment
+from cursus.storage.metadata.aggregate_store import AggregateFiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ async def _close_at_once(queue: LogQueue[Any], job: Any) -> None:
 
 
 def _entry(queue: LogQueue[Any], job: Any) -> Any:
-    from cursus.storage.log_queue import _Entry
+    from cursus.storage.disk.write_queue import _Entry
 
     return _Entry(job, queue._loop.create_future(), closes=True)
 
@@ -137,7 +137,7 @@ def _shown_at_once(groups: Groups, group: Any, topic: str, given: Any) -> Any:
 
 async def _live_at_once(groups: Groups, record: Any) -> None:
     if record.type == REGISTRATION:
-        from cursus.broker.groups import LiveGroup
+        from cursus.broker.coordinator.group_offsets import LiveGroup
 
         state = GroupState(record.group, record.topic, record.partition_count, record.epoch)
         groups._groups[record.group] = LiveGroup(state)
@@ -180,7 +180,7 @@ _ADDED = Producers.added
 _CARRIED_OUT = Transactions._carried_out
 _SAVE_SNAPSHOT = AggregateFiles.save_snapshots
 
-from cursus.formats.transaction_journal import Transaction  # noqa: E402
+from cursus.formats.metadata.journal import Transaction  # noqa: E402
 
 _PARTITIONS = Transaction.partitions
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from campaigns.simulation.planted import Planted
-from cursus.broker import transactions as engine
-from cursus.broker.aggregates import PartitionAggregates
-from cursus.broker.coordinator import Coordinator, Owner
-from cursus.broker.membership import Membership
-from cursus.broker.partition import Accepted
+from cursus.broker.coordinator import transaction_state as engine
+from cursus.broker.coordinator.group_membership import Membership
+from cursus.broker.coordinator.transaction_coordinator import Coordinator, Owner
+from cursus.broker.partition.aggregates import PartitionAggregates
+from cursus.broker.partition.partition import Accepted
 from cursus.client import Consumer, Transaction
 from cursus.server.commands import events, transactions
 

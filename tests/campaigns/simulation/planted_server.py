@@ -9,16 +9,16 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from campaigns.simulation.planted import Planted
-from cursus.broker import membership
-from cursus.broker.groups import Groups
+from cursus.broker.coordinator import group_membership as membership
+from cursus.broker.coordinator.group_membership import Members, Membership
+from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.lifecycle import Lifecycle
-from cursus.broker.membership import Members, Membership
-from cursus.broker.partition import Accepted, Partition
-from cursus.broker.producers import Producers
-from cursus.server.admission import Admission
-from cursus.server.answers import AfterDisk
+from cursus.broker.partition.partition import Accepted, Partition
+from cursus.broker.partition.producer_state import Producers
 from cursus.server.commands import publish, stream
-from cursus.server.connection import Connection
+from cursus.server.context.admission import Admission
+from cursus.server.context.responses import AfterDisk
+from cursus.server.network.connection import Connection
 
 _answer = publish._answer
 _fetch_page = stream.fetch_page

@@ -20,12 +20,12 @@ from campaigns.simulation.bank_clients import open_bank
 from campaigns.simulation.campaign import told
 from campaigns.simulation.planted import Planted
 from campaigns.simulation.test_bank_processes import SETTINGS, Worker, ask
-from cursus.backup import copying
-from cursus.backup.aside import back_up
+from cursus.backup import copy_files as copying
+from cursus.backup.staging import back_up
 from cursus.client.sync import Client, Producer
-from cursus.evidence.backup import validate_backup
-from cursus.evidence.walk import LogDirectory
-from cursus.storage.cut import Cut
+from cursus.evidence.backup_validation import validate_backup
+from cursus.evidence.directory import LogDirectory
+from cursus.storage.disk.cut import Cut
 
 #: If a change of the code has moved a bug away from its seed, so many other seeds are tried.
 PATIENCE = 100

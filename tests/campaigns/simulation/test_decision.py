@@ -17,8 +17,8 @@ from campaigns.crash.recording import Workload, record
 from campaigns.crash.workloads import WORKLOADS
 from campaigns.crash.world import World
 from cursus.broker.blocking import BlockingStorage
-from cursus.storage.door import Done, Job, inline_door
-from cursus.storage.journal_log import Journal as JournalLog
+from cursus.storage.disk.executor import Done, Job, inline_door
+from cursus.storage.metadata.journal_log import Journal as JournalLog
 
 
 @dataclass(frozen=True)

@@ -24,9 +24,9 @@ from campaigns.crash.memory import MemoryFileSystem, Tree
 from campaigns.crash.model import Disk
 from campaigns.crash.recording import NOON
 from cursus.broker.machine import Machine
-from cursus.storage.callers_loop import CallersLoop
-from cursus.storage.door import Done, Job
-from cursus.storage.durable import Operation
+from cursus.storage.blocking_loop import CallersLoop
+from cursus.storage.disk.durable import Operation
+from cursus.storage.disk.executor import Done, Job
 
 
 class PowerLossError(BaseException):

@@ -21,9 +21,9 @@ from campaigns.simulation.network import Link
 from campaigns.simulation.universe import Universe
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
-from cursus.server.clients import Clients as Server
-from cursus.server.connection import Connection
-from cursus.server.services import Services
+from cursus.server.context.services import Services
+from cursus.server.network.connection import Connection
+from cursus.server.network.connections import Clients as Server
 from cursus.settings.load import load
 from cursus.storage.errors import StoreError
 from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch

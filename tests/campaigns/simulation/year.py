@@ -30,12 +30,12 @@ from pathlib import Path
 from support.upkeep_help import HOUR, MINUTE, World, store
 
 from cursus import layout
-from cursus.broker.coordinator import Owner, Published
-from cursus.broker.fetch import fetch
+from cursus.broker.coordinator.transaction_coordinator import Owner, Published
 from cursus.broker.machine import Machine
+from cursus.broker.partition.fetch import fetch
 from cursus.broker.settings import Settings
 from cursus.formats.record import Record, decode
-from cursus.storage.callers_loop import CallersLoop
+from cursus.storage.blocking_loop import CallersLoop
 from inspect_db.cli.program import run
 
 DAY = 24 * HOUR
@@ -59,7 +59,7 @@ class Calendar(World):
         self.now = FIRST_DAY
         self.births: dict[str, int] = {}
         self._written: set[str] = set()
-        for module in ("cursus.storage.durable", "inspect_db.incident.overdue"):
+        for module in ("cursus.storage.disk.durable", "inspect_db.incident.overdue"):
             __import__(module)
             monkeypatch.setattr(sys.modules[module], "read_birth_ns", self.births.get)
         monkeypatch.setattr("time.time_ns", lambda: self.now)

@@ -10,7 +10,7 @@ import os
 import sys
 from typing import Any
 
-from cursus.broker.partition import Accepted, Partition
+from cursus.broker.partition.partition import Accepted, Partition
 from cursus.cli.main import run
 
 _accept = Partition.accept

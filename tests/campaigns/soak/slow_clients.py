@@ -17,7 +17,7 @@ from server.running import RefusedError
 
 from campaigns.simulation.ledger import law
 from campaigns.soak.load import PATIENCE, Load
-from cursus.client import answers
+from cursus.client.network import responses as answers
 from cursus.wire.batch import decode_batch
 from cursus.wire.command import CommandPayload
 from cursus.wire.frame import Command

@@ -14,7 +14,7 @@ from support.database_help import log_dir
 from support.warm_commands import warm_commands
 
 from cursus import layout
-from cursus.evidence import listing
+from cursus.evidence.fs import listing
 from cursus.formats.record import Record, encode_frame
 from inspect_db.bootstrap import plan
 from inspect_db.bootstrap.steps import quote

@@ -11,7 +11,7 @@ from support.database_help import log_dir
 from cursus import layout
 from cursus.cli import storage
 from cursus.formats.record import Record, encode, encode_frame
-from cursus.formats.record_generations import crc32c
+from cursus.formats.segment.versions import crc32c
 from inspect_db.bootstrap import plan
 from inspect_db.cli.program import run
 

@@ -212,7 +212,7 @@ def test_the_reads_of_a_forked_child_count() -> None:
     program = """
 import os
 from cursus.console import progress
-from cursus.evidence import files
+from cursus.evidence.fs import files
 stages = []
 progress.watch(stages.append)
 progress.count(1000)

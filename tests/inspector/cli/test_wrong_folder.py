@@ -8,7 +8,7 @@ from support.database_help import log_dir
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage
-from cursus.evidence import folder
+from cursus.evidence import detect as folder
 from inspect_db.cli.program import run
 
 WRONG = {

@@ -17,7 +17,7 @@ from support.served import environment_of, free_port, running
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Settings
-from cursus.formats import transaction_journal
+from cursus.formats.metadata import journal as transaction_journal
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
 from inspect_db import load

@@ -15,7 +15,8 @@ from support.sent_evidence import private, said, tarred, write_reports  # noqa: 
 
 import inspect_db
 from cursus import layout
-from cursus.formats import record, topic_manifest
+from cursus.formats import record
+from cursus.formats.metadata import manifest as topic_manifest
 from inspect_db import fixtures
 from inspect_db.diff import compare, fingerprints
 

@@ -30,11 +30,11 @@ from support.rides import (
 
 import inspect_db
 from cursus import layout
-from cursus.backup.aside import back_up
+from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
-from cursus.formats import consumer_keys
-from cursus.formats.transaction_journal import Message, StagedRecord
+from cursus.formats.consumer_offsets import keys as consumer_keys
+from cursus.formats.metadata.journal import Message, StagedRecord
 from inspect_db import fixtures, verdict
 from inspect_db.cli.program import run
 from inspect_db.judging import judge

@@ -9,7 +9,7 @@ from support.rides import ACTIVE, CARTS, PAYMENTS, assessed, figures, kinds, swa
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
-from cursus.formats.consumer_keys import group_key, partition_of
+from cursus.formats.consumer_offsets.keys import group_key, partition_of
 from cursus.formats.record import Record
 
 

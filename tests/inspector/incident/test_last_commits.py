@@ -9,7 +9,7 @@ from support.rides import assessed, copy
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.formats import consumer_keys
+from cursus.formats.consumer_offsets import keys as consumer_keys
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report

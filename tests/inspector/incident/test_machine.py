@@ -12,7 +12,7 @@ import pytest
 from support.rides import ACTIVE, FIRST, assessed, files, follow
 
 from cursus import layout
-from cursus.formats import replace_record
+from cursus.formats.recovery import replace_record
 from cursus.host import access
 from inspect_db.cli.program import run
 

@@ -14,8 +14,8 @@ import inspect_db
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
-from cursus.evidence.backup import validate_backup
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.backup_validation import validate_backup
+from cursus.evidence.directory import LogDirectory
 from inspect_db.cli.program import run
 from inspect_db.fleet.board import Task, examine
 from inspect_db.load.options import BuildOptions

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from support import growing_logs as updates
 from support.growing_logs import Bench
 
-from cursus.evidence.window import FrameWindow
+from cursus.evidence.fs.read_buffer import FrameWindow
 from cursus.formats import record as codec
 from inspect_db import load
 from inspect_db.load import fill

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 from support import database_help as help_
 
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.replay import verdict_text
 from inspect_db import inventory, judging, verdict
 from inspect_db.cli.program import cli

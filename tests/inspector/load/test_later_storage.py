@@ -9,8 +9,8 @@ from support import later_storage as later
 from support.database_help import rows
 
 import inspect_db
-from cursus.evidence.files import open_file
-from cursus.evidence.segment_scan import Tuning, scan_segment
+from cursus.evidence.fs.files import open_file
+from cursus.evidence.scan.vectorized import Tuning, scan_segment
 from cursus.replay.interfaces import SegmentRef
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report

@@ -13,9 +13,11 @@ from support.database_help import rows
 from support.growing_logs import AS_OF, tables
 
 from cursus import layout
-from cursus.formats import checkpoints, control_marker, topic_manifest
-from cursus.formats import transaction_journal as tj
+from cursus.formats.metadata import checkpoints
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import FrameEncoder, Record
+from cursus.formats.segment import control_record as control_marker
 from inspect_db import load
 from inspect_db.load import scan_cache, sequences
 

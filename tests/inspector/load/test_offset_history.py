@@ -12,11 +12,12 @@ import msgspec
 import pytest
 from support import commit_histories, consumer_vectors, database_help
 
+from cursus.evidence.directory import LogDirectory
 from cursus.evidence.inventory import take_inventory
-from cursus.evidence.inventory_documents import inventory_document
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import canonical_json, consumer_written
-from cursus.replay import snapshot_runs
+from cursus.evidence.inventory_json import inventory_document
+from cursus.formats.consumer_offsets import fast_decoder as consumer_written
+from cursus.formats.json import canonical as canonical_json
+from cursus.replay.rows import snapshot_runs
 from inspect_db import load
 from inspect_db.digest import digest
 from inspect_db.failure import Failure

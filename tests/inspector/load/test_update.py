@@ -19,12 +19,13 @@ from support import database_help
 from support.growing_logs import AS_OF, NAME, Bench, append, following, frames, roll, tear
 
 from cursus import layout
-from cursus.evidence import looking
-from cursus.evidence.walk import LogDirectory
-from cursus.formats import compaction_marker, timestamps
+from cursus.evidence import confirm as looking
+from cursus.evidence.directory import LogDirectory
 from cursus.formats import record as codec
+from cursus.formats import timestamps
+from cursus.formats.segment import compaction_marker
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.replay_rows import ProducerRuns
+from cursus.replay.rows.records import ProducerRuns
 from cursus.replay.startup_config import StartupConfig
 from inspect_db import load, verdict
 from inspect_db.load import assessed, fill, scan_cache

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.replace import replace as replace_command
-from cursus.formats.access import Risk
+from cursus.formats.metadata.access_risks import Risk
 from cursus.formats.record import Record
 from inspect_db import bootstrap
 from inspect_db.cli.program import run

@@ -9,15 +9,15 @@ import pytest
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from cursus.server import private_child
+from cursus.server import child_launcher as private_child
 from inspect_db.cli.program import run
 from inspect_db.recovery import private
 
 #: The private broker on a disk with a fault.
 BROKER = """
 import os, stat
-from cursus.server import private
-from cursus.storage.durable import Durable
+from cursus.server import child_broker as private
+from cursus.storage.disk.durable import Durable
 
 def fail(number):
     raise OSError(number, os.strerror(number))

@@ -2,7 +2,7 @@
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.evidence.walk import LogDirectory
+from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record
 from cursus.replay import startup
 from inspect_db.recovery.sealing import seal

@@ -16,7 +16,7 @@ from support.database_help import log_dir
 
 from cursus import layout
 from cursus.formats.record import Record, encode_frame
-from cursus.formats.record_lines import decode, raw
+from cursus.formats.recovery.jsonl import decode, raw
 from inspect_db.bootstrap import plan
 from inspect_db.cli.bootstrap_check import Checks, check_ready
 from inspect_db.cli.program import run

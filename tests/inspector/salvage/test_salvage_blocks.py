@@ -11,7 +11,7 @@ from support.damaged_logs import DAMAGE, FORMATS, damaged_log, frame
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.evidence.after_damage import FramesAfterDamage
+from cursus.evidence.scan.resync import FramesAfterDamage
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
 from inspect_db.salvage import blocks, frames, salvage_with_report

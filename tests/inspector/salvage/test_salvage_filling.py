@@ -17,7 +17,7 @@ from server.running import RunningBroker
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.client import sync
-from cursus.formats.consumer_keys import group_key, offset_key, partition_of
+from cursus.formats.consumer_offsets.keys import group_key, offset_key, partition_of
 from cursus.formats.record import Record, decode, encode_frame
 from inspect_db import bootstrap
 from inspect_db.cli.program import run

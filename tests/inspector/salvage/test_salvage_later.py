@@ -7,7 +7,7 @@ from support.database_help import log_dir
 
 from cursus import layout
 from cursus.formats.record import Record, encode
-from cursus.formats.record_generations import crc32c
+from cursus.formats.segment.versions import crc32c
 from inspect_db.salvage import salvage
 
 

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 LIMITED = """
 import errno, mmap, os, sys, threading
 from cursus.console import progress
-from cursus.evidence import forked_scan
+from cursus.evidence import parallel_scan as forked_scan
 from inspect_db.__main__ import main
 from inspect_db.salvage import workers
 

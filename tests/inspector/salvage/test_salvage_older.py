@@ -11,8 +11,8 @@ from support.older_storage import NAMES, truth, unpacked
 from support.saved_records import saved_lines, value_of
 
 from cursus import layout
-from cursus.formats import salvage_report
-from cursus.formats.record_lines import raw
+from cursus.formats.recovery import salvage_report
+from cursus.formats.recovery.jsonl import raw
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report, stretches
 

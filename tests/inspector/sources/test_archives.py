@@ -13,7 +13,7 @@ from support import database_help as help_
 from support.sent_evidence import CAPTURES, INNER, private, said, tarred, zipped
 
 import inspect_db
-from cursus.evidence import decompressing
+from cursus.evidence.fs import decompress as decompressing
 from cursus.formats import timestamps
 from inspect_db import judging, sources
 from inspect_db.failure import Failure

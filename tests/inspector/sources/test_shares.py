@@ -17,8 +17,8 @@ from support.sent_evidence import said
 from cursus import user_files
 from cursus.cli import storage
 from cursus.cli.files import read_file
-from cursus.formats import expectations
-from cursus.storage.durable import Durable
+from cursus.formats.recovery import expectations
+from cursus.storage.disk.durable import Durable
 
 
 @pytest.fixture

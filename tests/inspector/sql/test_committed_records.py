@@ -10,7 +10,7 @@ from support import released_databases
 
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.fetch import fetch
+from cursus.broker.partition.fetch import fetch
 from cursus.formats.record import Record, decode
 
 #: Directories with transactions on which a broker starts.

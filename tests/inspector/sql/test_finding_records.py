@@ -19,8 +19,8 @@ from support.browse_help import Site
 
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
-from cursus.formats import record_lines
 from cursus.formats.record import Record
+from cursus.formats.recovery import jsonl as record_lines
 from inspect_db import dump
 from inspect_db.cli.program import cli
 from inspect_db.datasette.show import when

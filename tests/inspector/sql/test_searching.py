@@ -16,7 +16,8 @@ from support.browse_help import Site
 import inspect_db
 from cursus import layout
 from cursus.client import sync
-from cursus.formats import record, topic_manifest
+from cursus.formats import record
+from cursus.formats.metadata import manifest as topic_manifest
 from inspect_db import serving
 from inspect_db.cli import serve
 from inspect_db.cli.program import cli

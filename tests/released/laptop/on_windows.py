@@ -43,7 +43,7 @@ def _evidence(tmp_path):
 
 
 def test_this_is_the_imitation():
-    from cursus.evidence import files
+    from cursus.evidence.fs import files
 
     assert not hasattr(files.os, "pread")
     assert not hasattr(files.os, "O_NOFOLLOW")

@@ -1,0 +1,110 @@
+"""The folder that keeps every broker out of a directory while the directory is incomplete.
+
+::
+
+    __replace_in_progress/partition_0_segment_0….log   empty; the guard is *armed* while it exists
+                          arguments.json               ``cursus.formats.recovery.replace_record``
+                          old-files                    the paths that belong to the old directory
+                          copying                      a copy that is not whole yet
+                          new/                         the whole new directory, being moved up
+
+No manifest declares the folder, so a broker refuses the directory as long as the segment exists,
+with or without a manifest. The segment is created last and removed first. Without it, the folder
+means nothing, and holds nothing of value.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Collection
+from contextlib import suppress
+
+from cursus import layout
+from cursus.backup import trees as moving
+from cursus.backup.trees import ReplaceError
+from cursus.evidence.fs.files import names_in, open_file
+from cursus.formats.recovery import replace_record
+from cursus.formats.recovery.replace_record import ReplaceRecord
+from cursus.host.attributes import Attributes
+from cursus.storage.disk.durable import Durable
+from cursus.user_files import DOCUMENT_BYTES
+
+
+class Guard:
+    """The guard of the directory ``root``, whether it exists or not."""
+
+    def __init__(self, disk: Durable, root: str) -> None:
+        self._disk, self._root = disk, root
+        self.path = os.path.join(root, layout.GUARD)
+        self.copying = os.path.join(self.path, layout.GUARD_COPYING)
+        self.new = os.path.join(self.path, layout.GUARD_NEW)
+        self._segment = os.path.join(self.path, layout.GUARD_SEGMENT)
+
+    @property
+    def armed(self) -> bool:
+        """Does the guard stop a broker? Raises :class:`ReplaceError` if the folder is no guard."""
+        if not os.path.lexists(self.path):
+            return False
+        if moving.is_folder(os.lstat(self.path)) and set(names_in(self.path)) <= layout.IN_GUARD:
+            if not os.path.lexists(self._segment):
+                return False
+            if stat.S_ISREG((found := os.lstat(self._segment)).st_mode) and not found.st_size:
+                return True
+        raise ReplaceError(f"{self.path} holds other data, but the command needs this name")
+
+    def record(self) -> ReplaceRecord | None:
+        """The arguments of the run that has armed the guard, or ``None`` if they are damaged."""
+        return replace_record.decode(self._read(layout.GUARD_RECORD, replace_record.MAX_BYTES))
+
+    def old_files(self) -> set[str]:
+        """The paths that were given to :meth:`arm`."""
+        return set(os.fsdecode(self._read(layout.GUARD_OLD_FILES, DOCUMENT_BYTES)).split("\0")[:-1])
+
+    def _read(self, name: str, limit: int) -> bytes:
+        with suppress(FileNotFoundError), open_file(os.path.join(self.path, name)) as file:
+            return file.pread(min(file.size, limit), 0)
+        return b""
+
+    def arm(
+        self, record: ReplaceRecord, attributes: Attributes[str], old_files: Collection[str] = ()
+    ) -> None:
+        """Create the guard durably, in place of any earlier one."""
+        self.remove()
+        moving.make_folders(self._disk, self._root, [layout.GUARD], attributes)
+        self._write(layout.GUARD_RECORD, replace_record.encode(record), attributes)
+        if old_files:
+            self._write(
+                layout.GUARD_OLD_FILES, os.fsencode("\0".join([*old_files, ""])), attributes
+            )
+        moving.sync_folders(self._disk, self.path)
+        self._write(layout.GUARD_SEGMENT, b"", attributes)
+        self.sync()
+
+    def rewrite(self, record: ReplaceRecord, attributes: Attributes[str]) -> None:
+        """Store other arguments in an armed guard."""
+        temporary = layout.temporary(layout.GUARD_RECORD)
+        moving.discard(self._disk, os.path.join(self.path, temporary))
+        self._write(temporary, replace_record.encode(record), attributes)
+        self._disk.rename(*(os.path.join(self.path, it) for it in (temporary, layout.GUARD_RECORD)))
+        self.sync()
+
+    def _write(self, name: str, data: bytes, attributes: Attributes[str]) -> None:
+        path = os.path.join(self.path, name)
+        with self._disk.create(path) as file:
+            attributes.give(path)
+            file.append(data)
+            file.fsync()
+
+    def sync(self) -> None:
+        """Make the names in the guard durable. A killed run may not have done this."""
+        moving.sync_folders(self._disk, self._root, [layout.GUARD])
+
+    def remove(self) -> None:
+        """Remove the guard durably, or what is left of it."""
+        if self.armed:
+            self._disk.unlink(self._segment)
+        if os.path.lexists(self.path):
+            self.sync()  # the segment must never come back without the other files
+            moving.discard(self._disk, self.path)
+            moving.sync_folders(self._disk, self._root)

@@ -1,0 +1,479 @@
+"""Consumer groups, stored as records of ``__consumer_offsets``.
+
+Each accepted operation writes one record to the partition of its key: a registration, a complete
+snapshot of the offsets of a group for one topic, or a tombstone. The broker checks these rules at
+startup: the epoch of a group increases with each registration and tombstone, the revision increases
+with each snapshot, and offsets never decrease.
+
+A commit is checked against all accepted commits. Readers see a commit when it is on disk.
+Registrations and tombstones are lifecycle steps (``cursus.broker.lifecycle``). The records of a
+group can be in different partitions, so no commit is accepted before the registration is durable.
+
+After a failed write, the partition accepts no records until the broker restarts, and no offset,
+revision or epoch is reused. Until the restart, it is unknown whether a failed registration or
+tombstone is on disk, so its group cannot be used. During this time, no partitions are added to the
+internal topic. New partitions could move a key to a different partition while it is unknown whether
+the last record of the key is on disk.
+
+The coordinator checks members, generations and ownership before it calls this module.
+
+Source: docs/spec/consumer-metadata.md, sections 1, 2.5, 7 and 11; docs/spec/README.md, decisions 6
+and 7.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from cursus import layout
+from cursus.broker.enum_names import Names
+from cursus.broker.partition.partition import Accepted, Partition
+from cursus.findings import FormatError
+from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets.keys import (
+    REGISTRATION,
+    TOMBSTONE,
+    group_key,
+    internal_partitions,
+)
+from cursus.formats.consumer_offsets.records import ConsumerRecord, SnapshotWriter
+from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.json.canonical import INT64, UINT64
+from cursus.formats.record import Record
+from cursus.formats.timestamps import MomentClock
+from cursus.formats.topic_pattern import topic_matches
+from cursus.replay.checks.consumer_state import GroupState
+from cursus.storage.errors import StoreError, UnwritableError, WriteFailedError
+from cursus.storage.log.partition_log import PartitionLog
+
+#: Maximum length of a group name, in UTF-8 bytes.
+MAX_GROUP_NAME_BYTES: Final = 1024
+
+
+@dataclass(slots=True)
+class _Latest:
+    """The last accepted offsets of a group for one topic.
+
+    They are durable when ``log`` is durable up to ``end``. The next snapshot can go to another log,
+    because keys move when the internal topic grows.
+    """
+
+    writer: SnapshotWriter
+    offsets: dict[int, int]
+    revision: int
+    log: PartitionLog
+    end: int = 0
+
+
+@dataclass(slots=True)
+class LiveGroup:
+    """A group from its registration to its deletion. ``state`` is the durable state."""
+
+    state: GroupState
+    latest: dict[str, _Latest] = field(default_factory=dict)
+
+    def offsets(self, topic: str) -> dict[int, int]:
+        """Return the last accepted offsets. The next commit is checked against these offsets.
+
+        Raises :class:`StoreError` if the write of these offsets has failed. A check against them
+        would tell the client that they are committed.
+        """
+        held = self.latest.get(topic)
+        if held is None:
+            return self.state.offsets.get(topic, {})
+        if held.log.failure is not None and held.log.hwm < held.end:
+            text = "an earlier commit could not be written, so the broker must be restarted"
+            name = self.state.name
+            raise StoreError("append_failed", text, path=layout.INTERNAL_TOPIC, group=name)
+        return held.offsets
+
+
+class Groups:
+    """The existing groups and their offsets.
+
+    ``groups`` contains the groups that exist after startup. ``epochs`` contains the highest epoch
+    in any record of each group, including snapshots and tombstones. ``internal`` returns a
+    partition of the internal topic. ``partitions`` is the number of partitions over which keys are
+    distributed.
+    """
+
+    def __init__(
+        self,
+        groups: Mapping[str, GroupState],
+        epochs: Mapping[str, int],
+        internal: Callable[[int], Partition],
+        partitions: int,
+        clock: MomentClock,
+    ) -> None:
+        self.partitions = partitions
+        self._internal = internal
+        self._clock = clock
+        self._groups = {name: LiveGroup(_copy(group)) for name, group in groups.items()}
+        self._epochs = dict(epochs)
+        self.name = Names("group", self._groups.__contains__)
+        #: Groups that cannot be used now, each with its topic and the error that requests for the
+        #: group receive.
+        self._marked: dict[str, tuple[str, StoreError]] = {}
+
+    # -- current state ---------------------------------------------------------------------
+
+    @property
+    def states(self) -> dict[str, GroupState]:
+        """The durable state of existing groups, by name. Offsets are the next offsets to read."""
+        return {name: group.state for name, group in self._groups.items()}
+
+    def __len__(self) -> int:
+        return len(self._groups)
+
+    def get(self, group: str) -> GroupState | None:
+        """Return the durable state of a group, or ``None``."""
+        known = self._groups.get(group)
+        return known.state if known is not None else None
+
+    def committed(self, group: str, topic: str, partition: int) -> int | None:
+        """Return the committed offset of a group for a partition, or ``None`` if there is none.
+
+        Raises :class:`StoreError` with ``group_not_found``. Does not check whether the partition
+        exists.
+        """
+        return self._require(group).state.offsets.get(topic, {}).get(partition)
+
+    def epoch(self, group: str) -> int:
+        """Return the highest epoch in any record of the group, or 0 if the group is unknown."""
+        return self._epochs.get(group, 0)
+
+    def references(self, topic: str) -> list[str]:
+        """Return the groups that are registered for ``topic`` or have offsets for this topic.
+
+        The groups are sorted by the bytes of their names. A group is included even if it is unknown
+        whether its registration succeeded.
+        """
+        found = {
+            name
+            for name, group in self._groups.items()
+            if group.state.topic == topic or topic in group.latest or topic in group.state.offsets
+        }
+        found |= {name for name, (named, _) in self._marked.items() if named == topic}
+        return sorted(found, key=layout.name_order)
+
+    def may_refer(self, topic: str) -> set[str]:
+        """Return the groups that may have offsets for ``topic`` when the topic is deleted."""
+        live = {n for n, g in self._groups.items() if topic_matches(g.state.topic, topic)}
+        return live.union(self.references(topic))
+
+    # -- marks -----------------------------------------------------------------------------
+
+    def mark(self, group: str, topic: str, refusal: StoreError) -> None:
+        """Refuse all use of this group until :meth:`unmark`."""
+        self._marked[group] = (topic, refusal)
+
+    def unmark(self, group: str, refusal: StoreError) -> None:
+        """Allow requests to use the group again, if it was marked with ``refusal``."""
+        if group in self._marked and self._marked[group][1] is refusal:
+            del self._marked[group]
+
+    def refuse_if_marked(self, group: str) -> None:
+        """If the group is marked, raise the error that :meth:`mark` stored."""
+        if group in self._marked:
+            refusal = self._marked[group][1]
+            raise StoreError(refusal.code, refusal.message, path=refusal.path, group=group)
+
+    # -- registrations and tombstones ------------------------------------------------------
+
+    def registration(self, topic: str, group: str, partition_count: int) -> ConsumerRecord | None:
+        """Return the record that registers a group, or ``None`` if an identical group exists."""
+        if not topic or not group:
+            raise StoreError("empty_name", "topic and group names must not be empty")
+        if not 0 < partition_count <= INT64[1]:
+            text = f"invalid partition count: {partition_count}"
+            raise StoreError("invalid_partition_count", text)
+        self.refuse_if_marked(group)
+        known = self._groups.get(group)
+        if known is not None:
+            _same(known.state, topic, partition_count)
+            return None
+        _check_name(group, MAX_GROUP_NAME_BYTES)
+        _check_name(topic, UINT64[1])
+        return ConsumerRecord(
+            REGISTRATION,
+            group,
+            self._next_epoch(group),
+            topic=topic,
+            partition_count=partition_count,
+            timestamp=self._clock(),
+        )
+
+    def tombstone(self, group: str, active_members: int = 0) -> ConsumerRecord | None:
+        """Return the record that deletes a group, or ``None`` if the group does not exist.
+
+        Source: docs/spec/consumer-metadata.md, section 7.2.
+        """
+        if not group:
+            raise StoreError("empty_name", "group name must not be empty")
+        known = self._groups.get(group)
+        if known is None:
+            return None
+        if active_members:
+            text = f"cannot delete group {cm.quoted(group)} with active members"
+            raise StoreError("group_has_active_members", text, group=group)
+        topic, epoch = known.state.topic, self._next_epoch(group)
+        return ConsumerRecord(TOMBSTONE, group, epoch, topic=topic, timestamp=self._clock())
+
+    def require_writable(self, groups: Iterable[str]) -> None:
+        """Raise an error if the tombstones of these groups cannot be written now."""
+        for group in groups:
+            log = self._log_of(fnv1a64(group_key(group).encode()))
+            if not log.writable:
+                self.refuse_if_marked(group)
+                log.add([])
+
+    async def write_life(self, record: ConsumerRecord) -> None:
+        """Write a registration or a tombstone. The record is durable when this returns.
+
+        Raises :class:`StoreError`. If the record may be on disk despite the error, the group
+        remains marked.
+        """
+        registers = record.type == REGISTRATION
+        code = "registration_write_failed" if registers else "tombstone_write_failed"
+        what = "registration" if registers else "tombstone"
+        try:
+            key = record.key().encode()
+            log = self._log_of(fnv1a64(key))
+            end = log.add([Record(key=key, payload=cm.encode(record))], batch=False)
+            await log.until_durable(end)
+        except (FormatError, StoreError) as error:
+            failed = _failed(code, f"persist group {what}: ", record.group, error)
+            if isinstance(error, WriteFailedError) and not isinstance(error, UnwritableError):
+                done = "was registered" if registers else "was deleted"
+                text = f'whether group "{record.group}" {done} is known after a restart'
+                doubt = StoreError(code, text, path=layout.INTERNAL_TOPIC, group=record.group)
+                self.mark(record.group, record.topic, doubt)
+                self._epochs[record.group] = record.epoch
+            raise failed from error
+        self._epochs[record.group] = record.epoch
+        if registers:
+            state = GroupState(record.group, record.topic, record.partition_count, record.epoch)
+            self._groups[record.group] = LiveGroup(state)
+        else:
+            del self._groups[record.group]
+            self._marked.pop(record.group, None)  # the tombstone supersedes all earlier records
+
+    def _next_epoch(self, group: str) -> int:
+        epoch = self._epochs.get(group, 0)
+        if epoch >= UINT64[1]:
+            raise StoreError("group_epoch_overflow", "group lifecycle epoch overflow", group=group)
+        return epoch + 1
+
+    @property
+    def wanted_partitions(self) -> int:
+        """The number of partitions that the internal topic should have.
+
+        This number does not change after a failed write.
+        """
+        logs = (self._internal(number).log for number in range(self.partitions))
+        wanted = internal_partitions(len(self._groups))
+        return wanted if all(log.writable for log in logs) else self.partitions
+
+    # -- offsets ---------------------------------------------------------------------------
+
+    def commit(self, group: str, topic: str, offsets: Iterable[tuple[int, int]]) -> Accepted:
+        """Commit (partition, offset) pairs of one topic, all or none.
+
+        Returns empty offsets if nothing changes. After a :class:`StoreError`, nothing has changed.
+
+        Source: docs/spec/consumer-metadata.md, sections 7.3 and 7.4.
+        """
+        given = self.checked(group, topic, offsets)
+        return self._snapshot(self._require(group), topic, given)
+
+    def checked(self, group: str, topic: str, offsets: Iterable[tuple[int, int]]) -> dict[int, int]:
+        """Return the offsets by partition, or raise the error for which :meth:`commit` refuses."""
+        self.refuse_if_marked(group)
+        known = self._require(group)
+        _check_topic(known.state, topic)
+        now = known.offsets(topic)
+        given: dict[int, int] = {}
+        for partition, offset in offsets:
+            if partition in given:
+                raise StoreError(
+                    "duplicate_partition",
+                    f"ERROR: duplicate_partition partition={partition} group={group} topic={topic}",
+                    group=group,
+                )
+            _check_offset(known.state, topic, now, partition, offset)
+            given[partition] = offset
+        for partition in given:
+            _check_partition(known.state, partition)
+        return given
+
+    def offsets_log(self, group: str, topic: str) -> PartitionLog:
+        """Return the log that gets the next offsets of a group for a topic."""
+        known = self._require(group)
+        latest = known.latest.get(topic)
+        writer = latest.writer if latest else SnapshotWriter(group, topic, known.state.epoch)
+        return self._log_of(writer.key_hash)
+
+    def commit_prepared(
+        self, group: str, topic: str, offsets: Mapping[int, int], registration_epoch: int
+    ) -> Accepted:
+        """Commit the staged offsets of a transaction.
+
+        Call this only after the commit of the transaction was decided. This call can be repeated,
+        because an offset below the committed offset has no effect.
+
+        ``registration_epoch`` is the epoch of the group for which the offsets were staged. If the
+        group was deleted or registered again since then, or the epoch is 0, this raises
+        :class:`StoreError`.
+
+        Source: docs/spec/consumer-metadata.md, section 7.7.
+        """
+        known = self._groups.get(group)
+        if known is None or registration_epoch == 0 or registration_epoch != known.state.epoch:
+            raise StoreError(
+                "group_incarnation_mismatch",
+                f"prepared transaction group incarnation mismatch group={group} "
+                f"epoch={registration_epoch}",
+                group=group,
+                epoch=registration_epoch,
+            )
+        now = known.offsets(topic)
+        raised = [(p, max(offset, now.get(p, 0))) for p, offset in sorted(offsets.items())]
+        with self.offsets_log(group, topic).using_reserve():
+            return self.commit(group, topic, raised)
+
+    def _snapshot(self, group: LiveGroup, topic: str, given: dict[int, int]) -> Accepted:
+        latest = group.latest.get(topic)
+        if latest is None:
+            state = group.state
+            writer = SnapshotWriter(state.name, topic, state.epoch)
+            held, revision = dict(state.offsets.get(topic, {})), state.revisions.get(topic, 0)
+            latest = _Latest(writer, held, revision, self._log_of(writer.key_hash))
+        log, now = self._log_of(latest.writer.key_hash), latest.offsets
+        failed = partial(_failed, "append_failed", "", group.state.name)
+        if given.items() <= now.items():
+            return Accepted(latest.log, range(0), latest.end, failed)
+        if latest.revision >= UINT64[1]:
+            name = group.state.name
+            raise StoreError("offset_revision_overflow", "offset revision overflow", group=name)
+        merged, revision, first = {**now, **given}, latest.revision + 1, log.next
+        try:
+            payload = latest.writer.encode(revision, merged, self._clock())
+            end = log.add([Record(key=latest.writer.key, payload=payload)], batch=False)
+        except (FormatError, StoreError) as error:
+            raise failed(error) from error
+        latest.offsets, latest.revision, latest.log, latest.end = merged, revision, log, end
+        group.latest[topic] = latest
+        log.when_durable(end, _Shown(group.state, topic, merged, revision))
+        return Accepted(log, range(first, end), end, failed)
+
+    def _log_of(self, key_hash: int) -> PartitionLog:
+        return self._internal(key_hash % self.partitions).log
+
+    def _require(self, group: str) -> LiveGroup:
+        known = self._groups.get(group)
+        if known is None:
+            raise StoreError("group_not_found", f"group '{group}' not found", group=group)
+        return known
+
+
+class _Shown(msgspec.Struct, frozen=True):
+    """Makes a commit visible to readers when it is durable.
+
+    After a key has moved, a snapshot can become durable before the previous one.
+    """
+
+    state: GroupState
+    topic: str
+    offsets: dict[int, int]
+    revision: int
+
+    def __call__(self, error: BaseException | None) -> None:
+        if error is None and self.revision > self.state.revisions.get(self.topic, 0):
+            self.state.offsets[self.topic] = self.offsets
+            self.state.revisions[self.topic] = self.revision
+
+
+def _failed(code: str, prefix: str, group: str, error: StoreError | FormatError) -> StoreError:
+    return StoreError(code, prefix + error.message, path=layout.INTERNAL_TOPIC, group=group)
+
+
+def _copy(group: GroupState) -> GroupState:
+    offsets = {topic: dict(items) for topic, items in group.offsets.items()}
+    return GroupState(
+        group.name,
+        group.topic,
+        group.partition_count,
+        group.epoch,
+        offsets,
+        dict(group.revisions),
+    )
+
+
+def _same(known: GroupState, topic: str, partition_count: int) -> None:
+    if known.topic != topic:
+        raise StoreError(
+            "topic_mismatch",
+            f"topic mismatch (existing: {known.topic}, requested: {topic})",
+            group=known.name,
+        )
+    if known.partition_count != partition_count:
+        raise StoreError(
+            "group_partition_count_mismatch",
+            f"partition count mismatch (existing: {known.partition_count}, "
+            f"requested: {partition_count})",
+            group=known.name,
+        )
+
+
+def _check_name(name: str, limit: int) -> None:
+    """Check that a name is valid UTF-8 without NUL, and has at most ``limit`` bytes."""
+    try:
+        data = name.encode("utf-8")
+    except UnicodeEncodeError:
+        raise StoreError("invalid_group_name", "a name is not valid UTF-8") from None
+    if b"\0" in data or len(data) > limit:
+        what = "holds a NUL" if b"\0" in data else f"has more than {limit} bytes"
+        raise StoreError("invalid_group_name", f"a name {what}")
+
+
+def _check_topic(known: GroupState, topic: str) -> None:
+    if topic != known.topic:
+        if not topic_matches(known.topic, topic):
+            raise StoreError(
+                "topic_mismatch",
+                f"topic mismatch for group={known.name} "
+                f"(existing: {known.topic}, requested: {topic})",
+                group=known.name,
+            )
+        if topic not in known.offsets:
+            _check_name(topic, UINT64[1])
+
+
+def _check_partition(known: GroupState, partition: int) -> None:
+    if not 0 <= partition < known.partition_count:
+        raise StoreError(
+            "invalid_partition",
+            f"invalid partition {partition} for group={known.name} "
+            f"partition_count={known.partition_count}",
+            group=known.name,
+        )
+
+
+def _check_offset(
+    known: GroupState, topic: str, now: Mapping[int, int], partition: int, offset: int
+) -> None:
+    current = now.get(partition, 0)
+    if offset < current:
+        raise StoreError(
+            "offset_regression",
+            f"offset regression for group={known.name} topic={topic} "
+            f"partition={partition}: current={current} attempted={offset}",
+            group=known.name,
+        )
+    if offset > UINT64[1]:
+        raise StoreError("invalid_offset", f"offset {offset} is above 2^64-1", group=known.name)

@@ -1,0 +1,405 @@
+"""The transaction coordinator, which moves a transactional ID from state to state::
+
+    initialise   any state but committing -> aborted and ready, with the next epoch
+    begin        ready -> open
+    stage        open -> open, with one more record or with offsets
+    abort        open -> aborted; the broker does the same after a time-out
+    decide       open -> committing; ``cursus.broker.coordinator.transaction_state`` then completes the commit
+
+Each method checks a request against the latest state and adds the new state in one callback. The
+caller then waits for :meth:`Coordinator.pending` before it answers. This includes refusals, because
+the state that they report may not be on disk yet.
+
+The caller checks permissions and the membership in groups.
+
+Source: docs/spec/journal.md, sections 2.4 and 3.1; docs/spec/consumer-metadata.md, section 7.7;
+docs/spec/README.md, decisions 35, 41, 50, 54, 59 and 72.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+from msgspec import structs
+
+from cursus import layout
+from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.coordinator.transaction_state import Transactions
+from cursus.broker.topics import Topics
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord, Transaction
+from cursus.formats.record import MAX_TEXT
+from cursus.formats.segment import control_record as control_marker
+from cursus.formats.timestamps import MomentClock
+from cursus.replay.changes.storage_state import raised
+from cursus.settings.table import DEFAULTS
+from cursus.storage.errors import StoreError
+from cursus.storage.metadata.journal_log import PendingState
+from cursus.wire import reasons
+
+MAX_IDS: Final = 100_000
+MAX_ID_BYTES: Final = 1024
+MAX_RECORDS: Final = 10_000
+MAX_OFFSETS: Final = 10_000
+#: The broker chooses producer IDs with this prefix.
+PRODUCER_PREFIX: Final = "txn-"
+#: Bytes of a frame that are kept free of records and offsets. They are enough for the other members
+#: in every later state, so a full transaction can still be committed or aborted.
+_FRAME_RESERVE: Final = 6 * MAX_ID_BYTES + 1024
+_logger = logging.getLogger(__name__)
+
+
+class Owner(NamedTuple):
+    """The producer that sends a request about a transactional ID."""
+
+    id: str
+    producer: str
+    epoch: int
+
+
+class Published(NamedTuple):
+    """A request to add a record. An equal request is a repetition of the first one.
+
+    ``partition`` is -1 if the client lets the broker choose.
+    """
+
+    sequence: int
+    topic: str
+    partition: int
+    key: str
+    payload: str
+
+    @classmethod
+    def of(cls, item: StagedRecord) -> Published:
+        """Return the request that staged a record."""
+        message, partition = item.message, -1 if item.any_partition else item.partition
+        sequence = item.client_sequence or message.sequence
+        return cls(sequence, item.topic, partition, message.key, message.payload)
+
+
+class _Staged:
+    """An index of the records of an open transaction, so that a publish does not read them all."""
+
+    def __init__(self, messages: Sequence[StagedRecord]) -> None:
+        self.messages = messages
+        #: Has this process checked every record? Another broker may have staged earlier ones.
+        self.checked = not messages
+        self.size = tj.staged_size(messages)
+        self.by_request: dict[Published, StagedRecord] = {}
+        #: The last sequence number in each partition.
+        self.sequences: Counter[tuple[str, int]] = Counter()
+        for item in messages:
+            self.note(item)
+
+    def note(self, item: StagedRecord) -> None:
+        """Add a record to the index."""
+        self.by_request[Published.of(item)] = item
+        place = (item.topic, item.partition)
+        self.sequences[place] = max(self.sequences[place], item.message.sequence)
+
+
+class Coordinator:
+    """The requests about transactions. A refusal is a ``StoreError`` or a ``FormatError``.
+
+    Unfinished transactions are in memory, so together they can have at most ``max_open_bytes``.
+    """
+
+    def __init__(
+        self,
+        transactions: Transactions,
+        topics: Topics,
+        groups: Groups,
+        clock: MomentClock,
+        max_open_bytes: int = DEFAULTS.transaction_max_open_bytes,
+    ) -> None:
+        #: The number of transactions that were aborted after a time-out.
+        self.timed_out = 0
+        self._transactions = transactions
+        self._journal = transactions.journal
+        self._topics = topics
+        self._groups = groups
+        self._clock = clock
+        self._staged: dict[str, _Staged] = {}
+        self._max_open_bytes = max_open_bytes
+        #: Bytes that can be staged before the unfinished transactions must be measured again.
+        self._room = 0
+        #: The epoch and the time-out of IDs that were aborted after it. The journal has no member
+        #: for the reason of an abort, so a restart forgets it.
+        self._timeouts: dict[str, tuple[int, int]] = {}
+
+    # -- current state ---------------------------------------------------------------------
+
+    def pending(self, transactional_id: str) -> PendingState:
+        """Return the object that reports when the latest state of an ID is on disk."""
+        return self._journal.pending(self._transactions.name(transactional_id))
+
+    def state(self, transactional_id: str) -> Transaction:
+        """Return the latest state of an ID. Raises ``transaction_not_found``."""
+        state = self._journal.latest(self._transactions.name(transactional_id))
+        if state is None or state.expired:
+            raise StoreError("transaction_not_found", f"transaction {transactional_id} not found")
+        return state
+
+    def owned(self, owner: Owner) -> Transaction:
+        """Return the latest state of an ID. Raises ``producer_fenced`` if it has another owner."""
+        state = self.state(owner.id)
+        if state.producer != owner.producer:
+            text = f"transaction {owner.id} belongs to another producer than {owner.producer}"
+            raise StoreError("producer_fenced", text)
+        if state.epoch != owner.epoch:
+            raise StoreError(
+                "producer_fenced",
+                f"{reasons.PRODUCER_FENCED} transactional_id={owner.id} "
+                f"current_epoch={state.epoch} requested_epoch={owner.epoch}",
+            )
+        return state
+
+    def exceeded_timeout_ms(self, transactional_id: str) -> int | None:
+        """Return the time-out if the latest state of an ID is an abort because of it.
+
+        The result is ``None`` for any other state, and for aborts before the broker started.
+        """
+        state = self._journal.latest(transactional_id)
+        epoch, timeout_ms = self._timeouts.get(transactional_id, (None, None))
+        aborted = state is not None and state.state == "aborted" and not state.expired
+        return timeout_ms if state is not None and aborted and state.epoch == epoch else None
+
+    def _open(self, owner: Owner) -> Transaction:
+        self._journal.require_owner()
+        state = self.owned(owner)
+        if state.state != "open":
+            raise StoreError("transaction_not_open", reasons.not_open(owner.id, state.state))
+        return state
+
+    def _next(self, state: Transaction, /, **values: Any) -> Transaction:
+        # The clock may have gone backwards, and `updated_at` must not be before `created_at`.
+        values.setdefault("updated_at", max(self._clock(), state.updated_at))
+        revision = raised(state.revision, "the revision of the transaction")
+        return structs.replace(state, revision=revision, **values)
+
+    # -- beginning -------------------------------------------------------------------------
+
+    def initialise(self, transactional_id: str) -> Transaction:
+        """Give an ID its next epoch. This fences its producer and drops an open transaction."""
+        transactional_id = self._transactions.name(transactional_id)
+        name = _utf8(transactional_id, "transactional ID", MAX_ID_BYTES)
+        known = self._journal.latest(transactional_id)
+        if known is None:
+            if len(self._journal.states) >= MAX_IDS:
+                text = f"the broker already has {MAX_IDS} transactional IDs"
+                raise StoreError("transaction_limit_exceeded", text)
+            known = Transaction(producer=PRODUCER_PREFIX + sha256(name).hexdigest()[:16])
+        epoch, now = self._transactions.next_epoch(transactional_id), self._clock()
+        control_marker.control("commit", epoch)  # a marker must have room for the epoch
+        state = Transaction(
+            id=transactional_id,
+            producer=known.producer,
+            epoch=epoch,
+            revision=raised(known.revision, "the revision of the transaction"),
+            ready=True,
+            state="aborted",
+            created_at=now,
+            updated_at=now,
+        )
+        self._journal.add(state)
+        self._staged.pop(transactional_id, None)
+        return state
+
+    def begin(self, owner: Owner) -> None:
+        """Open a transaction. Each epoch has only one."""
+        state, now = self.owned(owner), self._clock()
+        if not state.ready:
+            raise StoreError("producer_reinitialization_required")
+        fresh = {"messages": [], "offsets": [], "created_at": now, "updated_at": now}
+        self._journal.add(self._next(state, state="open", ready=False, **fresh))
+
+    # -- staging ---------------------------------------------------------------------------
+
+    def stage_record(self, owner: Owner, request: Published, partition: int) -> int:
+        """Add a record for ``partition`` to an open transaction, and return its partition.
+
+        A repeated request keeps the partition and the sequence number of the first one, so the
+        commit appends the record once.
+        """
+        state = self._open(owner)
+        if (topic := self._topics.name(request.topic)) is not request.topic:
+            request = request._replace(topic=topic)
+        staged = self._index(state)
+        item = first = staged.by_request.get(request)
+        if item is None:
+            item = self._new_record(state, request, partition, staged)
+        size = tj.staged_size([item])
+        try:
+            _require_room(len(state.messages) + 1, staged.size + size, state.offsets)
+            self._take_room(state, size)
+        except StoreError:
+            if first is None:
+                raise
+            return first.partition  # the record is staged; only its repetition is not counted
+        self._topics.partition(item.topic, item.partition).log.require_room(size)
+        messages = [*state.messages, item]
+        self._journal.add_measured(self._next(state, messages=messages))
+        staged.messages, staged.size = messages, staged.size + size
+        staged.note(item)
+        return item.partition
+
+    def _take_room(self, state: Transaction, size: int) -> None:
+        """Refuse ``size`` more bytes if all unfinished transactions together would be too large."""
+        if size > self._room:
+            self._room = self._max_open_bytes - sum(map(self._size, self._journal.unfinished()))
+        if size > max(self._room, 0):
+            most, setting = self._max_open_bytes, "(transaction_max_open_bytes)"
+            text = f"{reasons.TRANSACTION_LIMIT} {most} bytes {setting}"
+            if self._size(state) + size <= most:  # clients repeat a transaction with this text
+                text = f"{reasons.OPEN_LIMIT} {most} bytes together {setting}; try again later"
+            raise StoreError("transaction_limit_exceeded", text)
+        self._room -= size
+
+    def _size(self, state: Transaction) -> int:
+        staged = self._staged.get(state.id)
+        if staged is not None and staged.messages is state.messages:
+            return staged.size + tj.staged_size(state.offsets)
+        # It is committing, or it was staged before a restart.
+        return self._journal.frame_bytes(state.id) if state.messages or state.offsets else 0
+
+    def _index(self, state: Transaction) -> _Staged:
+        staged = self._staged.get(state.id)
+        # The state is an older one after a restart, and after a failed write of the journal.
+        if staged is None or staged.messages is not state.messages:
+            staged = self._staged[state.id] = _Staged(state.messages)
+        return staged
+
+    def _new_record(
+        self, state: Transaction, request: Published, partition: int, staged: _Staged
+    ) -> StagedRecord:
+        if request.topic == layout.INTERNAL_TOPIC:
+            raise StoreError("internal_topic_write_forbidden")
+        _utf8(request.key, "key", MAX_TEXT)
+        _require_room(1, len(request.payload), ())
+        _utf8(request.payload, "message", None)
+        sequence = staged.sequences[request.topic, partition] + 1
+        message = Message(
+            producer_id=state.producer,
+            sequence=sequence,
+            payload=request.payload,
+            key=request.key,
+            epoch=state.epoch,
+            transactional_id=state.id,
+            transaction_state="open",
+        )
+        sent = request.sequence if request.sequence != sequence else 0
+        return StagedRecord(request.topic, partition, message, sent, request.partition < 0)
+
+    def stage_offsets(
+        self,
+        owner: Owner,
+        topic: str,
+        member: tuple[str, str, int],
+        offsets: Mapping[int, int],
+    ) -> None:
+        """Add next offsets to an open transaction. ``member`` is (group, member, generation)."""
+        topic, member = self._topics.name(topic), (self._groups.name(member[0]), *member[1:])
+        state, group = self._open(owner), self._groups.get(member[0])
+        if max(offsets) >= self._topics.definition(topic).partitions:  # a group on a pattern
+            raise StoreError(
+                "invalid_partition", f'topic "{topic}" has no partition {max(offsets)}'
+            )
+        self._groups.refuse_if_marked(member[0])
+        if group is None:
+            raise StoreError("group_not_found", f"group '{member[0]}' not found")
+        _utf8(member[1], "member", None)
+        for item in state.offsets[:1]:
+            scope = (item.topic, item.group, item.member, item.generation, item.registration_epoch)
+            if scope != (topic, *member, group.epoch):
+                raise StoreError(
+                    "transaction_offsets_scope",
+                    f"transaction {owner.id} already has offsets for topic={item.topic} "
+                    f"group={item.group} member={item.member} generation={item.generation}",
+                )
+        found = {item.partition: item for item in state.offsets}
+        for partition, offset in sorted(offsets.items()):
+            if partition in found and offset < found[partition].offset:
+                raise StoreError(
+                    "offset_regression",
+                    f"offset regression in transaction {owner.id} partition={partition}: "
+                    f"current={found[partition].offset} attempted={offset}",
+                )
+            found[partition] = StagedOffset(topic, *member, partition, offset, group.epoch)
+        staged = list(found.values())
+        _require_room(0, self._index(state).size, staged)
+        self._take_room(state, tj.staged_size(staged) - tj.staged_size(state.offsets))
+        self._journal.add_measured(self._next(state, offsets=staged))
+
+    # -- ending ----------------------------------------------------------------------------
+
+    def abort(self, owner: Owner) -> None:
+        """Abort an open transaction. The logs have none of its records, so they need no marker."""
+        state = self._open(owner)
+        self._journal.add(self._next(state, state="aborted"))
+        self._staged.pop(state.id, None)
+        self._timeouts.pop(state.id, None)  # the write of an earlier abort has failed
+
+    def decide(self, owner: Owner) -> None:
+        """Decide to commit an open transaction. After a refusal, the transaction is still open.
+
+        Call ``Transactions.finish`` in the same callback.
+        """
+        state = self._next(self._open(owner), state="committing")
+        self._transactions.require_possible_now(state, checked=self._index(state).checked)
+        self._journal.add_measured(state)
+        self._staged.pop(state.id, None)
+
+    async def abort_overdue(self, timeout_ms: int) -> int:
+        """Abort the transactions that have been open for too long. Return how many there were."""
+        begun_before = self._clock() - timeout_ms * 1_000_000
+        overdue = [
+            state
+            for state in self._journal.unfinished()
+            if state.state == "open" and state.created_at < begun_before
+        ]
+        self._timeouts = {n: t for n, t in self._timeouts.items() if self.exceeded_timeout_ms(n)}
+        for state in overdue:
+            self.abort(Owner(state.id, state.producer, state.epoch))
+            self._timeouts[state.id] = (state.epoch, timeout_ms)
+        if overdue:
+            await self._journal.decided(overdue[-1].id)
+        for state in overdue:
+            _logger.warning(
+                'aborted transaction "%s" (epoch %d, %s), because %s',
+                safe_text(state.id),
+                state.epoch,
+                counted(len(state.messages), "record"),
+                reasons.timed_out(timeout_ms),
+            )
+        self.timed_out += len(overdue)
+        return len(overdue)
+
+
+def _require_room(records: int, record_bytes: int, offsets: Sequence[StagedOffset]) -> None:
+    """Refuse contents that exceed a limit of one transaction."""
+    if records > MAX_RECORDS:
+        what = f"{MAX_RECORDS} records"
+    elif len(offsets) > MAX_OFFSETS:
+        what = f"{MAX_OFFSETS} offsets"
+    elif record_bytes + tj.staged_size(offsets) + _FRAME_RESERVE > tj.MAX_PAYLOAD_BYTES:
+        what = f"{tj.MAX_PAYLOAD_BYTES >> 20} MiB in the journal"
+    else:
+        return
+    raise StoreError("transaction_limit_exceeded", f"{reasons.TRANSACTION_LIMIT} {what}")
+
+
+def _utf8(text: str, what: str, most: int | None) -> bytes:
+    """Encode a text. The journal is JSON, so it would change bytes that are not UTF-8."""
+    try:
+        data = text.encode("utf-8")
+    except UnicodeEncodeError:
+        raise StoreError("transaction_text_invalid", f"the {what} {reasons.NOT_UTF8}") from None
+    if most is not None and len(data) > most:
+        raise StoreError("transaction_text_invalid", f"the {what} {reasons.TOO_LONG} {most} bytes")
+    return data

@@ -1,0 +1,307 @@
+"""Transactions: their states in the journal, and the completion of decided commits.
+
+In this version of the format (profile A), the journal contains the records of a transaction until
+its commit is decided. When the state ``committing`` is durable, the broker adds the records, the
+staged offsets and one commit marker per partition to their logs in one step. When all of them are
+durable, the broker adds the state ``committed`` to the journal. If the broker crashes in between,
+the next startup repeats the work. It recognises existing records by producer, epoch and sequence,
+and offsets never decrease.
+
+Source: docs/spec/journal.md, sections 3.1 and 4; docs/spec/consumer-metadata.md, section 7.7;
+docs/spec/README.md, decisions 7 and 32.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import ChainMap
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from msgspec import structs
+
+from cursus import layout
+from cursus.broker.coordinator.group_offsets import Groups
+from cursus.broker.enum_names import Names
+from cursus.broker.partition.partition import Accepted, Partition
+from cursus.broker.topics import Topics
+from cursus.findings import FormatError
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.checkpoints import ProducerEntry
+from cursus.formats.metadata.journal import Transaction
+from cursus.formats.record import Record
+from cursus.formats.segment import control_record as control_marker
+from cursus.formats.timestamps import MomentClock
+from cursus.replay.changes.commit import (
+    CommitPlanner,
+    Written,
+    due_records,
+    missing_reference,
+    staged_offsets,
+    staged_records,
+)
+from cursus.replay.changes.storage_state import JournalState, LogState, StorageState
+from cursus.replay.checks.idempotence import Idempotence
+from cursus.replay.checks.transaction_records import TransactionIndex
+from cursus.storage.disk.executor import unaffected
+from cursus.storage.errors import StoreError
+from cursus.storage.metadata.journal_log import Journal
+
+#: The highest epoch that fits into a marker.
+_LAST_EPOCH: Final = 2**31 - 1
+
+
+class Transactions:
+    """The transactions of a broker.
+
+    ``epochs`` contains the highest epoch of each transactional ID in the logs at startup.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        topics: Topics,
+        groups: Groups,
+        clock: MomentClock,
+        epochs: Mapping[str, int],
+    ) -> None:
+        self.journal = journal
+        self.name = Names("transactional ID", lambda name: journal.latest(name) is not None)
+        self._epochs = dict(epochs)
+        self._topics = topics
+        self._groups = groups
+        self._clock = clock
+        #: Running commits, by transactional ID and epoch.
+        self._running: dict[tuple[str, int], asyncio.Task[Transaction]] = {}
+        self._closed = False
+
+    def next_epoch(self, transactional_id: str) -> int:
+        """Return the epoch for the next initialisation of an ID. It is above every known epoch.
+
+        The logs can contain a higher epoch than the journal (docs/spec/README.md, decision 41).
+        """
+        transactional_id = self.name(transactional_id)
+        known = self.journal.latest(transactional_id)
+        highest = self._epochs.get(transactional_id, -1)
+        return max(highest, known.epoch if known is not None else -1) + 1
+
+    def require_possible_commit(self, values: Mapping[str, Any]) -> None:
+        """Raise an error if this commit cannot be completed. Call this before the decision.
+
+        ``values`` is the state for the journal. Raises ``StoreError`` or ``FormatError`` with the
+        code of the problem. If the commit were decided, this problem would prevent the next
+        startup.
+        """
+        self._require_recoverable(self._state_of(values))
+
+    def _state_of(self, values: Mapping[str, Any]) -> Transaction:
+        state = tj.Transaction(**values)
+        return structs.replace(state, id=self.name(state.id))
+
+    def _require_recoverable(self, state: Transaction) -> None:
+        """Plan the commit as a startup would, with only the topics and groups that it needs."""
+        known, named = self._topics.definitions, {layout.INTERNAL_TOPIC, *state.topics()}
+        topics = {name: known[name] for name in named if name in known}
+        scopes = {(item.group, item.topic) for item in state.offsets}
+        groups = {name: group for name, _ in scopes if (group := self._groups.get(name))}
+        counts = {name: item.partitions for name, item in topics.items()}
+        missing = missing_reference(state, counts, groups)
+        if missing:
+            raise StoreError("txn_reference_missing", f"it refers to {missing}")
+        records = staged_records(state)
+        internal = (self._groups.offsets_log(*scope).partition for scope in scopes)
+        places = {*records, *((layout.INTERNAL_TOPIC, at) for at in internal)}
+        found = {key: self._topics.partition(*key) for key in places}
+        logs = {key: LogState(*key, next_offset=item.log.next) for key, item in found.items()}
+        written = {
+            key: Written(TransactionIndex(*key), _known(found[key], staged))
+            for key, staged in records.items()
+        }
+        there = StorageState(topics, logs, groups, {}, JournalState())
+        CommitPlanner(there, written, self._clock()).writes(state)
+
+    def require_possible_now(self, state: Transaction, *, checked: bool) -> None:
+        """Raise an error unless a startup and this process can both complete a commit.
+
+        This also refuses offsets below the committed ones, and logs that cannot be written now.
+        ``checked`` means that every record is known to be valid and numbered from 1 in its
+        partition. The first record of each partition then stands for the others.
+        """
+        if self._closed:
+            raise StoreError("storage_closed")
+        size = sum(len(item.message.payload) for item in state.messages)
+        for key in state.partitions():
+            partition = self._topics.partition(*key)
+            partition.log.require_room(size)
+            self._require_unused_epoch(state, partition)
+            checked &= partition.log.next + len(state.messages) < layout.MAX_OFFSET
+        first = [item for item in state.messages if not checked or item.message.sequence == 1]
+        self._require_recoverable(structs.replace(state, messages=first))
+        for (group, topic, _), offsets in staged_offsets(state).items():
+            self._topics.refuse_if_marked(topic)
+            self._groups.checked(group, topic, offsets.items())
+            self._groups.offsets_log(group, topic).require_room(0)
+
+    def _require_unused_epoch(self, state: Transaction, partition: Partition) -> None:
+        """Refuse a commit whose records or marker the partition would take for duplicates.
+
+        An ordinary publish can have used the producer ID, for example when a topic was copied.
+        """
+        for name in (state.producer, control_marker.producer(state.id)):
+            held = partition.producers.state.get(name)
+            if held is not None and held.epoch >= state.epoch:
+                if held.epoch < _LAST_EPOCH:
+                    self._note_epoch(state.id, held.epoch)
+                raise StoreError(
+                    "stale_producer_epoch",
+                    f'partition {partition.key[1]} of topic "{partition.key[0]}" already has '
+                    f"records of producer {name} with epoch {held.epoch}; abort this transaction "
+                    "and initialise the producer again",
+                )
+
+    def _note_epoch(self, transactional_id: str, epoch: int) -> None:
+        """Remember an epoch in the logs. The journal forgets it when the ID expires."""
+        self._epochs[transactional_id] = max(epoch, self._epochs.get(transactional_id, -1))
+
+    def add(self, values: Mapping[str, Any]) -> int:
+        """Add a new state of an ID to the journal. Fields that ``values`` omits are zero.
+
+        Returns the new end of the journal. The state is durable when the journal is durable up to
+        this end. Raises an error if the state refers to a marked topic or group.
+        """
+        state = self._state_of(values)
+        for topic in state.topics():
+            self._topics.refuse_if_marked(topic)
+        for group in {item.group for item in state.offsets}:
+            self._groups.refuse_if_marked(group)
+        return self.journal.add(state)
+
+    async def finish(self, transactional_id: str) -> Transaction:
+        """Complete the commit of a ``committing`` transaction, and return its last state.
+
+        A repeated call waits for the first one. Raises :class:`StoreError` with the code of the
+        cause. The transaction is then still ``committing``, and you can call this again.
+        """
+        if self._closed:
+            raise StoreError("storage_closed")
+        self.journal.require_owner()
+        transactional_id = self.name(transactional_id)
+        state = self.journal.latest(transactional_id)
+        if state is None or state.expired or state.state != "committing":
+            found = state.state if state is not None else "not known"
+            raise StoreError(
+                "txn_state_invalid",
+                f'transaction "{transactional_id}" is {found}, not committing',
+                transactional_id=transactional_id,
+            )
+        key = (transactional_id, state.epoch)
+        running = self._running.get(key)
+        if running is None:
+            running = asyncio.get_running_loop().create_task(self._finish(transactional_id))
+            self._running[key] = running
+            running.add_done_callback(lambda _: self._running.pop(key, None))
+        return await unaffected(running)
+
+    async def _finish(self, transactional_id: str) -> Transaction:
+        # Wait until the decision is on disk before adding any records to the logs.
+        state = await self.journal.decided(transactional_id)
+        if state.state != "committing":  # the write failed before this task began
+            text = "the decision could not be written"
+            raise StoreError("journal_write_unavailable", text, path=layout.JOURNAL)
+        self._note_epoch(state.id, state.epoch)
+        partitions = [self._topics.partition(*key) for key in state.partitions()]
+        for accepted in self._carried_out(state):
+            await accepted.durable()
+        # The clock may have gone backwards. A broker refuses to start if `updated_at` is before
+        # `created_at`.
+        moment = max(self._clock(), state.updated_at)
+        values = {"state": "committed", "revision": state.revision + 1, "updated_at": moment}
+        done = structs.replace(state, **values)
+        await self.journal.until_durable(self.journal.add(done))
+        for partition in partitions:
+            partition.show_committed(state.id.encode("utf-8", "surrogateescape"), state.epoch)
+        return done
+
+    def _carried_out(self, state: Transaction) -> list[Accepted]:
+        """Check all records and offsets of a commit, and then add them, in one callback."""
+        records = staged_records(state)
+        partitions = {key: self._topics.partition(*key) for key in state.partitions()}
+        due: list[tuple[Partition, Sequence[Record], list[Record]]] = []
+        markers = []
+        for key, partition in partitions.items():
+            known = Idempotence(ChainMap({}, partition.producers.state))
+            staged, marker = (
+                records.get(key, []),
+                control_marker.commit(state.id, state.epoch, *key),
+            )
+            missing = _due(staged, known)
+            there = _is_marked(partition, marker) and not missing
+            due.append((partition, staged, missing))
+            markers.append((partition, [marker], [] if there else [marker]))
+        offsets = staged_offsets(state).items()
+        added = [_added(*item) for item in (*due, *markers)]
+        for (group, topic, epoch), given in offsets:
+            added.append(self._groups.commit_prepared(group, topic, given, epoch))
+        return added
+
+    def committing_offsets(self, group: str, topic: str, partition: int) -> list[str]:
+        """Return the IDs whose commit is decided and may not have stored this offset yet."""
+        return [
+            state.id
+            for state in self.journal.unfinished()
+            if state.state == "committing"
+            and any(
+                (o.group, o.topic, o.partition) == (group, topic, partition) for o in state.offsets
+            )
+        ]
+
+    async def finish_all(self, transactional_ids: Iterable[str]) -> None:
+        """Complete those of these transactions that are committing. Raises the first error."""
+        errors: list[StoreError | FormatError] = []
+        for name in transactional_ids:
+            state = self.journal.latest(name)
+            if state is not None and state.state == "committing" and not state.expired:
+                try:
+                    await self.finish(name)
+                except (StoreError, FormatError) as error:
+                    errors.append(error)
+        if errors:
+            raise errors[0]
+
+    async def end(self) -> None:
+        """Start no more commits, and wait for the running commits."""
+        self._closed = True
+        while self._running:
+            await asyncio.wait(list(self._running.values()))
+
+
+def _known(partition: Partition, staged: Sequence[Record]) -> dict[str, ProducerEntry]:
+    """Return the state of these records' producers in a partition."""
+    names = {record.producer_id.decode("utf-8", "surrogateescape") for record in staged}
+    held = partition.producers.state
+    return {name: held[name] for name in names if name in held}
+
+
+def _due(records: Sequence[Record], known: Idempotence) -> list[Record]:
+    try:
+        return due_records(records, known)
+    except FormatError as error:
+        topic = records[0].topic.decode("utf-8", "surrogateescape")
+        raise StoreError(error.code, error.message, path=topic) from error
+
+
+def _added(partition: Partition, staged: Sequence[Record], due: Sequence[Record]) -> Accepted:
+    """Add the missing records. Existing records may not be on disk yet."""
+    if due:
+        return partition.add_decided(due)
+    return Accepted(partition.log, range(0), partition.producers.end_of(staged))
+
+
+def _is_marked(partition: Partition, marker: Record) -> bool:
+    """Does the partition have a marker with this transactional ID and epoch?
+
+    The producer rules cannot answer this question, because a client of an older broker may have
+    used the producer name of the markers (docs/spec/README.md, decision 60).
+    """
+    held = partition.producers.state.get(marker.producer_id.decode("utf-8", "surrogateescape"))
+    return held is not None and held.epoch == marker.epoch

@@ -1,0 +1,160 @@
+"""Fetch the records of a partition for a consumer.
+
+The broker copies the frames of the log without decoding them. For a read-committed consumer, it
+decodes only the pages with transaction fields, because some of their records must be hidden.
+
+Source: docs/spec/journal.md, section 5; docs/spec/README.md, decisions 46 and 79.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.broker.partition.partition import Partition
+from cursus.broker.partition.visibility import Visibility
+from cursus.findings import FormatError
+from cursus.formats.record import Record, decode
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.frames import RecordFrames, window
+from cursus.replay.checks.transaction_records import Decide
+from cursus.storage.disk.durable import FileSystem
+from cursus.storage.errors import ReadError
+from cursus.storage.log.read import Extent
+from cursus.storage.log.read_raw import read_raw
+from cursus.storage.log.segment_files import PartitionPaths
+from cursus.wire.columnar.stored_frames import columns_of_frames
+
+#: A record without transaction fields ends with this many zero bytes.
+_TAIL: Final = 22
+#: Below this number of records with transaction fields, columns are slower than single records.
+FEWEST: Final = 64
+
+#: The numbers of some frames of a run, in ascending order.
+_Rows = NDArray[np.intp]
+#: A run, its frames with transaction fields, and their records or the columns of the whole run.
+_Decoded = tuple[RecordFrames, _Rows, list[Record] | RecordColumns]
+
+
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """Records of one partition. ``next`` is the offset where the next fetch starts.
+
+    ``next`` is after any hidden records, so that these records are not read again.
+    """
+
+    runs: list[RecordFrames]
+    next: int
+
+    @property
+    def records(self) -> int:
+        """The number of records."""
+        return sum(map(len, self.runs))
+
+    @property
+    def size(self) -> int:
+        """The size of the frames in bytes."""
+        return sum(len(run.data) for run in self.runs)
+
+
+async def fetch(
+    partition: Partition,
+    offset: int,
+    decide: Decide,
+    *,
+    committed: bool,
+    max_records: int,
+    max_bytes: int,
+    strict: bool = False,
+) -> Fetched:
+    """Fetch records from ``offset`` onwards. Return at least one record if any record is visible.
+
+    ``committed`` hides uncommitted records and transaction markers. Raises ``ReadError`` with the
+    code ``offset_out_of_range``, or with another code if the log is damaged. For ``strict``, see
+    ``read_raw``.
+    """
+    log, visibility = partition.log, partition.visibility
+    job = partial(read_raw, max_records=max_records, max_bytes=max_bytes, strict=strict)
+    if not committed:
+        runs = await log.look(job, offset)
+        return Fetched(runs, _behind(runs, offset))
+    high = log.hwm
+    stable = max(visibility.stable(decide, log.log_start, high), log.log_start)
+    while True:
+        found = await log.look(partial(_read, job), offset, stable)
+        offset = _behind([run for run, _, _ in found], offset)
+        shown = []
+        for run, rows, decoded in found:
+            if isinstance(decoded, list):
+                hidden = [
+                    row
+                    for row, record in zip(rows.tolist(), decoded, strict=True)
+                    if not visibility.shows(record, decide, high)
+                ]
+            else:
+                hidden = _find_hidden(decoded, rows, visibility, decide, high)
+            if len(hidden) < len(run):
+                shown.append(_without(run, hidden))
+        if shown or not found:
+            return Fetched(shown, offset)
+
+
+def _read(
+    read: Callable[[FileSystem, PartitionPaths, Extent, int, int], list[RecordFrames]],
+    fs: FileSystem,
+    paths: PartitionPaths,
+    extent: Extent,
+    offset: int,
+    end: int,
+) -> list[_Decoded]:
+    """Read frames, and decode those with transaction fields. This runs as a file job."""
+    runs = read(fs, paths, extent, offset, end)
+    try:
+        return [_decode_transactional(run) for run in runs]
+    except FormatError as error:
+        raise ReadError(error.code, error.message) from error
+
+
+def _decode_transactional(run: RecordFrames) -> _Decoded:
+    tails = window(run.data, _TAIL)[run.start[1:] - _TAIL]
+    if tails.tobytes() == bytes(_TAIL * len(run)):
+        return run, np.empty(0, np.intp), []
+    rows = np.flatnonzero(tails != np.void(bytes(_TAIL)))
+    if len(rows) >= FEWEST:
+        return run, rows, columns_of_frames(run)
+    data, start = run.data.tobytes(), run.start.tolist()
+    return run, rows, [decode(data, start[row] + 4, start[row + 1]) for row in rows.tolist()]
+
+
+def _find_hidden(
+    columns: RecordColumns, rows: _Rows, visibility: Visibility, decide: Decide, high: int
+) -> list[int]:
+    """Return the ``rows`` that ``visibility`` does not show, without asking it about each one."""
+    hidden = columns.transaction_marker.present[rows]
+    others = np.flatnonzero(~hidden)
+    unsettled = visibility.unsettled(int(columns.offset[0]), int(columns.offset[-1]) + 1)
+    asked = ~columns.transaction_state.rows(rows[others]).equals(b"open")
+    asked |= columns.has_transaction_key(rows[others], unsettled)
+    records = columns.rows(rows[others[asked]]).records()
+    hidden[others[asked]] = [not visibility.shows(record, decide, high) for record in records]
+    found: list[int] = rows[hidden].tolist()
+    return found
+
+
+def _without(run: RecordFrames, hidden: list[int]) -> RecordFrames:
+    if not hidden:
+        return run
+    rows = np.array(hidden)
+    starts, ends = [0, *run.start[rows + 1].tolist()], [*run.start[rows].tolist(), len(run.data)]
+    data = b"".join(map(run.data.data.__getitem__, map(slice, starts, ends)))
+    sizes = np.delete(np.diff(run.start), rows)
+    return RecordFrames(np.frombuffer(data, np.uint8), np.append(0, sizes.cumsum()))
+
+
+def _behind(runs: list[RecordFrames], offset: int) -> int:
+    return runs[-1].last_offset + 1 if runs else offset

@@ -1,0 +1,49 @@
+"""Tell people about partitions that a group does not read.
+
+The number of partitions of a group never changes, so a group does not read the partitions that are
+added to its topic later.
+
+Source: docs/groups-and-offsets.md, "Add partitions to a topic".
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cursus.cli.output import say
+from cursus.formats.topic_pattern import topic_matches
+
+if TYPE_CHECKING:
+    from cursus.client import Client
+
+
+async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
+    """Name the groups that read fewer than this many partitions of a topic.
+
+    Return False if there are none.
+    """
+    from cursus.client import CursusError, PermissionDenied
+    from cursus.client.consumer.warnings import unread_partitions
+    from cursus.client.network import responses as answers
+    from cursus.wire.frame import Command
+
+    try:
+        names = await client.groups()
+    except PermissionDenied:
+        say(
+            "warning: this client may not list the groups; "
+            f"a group does not read partitions that were added to {topic} after its creation"
+        )
+        return True
+    found = False
+    for name in names:
+        try:  # Client.group would list all groups again
+            group = answers.group_status(await client.ask(Command.GROUP_STATUS, {"group": name}))
+        except CursusError as error:
+            if error.code != "group_status_failed":  # the group was deleted in the meantime
+                raise
+            continue
+        if topic_matches(group.topic_name, topic) and group.partition_count < partitions:
+            say(f"warning: {unread_partitions(group, topic, partitions)}")
+            found = True
+    return found

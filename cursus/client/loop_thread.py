@@ -1,0 +1,243 @@
+"""The event loop behind the client for programs without asyncio.
+
+A signal handler may interrupt the main thread anywhere, and then wait for this loop. So the loop
+never waits for a lock that a caller can hold.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+from weakref import WeakSet
+
+from cursus.client import gevent_support as greenlets
+from cursus.client.errors import ClientClosed, InvalidRequest
+from cursus.client.loop_affinity import belongs_to_parent
+from cursus.system import call_at_fork
+
+log = logging.getLogger("cursus.client")
+_Result = TypeVar("_Result")
+_THREAD_NAME: Final = "cursus-client"
+_LOG_SECONDS: Final = 0.5
+
+
+class _Call(Generic[_Result]):
+    """A coroutine for which a thread waits.
+
+    Unlike a ``concurrent.futures.Future``, it has no lock that both sides acquire.
+    """
+
+    def __init__(self, work: Coroutine[Any, Any, _Result]) -> None:
+        self._work = work
+        self._task: asyncio.Task[_Result] | None = None
+        #: Held until the coroutine has ended.
+        self.ended = threading.Lock()
+        self.ended.acquire()
+
+    @property
+    def has_started(self) -> bool:
+        return self._task is not None
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._work)
+        self._task.add_done_callback(self._end)
+
+    def _end(self, task: asyncio.Task[_Result]) -> None:
+        if not task.cancelled():
+            task.exception()  # an interrupted caller does not ask for it
+        self.ended.release()
+
+    def cancel(self) -> None:
+        if self._task is None:
+            self._work.close()
+        else:
+            self._task.cancel()
+
+    def result(self) -> _Result:
+        assert self._task is not None
+        if self._task.cancelled():
+            raise ClientClosed("the client was closed", code="client_closed")
+        return self._task.result()
+
+
+class Portal:
+    """An event loop that runs in a separate thread."""
+
+    #: Was this process forked from the one that runs the loop?
+    inherited = False
+
+    def __init__(self) -> None:
+        self._in_greenlet = greenlets.replace_threads()
+        # The program's own choice of a loop, such as uvloop, could block gevent.
+        self.loop = greenlets.GreenletLoop() if self._in_greenlet else asyncio.SelectorEventLoop()
+        self._stopped = False
+        _portals.add(self)
+        self._ending = False
+        #: Would :meth:`require_running` pass? This is quicker to ask.
+        self.is_open = True
+        #: No call may begin after the last tasks were cancelled, because it would wait for ever.
+        self._beginning = threading.RLock()
+        self._thread = threading.Thread(target=self._run, name=_THREAD_NAME, daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        while not self._stopped:
+            try:
+                self.loop.run_forever()
+            except (KeyboardInterrupt, SystemExit) as error:  # without the loop, all calls hang
+                if self._in_greenlet:
+                    greenlets.raise_in_main(error)
+
+    def _stop(self) -> None:
+        self._stopped = True
+        self.loop.stop()
+
+    @property
+    def is_current(self) -> bool:
+        """Is the caller running in the thread of the loop?"""
+        return threading.current_thread() is self._thread
+
+    def require_running(self) -> None:
+        """Raise :class:`ClientClosed` unless the loop runs in this process."""
+        if self.inherited:
+            raise belongs_to_parent("client")
+        if self._ending:
+            raise ClientClosed("the client is closed", code="client_closed")
+
+    def require_other_thread(self) -> None:
+        """Raise :class:`InvalidRequest` in the loop's thread, which would wait for itself."""
+        if self._in_greenlet and greenlets.is_in_hub():
+            text = (
+                "under gevent, a handler of signal.signal() cannot wait for the client; "
+                "register it with gevent.signal_handler()"
+            )
+            raise InvalidRequest(text, code="called_in_callback")
+        if self.is_current:
+            text = (
+                "a callback such as on_rebalance runs in the client's own thread and cannot wait "
+                "for the client; make this call in the thread that reads the records"
+            )
+            raise InvalidRequest(text, code="called_in_callback")
+
+    def begin(self, work: Coroutine[Any, Any, _Result]) -> Future[_Result]:
+        """Start a coroutine in the loop. Raises :class:`ClientClosed` if the loop does not run."""
+        return self._hand_over(work, lambda: asyncio.run_coroutine_threadsafe(work, self.loop))
+
+    def _hand_over(self, work: Coroutine[Any, Any, Any], start: Callable[[], _Result]) -> _Result:
+        try:
+            self.require_running()  # a forked process may have inherited a held lock
+            with nullcontext() if self.is_current else self._beginning:
+                self.require_running()
+                return start()
+        except ClientClosed:
+            work.close()
+            raise
+        except RuntimeError as error:  # a signal handler may have closed the loop
+            work.close()
+            raise ClientClosed("the client is closed", code="client_closed") from error
+
+    def call(self, work: Coroutine[Any, Any, _Result]) -> _Result:
+        """Run a coroutine in the loop and return its result. Ctrl-C cancels the coroutine.
+
+        Raises :class:`ClientClosed` if another thread closes the client.
+        """
+        try:
+            self.require_other_thread()
+        except InvalidRequest:
+            work.close()
+            raise
+        call = _Call(work)
+        try:
+            self._hand_over(work, lambda: self.loop.call_soon_threadsafe(call.start))
+            if self._stopped and not call.has_started:  # by a signal handler, in the hand-over
+                work.close()
+                self.require_running()
+            call.ended.acquire()
+        except ClientClosed:
+            raise
+        except BaseException:
+            with suppress(RuntimeError):  # the loop is closed, and so the call has ended
+                self.loop.call_soon_threadsafe(call.cancel)
+            raise
+        return call.result()
+
+    def end(self, work: Coroutine[Any, Any, _Result]) -> _Result | None:
+        """Run a coroutine that closes something, unless the client has closed everything.
+
+        A forked process leaves this to its parent.
+        """
+        if self.inherited:
+            work.close()
+            return None
+        try:
+            return self.call(work)
+        except ClientClosed as error:
+            if error.code != "client_closed" or not self._ending:
+                raise
+            return None
+
+    def close(self) -> None:
+        """Cancel all waiting calls, and stop the loop and its thread."""
+        if self._ending or self.inherited:
+            return
+        with self._beginning:
+            self._ending, self.is_open = True, False
+            if self._stopped:  # by a signal handler, since the check above
+                return
+            ended = asyncio.run_coroutine_threadsafe(_end_others(), self.loop)
+        try:
+            ended.result()
+        finally:
+            self.loop.call_soon_threadsafe(self._stop)
+            self._thread.join()
+            self.loop.close()
+
+
+_portals: Final[WeakSet[Portal]] = WeakSet()
+
+
+def _forked() -> None:
+    for portal in _portals:
+        portal.inherited, portal.is_open = True, False
+
+
+call_at_fork(after_in_child=_forked)
+
+
+def _log_elsewhere(record: logging.LogRecord) -> bool:
+    """Let another thread write what a portal's loop logs, and wait for that only briefly.
+
+    A signal may have interrupted the program while it held the lock of a logging handler.
+    """
+    if threading.current_thread().name != _THREAD_NAME:
+        return True
+    write = partial(copy_context().run, log.handle, record)
+    if greenlets.replace_threads():  # waiting would run other greenlets inside a task
+        _thread.start_new_thread(write, ())
+        return False
+    writer = threading.Thread(target=write, name="cursus-log", daemon=False)
+    try:
+        writer.start()
+    except RuntimeError:  # Python 3.12 starts no thread in an atexit function
+        return True
+    writer.join(_LOG_SECONDS)
+    return False
+
+
+log.addFilter(_log_elsewhere)
+
+
+async def _end_others() -> None:
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others:
+        task.cancel()
+    if others:
+        await asyncio.wait(others)

@@ -1,0 +1,261 @@
+"""Connect to a broker. If that fails, the error names the cause.
+
+The cause can be an unknown host name, a port on which nothing listens, a port that requires TLS, an
+expired certificate, or a server that is not a Cursus broker.
+
+Source: docs/spec/wire-v2.md, sections 1, 3 and 11.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from typing import Any, Final
+
+import msgspec
+
+from cursus.client.errors import AuthenticationFailed, ConnectionFailed
+from cursus.client.network.connection import Link
+from cursus.wire.arguments import command_payload
+from cursus.wire.compression import Compression
+from cursus.wire.errors import WireError
+from cursus.wire.frame import Command
+from cursus.wire.negotiation import Offer
+from cursus.wire.tls import TlsLayer
+
+DEFAULT_PORT: Final = 9000
+CONNECT_SECONDS: Final = 5.0
+#: Share of the connection time that is reserved for :meth:`Link.probe`.
+_SHARE_OF_PROBE: Final = 0.1
+#: OpenSSL error numbers for a rejected certificate.
+_EXPIRED, _WRONG_HOST = {9, 10}, {62, 63, 64}
+_TLS_ALERT, _HTTP = b"\x15\x03", b"HTTP/"
+_CUT: Final = (ConnectionResetError, BrokenPipeError)
+
+
+class Address(msgspec.Struct, frozen=True):
+    """The address of a broker, with the TLS settings and credentials to use there."""
+
+    host: str = "localhost"
+    port: int = DEFAULT_PORT
+    tls: ssl.SSLContext | None = None
+    principal: str = ""
+    token: str = ""
+    compression: Compression = Compression.NONE
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def __repr__(self) -> str:
+        return f"Address({self})"  # do not print the token
+
+
+def parse_address(text: str) -> tuple[str, int]:
+    """Parse ``host``, ``host:port`` or ``[::1]:port``. Raises ``ValueError``."""
+    host, colon, port = text.rpartition(":")
+    if not colon or (":" in host and not host.startswith("[")):
+        host, port = text, str(DEFAULT_PORT)
+    host = host.strip("[]")
+    if not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
+        raise ValueError(f"{text!r} is not an address such as localhost:9000")
+    return host, int(port)
+
+
+#: Connects a link. Raises the same errors as ``loop.create_connection``.
+Dial = Callable[[Address, Callable[[], Link], float], Awaitable[object]]
+
+
+async def dial(address: Address, make_link: Callable[[], Link], seconds: float) -> None:
+    """Connect over TCP, with TLS if the address requires it."""
+    loop = asyncio.get_running_loop()  # its TCP transports set TCP_NODELAY
+    if address.tls is None:
+        await loop.create_connection(make_link, sock=await _connected_socket(address))
+    else:
+        layer = TlsLayer(make_link(), address.tls, address.host)
+        await loop.create_connection(lambda: layer, sock=await _connected_socket(address))
+        await layer.handshake(seconds)
+
+
+async def _connected_socket(address: Address) -> socket.socket:
+    """Connect to the first IP address of the host that accepts. Raises ``OSError``."""
+    errors: list[OSError] = []
+    for family, kind, protocol, _name, target in await _resolved(address):
+        with ExitStack() as unless_connected:
+            try:
+                sock = unless_connected.enter_context(socket.socket(family, kind, protocol))
+                sock.setblocking(False)
+                await asyncio.get_running_loop().sock_connect(sock, target)
+            except OSError as error:
+                errors.append(error)
+                continue
+            unless_connected.pop_all()
+            return sock
+    # A refusal says more than the error of an address family that this machine lacks.
+    refusals = [error for error in errors if isinstance(error, ConnectionRefusedError)]
+    raise (refusals or errors or [socket.gaierror("the host has no address")])[0]
+
+
+async def _resolved(address: Address) -> Sequence[tuple[Any, ...]]:
+    """Look up the host in a thread of its own.
+
+    The event loop would use its thread pool. Python shuts that down when the main thread ends,
+    before other threads and ``atexit`` functions have sent their last records.
+    """
+    target = address.host, address.port
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with suppress(OSError):
+            socket.inet_pton(family, address.host)
+            return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", target)]
+    found: Future[Sequence[tuple[Any, ...]]] = Future()
+    found.set_running_or_notify_cancel()
+
+    def resolve() -> None:
+        try:
+            found.set_result(socket.getaddrinfo(*target, type=socket.SOCK_STREAM))
+        except Exception as error:
+            found.set_exception(error)
+
+    try:  # Thread.start() would wait, and under gevent run other greenlets inside this task
+        _thread.start_new_thread(resolve, ())
+    except RuntimeError:  # Python 3.12 starts no thread in an atexit function
+        resolve()
+    return await asyncio.wrap_future(found)
+
+
+async def connect(address: Address, deadline: float, how: Dial = dial) -> Link:
+    """Connect, negotiate and log in. Returns the open link.
+
+    Raises :class:`ConnectionFailed` or :class:`AuthenticationFailed`.
+    """
+    loop = asyncio.get_running_loop()
+    wanted = (address.compression, Compression.NONE)
+    offer = Offer(wanted if address.compression else wanted[:1])
+    link = Link(loop, offer, str(address))
+    seconds = max(min(deadline - loop.time(), CONNECT_SECONDS), 0.001)
+    connected = False
+    try:
+        async with asyncio.timeout(seconds * (1 - _SHARE_OF_PROBE)):
+            await how(address, lambda: link, seconds)
+            connected = True
+            await link.opened
+            if address.principal or address.token:
+                login = {"principal": address.principal, "token": address.token}
+                payload = command_payload(Command.AUTH, login)
+                await link.ask(Command.AUTH, payload, loop.time() + seconds)
+    except AuthenticationFailed:
+        link.abort()
+        raise
+    except (OSError, WireError, ConnectionFailed) as error:
+        if connected and isinstance(error, TimeoutError) and not link.first_bytes:
+            await link.probe(seconds * _SHARE_OF_PROBE)
+        link.abort()
+        closed = connected and not link.first_bytes and isinstance(error, ConnectionError)
+        if closed and address.tls is None and how is dial and await _speaks_tls(address, deadline):
+            link.first_bytes = _TLS_ALERT
+        cut = address.tls is not None and not connected and isinstance(error, _CUT)
+        if cut and how is dial and await _speaks_without_tls(address, deadline):
+            text = "the broker does not use TLS on this port, and the client does"
+            raise ConnectionFailed(text, code="tls_not_expected", host=str(address)) from error
+        raise _diagnosed(address, link, error, connected, seconds) from error
+    except BaseException:
+        link.abort()
+        raise
+    return link
+
+
+async def _speaks_tls(address: Address, deadline: float) -> bool:
+    """Check whether the server accepts TLS on this port.
+
+    Call this after the server has closed a connection without TLS.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    loop = asyncio.get_running_loop()
+    try:
+        async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
+            transport, _ = await loop.create_connection(
+                asyncio.Protocol,
+                sock=await _connected_socket(address),
+                ssl=context,
+                server_hostname=address.host,
+            )
+    except OSError:
+        return False
+    transport.abort()
+    return True
+
+
+async def _speaks_without_tls(address: Address, deadline: float) -> bool:
+    """Check whether a broker negotiates without TLS on this port. No credentials are sent.
+
+    Such a broker closes the connection during the TLS handshake, but so does one that is stopping.
+    """
+    loop = asyncio.get_running_loop()
+    link = Link(loop, Offer((Compression.NONE,)), str(address))
+    try:
+        async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
+            await loop.create_connection(lambda: link, sock=await _connected_socket(address))
+            await link.opened
+    except (OSError, WireError, ConnectionFailed):
+        return False
+    finally:
+        link.abort()
+    return True
+
+
+def _diagnosed(
+    address: Address, link: Link, error: Exception, connected: bool, seconds: float
+) -> ConnectionFailed:
+    """Return an error that names the cause of the failed connection."""
+    code, text = _cause(address, link, error, connected, seconds)
+    return ConnectionFailed(text, code=code, host=str(address))
+
+
+def _cause(
+    address: Address, link: Link, error: Exception, connected: bool, seconds: float
+) -> tuple[str, str]:
+    if isinstance(error, ConnectionFailed):
+        return error.code, error.message
+    if link.first_bytes.startswith(_TLS_ALERT):
+        return "tls_required", "the broker expects TLS on this port, and the client does not use it"
+    if link.first_bytes.startswith(_HTTP):
+        return "not_a_broker", "an HTTP server answers on this port, not a Cursus broker"
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return _certificate(address, error)
+    if isinstance(error, socket.gaierror):
+        return "unknown_host", f"the host name {address.host} cannot be resolved"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection_refused", "connection refused: nothing listens on this port"
+    if isinstance(error, TimeoutError):
+        if not connected:
+            return "no_answer", f"no answer to the connection attempt within {seconds:.3g} s"
+        text = "connected, no answer to the negotiation: the broker may be at its connection limit"
+        return "no_answer", text
+    if isinstance(error, ssl.SSLError) and not connected:
+        return (
+            "tls_not_expected",
+            f"the TLS handshake failed; the port may be without TLS ({error})",
+        )
+    if isinstance(error, WireError) and not error.code.startswith("frame_truncated"):
+        return "not_a_broker", f"the answer is not that of a Cursus broker ({error.message})"
+    if connected:
+        return "connection_lost", "the connection was closed during the negotiation"
+    if address.tls is not None and isinstance(error, _CUT):
+        return "connection_lost", "the connection was closed during the TLS handshake"
+    return "connection_lost", str(error.args[-1] if error.args else error)
+
+
+def _certificate(address: Address, error: ssl.SSLCertVerificationError) -> tuple[str, str]:
+    reason = getattr(error, "verify_message", "") or str(error)
+    number = getattr(error, "verify_code", 0)
+    if number in _EXPIRED:
+        return "certificate_expired", f"the broker's certificate is not valid now ({reason})"
+    if number in _WRONG_HOST:
+        text = f"the broker's certificate is for another host name than {address.host}"
+        return "wrong_host_name", f"{text} ({reason})"
+    return "unknown_authority", f"the client does not trust the certificate's authority ({reason})"

@@ -1,0 +1,151 @@
+"""Which name the client sends for a member of ``class Kind(str, Enum)``.
+
+It sends the value, unless the broker has data under the old name, ``Kind.OPENED``
+(:mod:`cursus.formats.enum_names`). A client asks once for each member, and warns if it finds any.
+
+===================  =======================================================================
+topic                the old name if it exists, unless it is unused and the value exists too
+topic of a producer  the value if it exists, because producers have always sent the value
+group, ID            the old name if it exists
+key of an aggregate  the old name if only it has events; only the original's client sent it
+===================  =======================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import cache
+from typing import Final
+
+from cursus.client.errors import InvalidRequest, NotFound, PermissionDenied
+from cursus.client.network import responses as answers
+from cursus.client.network.backoff import log
+from cursus.formats.enum_names import old_name, old_name_warning, plain_text
+from cursus.wire.arguments import command_payload
+from cursus.wire.errors import WireError
+from cursus.wire.frame import Command
+
+#: The fields that name something at the broker, and what they name. A key needs its topic first.
+_NAMING: Final = {
+    "topic": "topic",
+    "group": "group",
+    "transactional_id": "transactional ID",
+    "key": "aggregate",
+}
+_OF_AGGREGATES: Final = frozenset(
+    {Command.APPEND_STREAM, Command.READ_STREAM, Command.STREAM_VERSION}
+    | {Command.SAVE_SNAPSHOT, Command.READ_SNAPSHOT}
+)
+#: Sends a request with plain texts.
+Ask = Callable[[Command, Mapping[str, object]], Awaitable[bytes]]
+
+
+def is_name(command: Command, field: str) -> bool:
+    """Does the field name something that the broker may know under an old name?"""
+    return command in _OF_AGGREGATES if field == "key" else field in _NAMING
+
+
+def text_to_send(field: str, member: str) -> str:
+    """Return the value of a member, or its old name if the protocol cannot carry the value."""
+    old, value = old_name(member), plain_text(member)
+    return value if old is None else _carried(field, old, value)
+
+
+@cache
+def _carried(field: str, old: str, value: str) -> str:
+    try:
+        command_payload(Command.HELP, {field: value})
+    except WireError:
+        log.warning("the protocol cannot carry %r as %s, so %r is sent instead", value, field, old)
+        return old
+    return value
+
+
+def has_members(fields: Mapping[str, str]) -> bool:
+    """Does a field have a name that is no plain text? Every request asks this."""
+    get = fields.get
+    return not (
+        type(get("topic", ""))
+        is type(get("group", ""))
+        is type(get("transactional_id", ""))
+        is type(get("key", ""))
+        is str
+    )
+
+
+class Names:
+    """The names that one client has chosen. They do not change while it lives."""
+
+    def __init__(self) -> None:
+        self._chosen: dict[tuple[str, ...], str] = {}
+
+    def recall(self, field: str, member: str) -> str:
+        """Return the name that is sent for a topic, group or ID, for results and messages."""
+        old, value = old_name(member), str(plain_text(member))
+        if old is None:
+            return value
+        value = text_to_send(field, member)
+        return self._chosen.get((field, "", old, value), value)
+
+    async def choose(self, fields: Mapping[str, str], ask: Ask) -> dict[str, str]:
+        """Return ``fields`` with plain texts as names. Raises the errors of ``ask``."""
+        found = dict(fields)
+        for field in _NAMING:
+            if field in found:
+                topic = found.get("topic", "") if field == "key" else ""
+                found[field] = await self._name(field, found[field], topic, ask)
+        return found
+
+    async def _name(self, field: str, member: str, topic: str, ask: Ask) -> str:
+        old, value = old_name(member), text_to_send(field, member)
+        if old is None or old == value:
+            return value
+        subject = field, topic, old, value
+        if subject not in self._chosen:
+            warning = old_name_warning(_NAMING[field], member)
+            try:
+                name = old if await _is_in_use(field, old, value, topic, ask) else value
+            except PermissionDenied:
+                if field == "key":  # earlier releases sent the value
+                    return value
+                name = old
+                warning = (
+                    f"the {_NAMING[field]} {old!r} is used instead of {value!r}, as in earlier "
+                    "releases, because the principal may not ask whether it exists; pass one of "
+                    "the two as a plain text"
+                )
+            if subject not in self._chosen and name == old:
+                log.warning("%s", warning)
+            self._chosen.setdefault(subject, name)
+        return self._chosen[subject]
+
+
+async def _is_in_use(field: str, old: str, value: str, topic: str, ask: Ask) -> bool:
+    """Should the old name be sent? See the table above."""
+    if field == "group":
+        return old in answers.names(
+            answers.fields(await ask(Command.LIST_GROUPS, {})).get("groups", "")
+        )
+    if field == "key":
+        return not await _has_events(topic, value, ask) and await _has_events(topic, old, ask)
+    if field == "transactional_id":
+        return await _answer(ask(Command.TXN_STATUS, {field: old})) is not None
+    described = await _answer(ask(Command.DESCRIBE, {field: old}))
+    if described is None:
+        return False
+    if any(end.leo for end in answers.document(described, answers.Description).partitions):
+        return True
+    return await _answer(ask(Command.DESCRIBE, {field: value})) is None
+
+
+async def _has_events(topic: str, key: str, ask: Ask) -> bool:
+    answer = await ask(Command.STREAM_VERSION, {"topic": topic, "key": key})
+    return answers.fields(answer).get("version") != "0"
+
+
+async def _answer(asking: Awaitable[bytes]) -> bytes | None:
+    """Return the answer, or ``None`` if nothing has this name, or can have it."""
+    try:
+        return await asking
+    except (NotFound, InvalidRequest):
+        return None

@@ -1,0 +1,168 @@
+"""Can a copy of a log directory be restored?
+
+A copy is ready if all of this is true:
+
+* It matches its checksum list, if it has one.
+* The inventory has no problems, every declared topic has a directory with all of its partitions,
+  no other directory has logs, and every frame of the transaction journal is readable.
+* A broker would start on it, and nothing suggests that data is missing.
+
+Source: docs/spec/manifest.md, section 8.8; docs/spec/README.md, decision 18.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from cursus import layout
+from cursus.evidence.inventory import Inventory, ScanSegment, Topic, take_inventory
+from cursus.evidence.inventory_json import inventory_document
+from cursus.findings import Finding
+from cursus.formats.json.canonical import Writable
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.replay import startup
+from cursus.replay.checks.journal_scan import scan_journal
+from cursus.replay.interfaces import Evidence, SegmentRef, SegmentScan, Visit
+from cursus.replay.losses import signs_of_loss
+from cursus.replay.plan import Plan
+from cursus.replay.verdict_text import HEADLINES, place
+
+
+@dataclass(frozen=True, slots=True)
+class JournalReport:
+    """The content of the journal. ``problem`` is a code and a message, or ``None``."""
+
+    present: bool
+    record_count: int = 0
+    latest_transactions: int = 0
+    problem: tuple[str, str] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class BackupReport:
+    """The result of checking a copy.
+
+    ``problem`` is the first reason why the copy is not ready, as a code and a message.
+    """
+
+    inventory: Inventory
+    journal: JournalReport
+    problem: tuple[str, str] | None
+
+    @property
+    def ready(self) -> bool:
+        """Can the copy be restored?"""
+        return self.problem is None
+
+
+def validate_backup(evidence: Evidence, plan: Plan | None = None) -> BackupReport:
+    """Check a copy. Raises ``InventoryError`` if the inventory cannot be taken.
+
+    With the startup ``plan`` of the copy, its faultless segments are not read again.
+    """
+    inventory = take_inventory(evidence, _scans_of(plan, evidence) if plan else None)
+    journal = _journal(evidence)
+    changed = (item for item in evidence.walk_findings if item.code == "backup_checksum_mismatch")
+    problem = _problem(next(changed, None)) or _alignment(inventory) or journal.problem
+    return BackupReport(inventory, journal, problem or _startup(plan or startup.plan(evidence)))
+
+
+def _scans_of(plan: Plan, evidence: Evidence) -> ScanSegment:
+    known = {it.segment.path: it for part in plan.partitions.values() for it in part.log.segments}
+
+    def scan(ref: SegmentRef, visit: Visit | None) -> SegmentScan:
+        found = known.get(ref.path)
+        if visit or found is None or found.end != "clean" or found.findings or found.layouts:
+            return evidence.scan(ref, visit)
+        # The other members of a reference matter only for damage, and for other formats.
+        same = (found.segment.size, found.segment.gaps_allowed) == (ref.size, ref.gaps_allowed)
+        return replace(found, segment=ref) if same else evidence.scan(ref, visit)
+
+    return scan
+
+
+def backup_document(report: BackupReport) -> dict[str, Writable]:
+    """Create the JSON document of ``backup validate``."""
+    return {
+        "ready": report.ready,
+        "inventory": inventory_document(report.inventory),
+        "transaction_journal": {
+            "present": report.journal.present,
+            "record_count": report.journal.record_count,
+            "latest_transactions": report.journal.latest_transactions,
+        },
+    }
+
+
+def _problem(item: Finding | None) -> tuple[str, str] | None:
+    return None if item is None else (item.code, f"{place(item, length=False)}: {item.message}")
+
+
+def _startup(plan: Plan) -> tuple[str, str] | None:
+    if plan.verdict not in {"starts_clean", "starts_with_repairs"}:
+        code, text = _problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
+        return code, f"{HEADLINES[plan.verdict][1].rstrip('.')}: {text}"
+    return _problem(next(iter(signs_of_loss(plan.findings)), None))
+
+
+def _alignment(inventory: Inventory) -> tuple[str, str] | None:
+    if not inventory.manifest_present:
+        return "manifest_absent", f"{layout.MANIFEST} is absent"
+    if inventory.problems:
+        first = inventory.problems[0]
+        more = len(inventory.problems) - 1
+        tail = f" (and {more} more problems)" if more else ""
+        return "storage_has_problems", f"{first.path}: {first.message}{tail}"
+    declared, stored = inventory.definitions, {topic.name: topic for topic in inventory.topics}
+    if len(declared) != len(stored):
+        return (
+            "topic_count_mismatch",
+            f"the manifest declares {len(declared)} topics, {len(stored)} have storage",
+        )
+    for definition in declared:
+        problem = _topic(definition, stored.get(definition.name))
+        if problem is not None:
+            return problem
+    return None
+
+
+def _topic(definition: TopicDefinition, topic: Topic | None) -> tuple[str, str] | None:
+    name = definition.name
+    if topic is None:
+        return "declared_topic_storage_missing", f"topic {name} is declared and has no storage"
+    partitions = topic.partitions
+    if len(partitions) != definition.partitions:
+        return (
+            "partition_count_mismatch",
+            f"topic {name} declares {definition.partitions} partitions, "
+            f"{len(partitions)} have storage",
+        )
+    for number, partition in enumerate(partitions):
+        if partition.id != number:
+            return "partition_ids_not_contiguous", f"topic {name} has no partition {number}"
+        if not partition.segments:
+            return (
+                "declared_topic_partition_missing",
+                f"partition {number} of topic {name} has no active segment",
+            )
+    return None
+
+
+def _journal(evidence: Evidence) -> JournalReport:
+    entry = evidence.get(layout.JOURNAL)
+    if entry is None:
+        return JournalReport(present=False)
+    if entry.type != "file":
+        text = f"{layout.JOURNAL} is a {entry.type}, not a regular file"
+        return JournalReport(True, problem=("journal_not_regular", text))
+    try:
+        with evidence.open(layout.JOURNAL) as source:
+            scan = scan_journal(source, entry.size)
+    except OSError as error:
+        text = f"{layout.JOURNAL}: {error.strerror or error}"
+        return JournalReport(True, problem=("journal_unreadable", text))
+    problem = None
+    if scan.problem is not None:
+        text = f"{layout.JOURNAL}: byte {scan.problem.position}: {scan.problem.message}"
+        problem = (scan.problem.code, text)
+    return JournalReport(True, len(scan.frames), len(scan.latest), problem)

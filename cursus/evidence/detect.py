@@ -1,0 +1,202 @@
+"""Recognise what a folder is, before a command treats it as a log directory.
+
+A broker starts on any folder that has no manifest and no topics. So the startup check alone would
+call the parent of a damaged log directory healthy.
+
+Only names are used, so :func:`recognise_tree` works on any tree that can be listed.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Final, Literal
+
+from cursus import layout
+from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.fs.files import DIRECTORY_FLAGS, entries_at, open_untouched
+from cursus.layout import FileKind
+
+#: The search for a log directory ends after this number of folders, nearest first.
+SEARCHED: Final = 5_000
+_NAMED: Final = 3
+_ARCHIVES: Final = (".tar", ".tgz", ".gz", ".xz", ".zst", ".bz2", ".zip")
+
+Kind = Literal["log_directory", "empty", "unreadable", "above", "inside", "topic", "other"]
+#: Lists the folder at a path: for each name, whether it is a directory. ``None`` if that fails.
+Lister = Callable[[str], Mapping[str, bool] | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Folder:
+    """What the folder at ``path`` is.
+
+    ``log_dirs`` are the log directories below it (``above``), or the one that contains it
+    (``inside``, ``topic``). ``names`` are its own entries (``other``). ``searched_all`` is false if
+    the search ended at :data:`SEARCHED` folders.
+    """
+
+    path: str
+    kind: Kind
+    log_dirs: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+    searched_all: bool = True
+
+    @property
+    def mistake(self) -> str | None:
+        """Why this is the wrong folder and what to do, or ``None`` if it can be judged."""
+        if self.kind in {"log_directory", "empty", "unreadable"}:
+            return None  # the startup check reports what it cannot read
+        return f"{self.path} is not a log directory: {self._description()}"
+
+    def _description(self) -> str:
+        if len(self.log_dirs) > 1:
+            return f"it contains several. Name one of these: {_some(self.log_dirs, 10)}"
+        if self.kind == "other":
+            return self._contents()
+        what = {"above": "it contains one", "inside": "it is inside one"}.get(
+            self.kind, "it is the folder of one topic"
+        )
+        if self.log_dirs:
+            return f"{what}. The log directory is {self.log_dirs[0]}"
+        return f"{what}. Name the directory that contains {layout.MANIFEST} and all topic folders"
+
+    def _contents(self) -> str:
+        if archives := [name for name in self.names if name.lower().endswith(_ARCHIVES)]:
+            return f"it contains {_some(archives)}. Name the archive itself, or unpack it first"
+        reports = [name for name in self.names if name.lower().endswith(".json")]
+        what = f"JSON reports or other JSON files ({_some(reports)})" if reports else ""
+        where = "below it" if self.searched_all else f"in the first {SEARCHED:,} folders below it"
+        return (
+            f"it contains {what or _some(self.names)}, and no log directory was found {where}. "
+            f"Name the broker's log_dir, which contains {layout.MANIFEST}"
+        )
+
+
+def require_log_directory(path: str) -> None:
+    """Raise :class:`LogDirectoryError` if ``path`` is a folder, but the wrong one."""
+    mistake = recognise(path).mistake
+    if mistake is not None:
+        raise LogDirectoryError("log_dir_wrong_folder", mistake)
+
+
+def recognise(path: str) -> Folder:
+    """Recognise a folder on disk. No link is followed, and no file is opened."""
+    if not path.strip() or _list(path) is None:
+        return Folder(path, "unreadable")
+    found = recognise_tree(layout.absolute(path), _list)
+    if found.kind in {"topic", "other", "empty"}:
+        above = found.path
+        for _ in range(2):  # a broker creates folders at two levels
+            above = os.path.dirname(above)
+            if _has_root_names(_list(above) or {}):
+                kind: Kind = "topic" if found.kind == "topic" else "inside"
+                return replace(found, kind=kind, log_dirs=(above,))
+    return found
+
+
+def recognise_tree(root: str, lister: Lister) -> Folder:
+    """Recognise the folder ``root`` by the names in it and below it."""
+    lister = cache(lister)
+    own = lister(root) or {}
+    if _is_log_directory(root, lister):
+        return Folder(root, "log_directory")
+    if _has_topic_files(own):
+        return Folder(root, "topic")
+    log_dirs: list[str] = []
+    files = unreadable = False
+    waiting = deque([root])
+    for _ in range(SEARCHED):
+        if not waiting:
+            break
+        path = waiting.popleft()
+        entries = lister(path)
+        if entries is None:
+            # The startup check looks only into folders that can be topics.
+            topic = layout.is_topic_name(os.path.relpath(path, root))
+            unreadable, files = unreadable or topic, files or not topic
+        elif _is_log_directory(path, lister):
+            log_dirs.append(path)
+        else:
+            for name in _without_litter(entries):
+                if entries[name]:
+                    waiting.append(os.path.join(path, name))
+                else:
+                    files = True
+    if log_dirs:
+        return Folder(root, "above", tuple(log_dirs), searched_all=not waiting)
+    if layout.LOG_DIR_LOCK in own:
+        return Folder(root, "log_directory")  # a broker was here, but has stored nothing
+    if unreadable:
+        return Folder(root, "unreadable")
+    if files or waiting:
+        return Folder(root, "other", names=_without_litter(own), searched_all=not waiting)
+    hidden = _in_litter(root, lister)
+    return Folder(root, "above", hidden) if hidden else Folder(root, "empty")
+
+
+def _in_litter(root: str, lister: Lister) -> tuple[str, ...]:
+    """Find the log directories that fsck or a snapshot has kept on an otherwise empty volume."""
+    found = []
+    waiting = deque([root])
+    for _ in range(SEARCHED):
+        if not waiting:
+            break
+        path = waiting.popleft()
+        if _is_log_directory(path, lister):
+            found.append(path)
+        else:
+            entries = lister(path) or {}
+            waiting += (os.path.join(path, name) for name in sorted(entries) if entries[name])
+    return tuple(found)
+
+
+def _is_log_directory(path: str, lister: Lister) -> bool:
+    """A log directory may have lost its manifest, so one topic folder is enough."""
+    entries = lister(path) or {}
+    return _has_root_names(entries) or any(
+        _has_topic_files(lister(os.path.join(path, name)) or {})
+        for name, directory in entries.items()
+        if directory and layout.is_topic_name(name)
+    )
+
+
+def _has_root_names(entries: Mapping[str, bool]) -> bool:
+    names = (layout.MANIFEST, layout.MANIFEST_TEMP, layout.JOURNAL, layout.INTERNAL_TOPIC)
+    return any(name in entries for name in names)
+
+
+def _has_topic_files(entries: Mapping[str, bool]) -> bool:
+    # The snapshot file of later releases can also be in a directory below the topic.
+    vague = {FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG, FileKind.AGGREGATE_SNAPSHOTS_V2}
+    return any(
+        layout.persisted_partition(name) is not None
+        or layout.classify(("topic", name), directory=False).kind not in vague
+        for name in entries
+        if name.startswith(("partition", layout.LIFECYCLE_EPOCH))
+    )
+
+
+def _without_litter(entries: Mapping[str, bool]) -> tuple[str, ...]:
+    return tuple(
+        name for name in sorted(entries) if not layout.is_litter(name, directory=entries[name])
+    )
+
+
+def _list(path: str) -> dict[str, bool] | None:
+    try:
+        fd = open_untouched(layout.absolute(path), DIRECTORY_FLAGS)
+        try:
+            return entries_at(fd)
+        finally:
+            os.close(fd)
+    except (OSError, ValueError):
+        return None
+
+
+def _some(names: Sequence[str], most: int = _NAMED) -> str:
+    more = f" and {len(names) - most:,} more" if len(names) > most else ""
+    return ", ".join(names[:most]) + more

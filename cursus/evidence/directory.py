@@ -1,0 +1,405 @@
+"""List and read a log directory without changing it.
+
+Directories are opened component by component from the log directory with ``openat`` and
+``O_NOFOLLOW``. This package never follows a link, and never creates, locks, renames or changes a
+file. Its parts are ``listing`` (the entries at one moment), ``files`` (an open file), ``in_use``
+(does a broker hold the lock?), ``entry_findings`` (findings that are based on names) and
+``looking`` (when is a finding certain?).
+
+Source: docs/spec/README.md, decisions 15, 24 and 38.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from operator import attrgetter
+from typing import Final, Self
+
+from cursus import layout
+from cursus.evidence.checksums import first_mismatch
+from cursus.evidence.fs.entry_findings import changed_while_reading, findings_of_names, unreadable
+from cursus.evidence.fs.files import (
+    DIRECTORY_FLAGS,
+    FILE_FLAGS,
+    EvidenceFile,
+    open_untouched,
+    status_of,
+)
+from cursus.evidence.fs.listing import Listing, take_listing
+from cursus.evidence.fs.location import Location
+from cursus.evidence.fs.lock_probe import is_in_use, is_path_in_use
+from cursus.evidence.fs.read_buffer import OnBytes, OnHole
+from cursus.evidence.scan.small_segments import SmallSegments
+from cursus.evidence.scan.vectorized import DEFAULT, scan_segment
+from cursus.findings import Finding
+from cursus.formats.segment import offset_index
+from cursus.formats.segment.offset_index import Prefix
+from cursus.layout import FileKind
+from cursus.replay.interfaces import (
+    Entry,
+    SegmentRef,
+    SegmentScan,
+    UnreadableError,
+    Visit,
+)
+from cursus.system import require_unix
+
+_PATH: Final = attrgetter("path")
+#: Files that a running broker replaces as a whole. The newer file can be used instead of the listed
+#: one. This does not apply to logs, indexes and the manifest.
+_REPLACED_AT_WORK: Final = {FileKind.HWM, FileKind.PRODUCERS, FileKind.JOURNAL}
+
+
+class LogDirectoryError(Exception):
+    """The log directory itself cannot be examined.
+
+    ``code`` is ``log_dir_blank``, ``log_dir_unreadable`` or ``log_dir_not_real_directory``
+    (docs/spec/manifest.md, section 3.2). ``target`` is the target of a symbolic link.
+    """
+
+    def __init__(self, code: str, message: str, target: str = "") -> None:
+        super().__init__(message)
+        self.code = code
+        self.target = target
+
+
+def _leads_down(path: str) -> bool:
+    """Is this a valid path below the log directory?"""
+    return "\0" not in path and all(part not in {"", ".", ".."} for part in path.split("/"))
+
+
+def _in_byte_order(entries: Iterable[Entry]) -> list[Entry]:
+    """Sort by the bytes of the paths."""
+    found = list(entries)
+    # Sorting ASCII names as strings gives the same order as sorting them by their bytes.
+    if all(map(str.isascii, map(_PATH, found))):
+        found.sort(key=_PATH)
+    else:
+        found.sort(key=lambda entry: os.fsencode(entry.path))
+    return found
+
+
+def _changed(path: str, what: str) -> UnreadableError:
+    found = changed_while_reading(path, what)
+    return UnreadableError(found.message, found)
+
+
+class LogDirectory:
+    """Read-only access to a log directory. Implements ``cursus.replay.interfaces.Evidence``.
+
+    ``log_dir`` is the name for messages. Use ``location`` to open the directory again.
+    """
+
+    def __init__(
+        self, log_dir: str | Location, fd: int, *, walk: bool = True, held: bool = False
+    ) -> None:
+        self.location = Location(log_dir, log_dir) if isinstance(log_dir, str) else log_dir
+        self.log_dir = self.location.name
+        self._fd = fd
+        self._held = held
+        self._listing = Listing(children={"": []})
+        self._open_directory: tuple[str, int] | None = None
+        self._small = SmallSegments(DEFAULT.plain_below)
+        self.in_use: bool | None = None
+        self.entries: Sequence[Entry] = ()
+        if walk:
+            self._walk(held)
+
+    def _walk(self, held: bool) -> None:
+        topic = self.location.topic
+        self.in_use = False if held else self._is_in_use()
+        listing = take_listing(self._fd, hold=self.in_use is not False, topic=topic)
+        if self.in_use is False and not held and self._is_in_use() is not False:
+            self.in_use = self._is_in_use()  # a broker started during the walk
+            listing = take_listing(self._fd, hold=True, topic=topic)
+        self._listing = listing
+        self.entries = _in_byte_order(listing.entries.values())
+        for path, children in listing.children.items():
+            listing.children[path] = _in_byte_order(children)
+        listing.findings += findings_of_names(
+            {entry.path: entry for entry in self.entries}, self.in_use
+        )
+
+    def _is_in_use(self) -> bool | None:
+        if self.location.topic is None:
+            return is_in_use(self._fd)
+        return is_path_in_use(os.path.dirname(self.location.path))
+
+    @classmethod
+    def at(cls, log_dir: str | Location, *, walk: bool = True, held: bool = False) -> Self:
+        """Open and walk ``log_dir``. Raises :class:`LogDirectoryError`.
+
+        Without ``walk``, nothing is listed, because the caller knows the paths. ``held`` means that
+        the caller holds the lock of the directory.
+        """
+        require_unix("reading a log directory", partial(LogDirectoryError, "log_dir_unreadable"))
+        path = log_dir if isinstance(log_dir, str) else log_dir.path
+        if not path.strip():
+            raise LogDirectoryError("log_dir_blank", "the log directory is not given")
+        try:
+            path = layout.absolute(path)
+            found = status_of(path)
+        except (OSError, ValueError) as error:
+            reason = getattr(error, "strerror", None) or str(error)
+            raise LogDirectoryError("log_dir_unreadable", f"{path}: {reason}") from None
+        if not stat.S_ISDIR(found.st_mode):
+            link = stat.S_ISLNK(found.st_mode)
+            raise LogDirectoryError(
+                "log_dir_not_real_directory",
+                f"{path} is {'a symbolic link' if link else 'not a directory'}",
+                os.path.realpath(path) if link else "",
+            )
+        try:
+            fd = open_untouched(path, DIRECTORY_FLAGS)
+            try:
+                return cls(path if isinstance(log_dir, str) else log_dir, fd, walk=walk, held=held)
+            except BaseException:
+                os.close(fd)
+                raise
+        except OSError as error:
+            text = f"{path}: {error.strerror or error}"
+            raise LogDirectoryError("log_dir_unreadable", text) from None
+
+    def close(self) -> None:
+        """Close every descriptor. You can call this twice."""
+        self.release()
+        self._listing.release()
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+    def handles(self) -> dict[str, str]:
+        """Return paths through which other processes can open the held files."""
+        return {path: f"/proc/{os.getpid()}/fd/{fd}" for path, fd in self._listing.held.items()}
+
+    def know(self, entries: Iterable[Entry], handles: Mapping[str, str] | None = None) -> None:
+        """Add entries from another walk, so that a replaced file is detected.
+
+        ``handles`` comes from the process that made the walk. It is used because a broker may have
+        removed the files since then.
+        """
+        for entry in entries:
+            self._listing.entries[entry.path] = entry
+            handle = (handles or {}).get(entry.path)
+            if handle is not None:
+                with suppress(OSError):  # if this fails, the file is opened by its path
+                    fd = open_untouched(handle, os.O_RDONLY | os.O_CLOEXEC)
+                    self._listing.held[entry.path] = fd
+
+    def is_held(self, path: str) -> bool:
+        """Is this file held open, so that a broker cannot remove its data?"""
+        return path in self._listing.held
+
+    def release(self) -> None:
+        """Close the directory that was kept open.
+
+        The next call that opens a file then follows the whole path from the log directory.
+        """
+        if self._open_directory is not None:
+            os.close(self._open_directory[1])
+            self._open_directory = None
+
+    def stands_at(self, log_dir: str | Location) -> bool:
+        """Is the open directory still the one at ``log_dir``?"""
+        path = log_dir if isinstance(log_dir, str) else log_dir.path
+        try:
+            found, own = status_of(path), os.fstat(self._fd)
+        except (OSError, ValueError):
+            return False
+        return (found.st_dev, found.st_ino) == (own.st_dev, own.st_ino)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.close()
+
+    def _kind_of(self, path: str) -> FileKind | None:
+        entry = self._listing.entries.get(path)
+        return entry.kind if entry else None
+
+    def _directory_at(self, path: str) -> int:
+        """Open a directory component by component, and return its descriptor.
+
+        The last directory remains open, because files are read directory by directory.
+        """
+        topic = self.location.topic
+        if topic is not None and path.partition("/")[0] != topic:
+            raise OSError(errno.ENOENT, f"only the folder of topic {topic} was given")
+        if path == (topic or ""):
+            return self._fd
+        if self._open_directory is not None and self._open_directory[0] == path:
+            return self._open_directory[1]
+        fd = self._fd
+        for part in path.split("/")[topic is not None :]:
+            try:
+                inner = open_untouched(part, DIRECTORY_FLAGS, fd)
+            finally:
+                if fd != self._fd:
+                    os.close(fd)
+            fd = inner
+        self.release()
+        self._open_directory = (path, fd)
+        return fd
+
+    # -- reading ---------------------------------------------------------------
+
+    @property
+    def walk_findings(self) -> Sequence[Finding]:
+        """Findings about unreadable entries, about names, and about the checksums of a backup."""
+        return (*self._listing.findings, *self._checksum_findings)
+
+    @cached_property
+    def _checksum_findings(self) -> tuple[Finding, ...]:
+        # The holder of the lock is a broker, and the list of a backup never matters for a start.
+        found = None if self._held else first_mismatch(self)
+        return () if found is None else (found,)
+
+    def get(self, path: str) -> Entry | None:
+        """Return the entry that the walk found at this path, or ``None``."""
+        return self._listing.entries.get(path)
+
+    def children(self, directory: str) -> Sequence[Entry]:
+        """Return the entries directly below ``directory``, sorted by the bytes of their names.
+
+        The result is empty if the directory was not listed.
+        """
+        return self._listing.children.get(directory, [])
+
+    def open(self, path: str) -> EvidenceFile:
+        """Open a regular file in the log directory for positioned reads.
+
+        Raises :class:`UnreadableError` if the path is not below the log directory, or if the file
+        is missing, is unreadable, is not a regular file, or was replaced after the walk.
+        """
+        entry = self._listing.entries.get(path)
+        held = self._listing.held.get(path)
+        if entry is not None and held is not None:
+            return EvidenceFile(os.dup(held), entry.size, path)
+        kind = entry.kind if entry else None
+        above, _, name = path.rpartition("/")
+        try:
+            if entry is None and not _leads_down(path):
+                raise OSError(errno.EINVAL, "not a path below the log directory")
+            directory = self._directory_at(above)
+            if entry is None or entry.type != "file":
+                # The walk has already checked the type of the files that it listed.
+                found = status_of(name, dir_fd=directory)
+                if not stat.S_ISREG(found.st_mode):
+                    raise OSError(errno.EINVAL, "not a regular file")
+            fd = open_untouched(name, FILE_FLAGS, directory)
+        except FileNotFoundError as error:
+            if entry is not None and self.in_use is not False:
+                raise _changed(path, "removed") from None
+            raise UnreadableError(str(error), unreadable(path, error, kind)) from None
+        except OSError as error:
+            raise UnreadableError(str(error), unreadable(path, error, kind)) from None
+        after = os.fstat(fd)
+        if entry is not None and entry.type == "file":
+            seen, at_work = (entry.dev, entry.ino), self._replaced_at_work(kind)
+        else:
+            seen, at_work = (found.st_dev, found.st_ino), False
+        same = (after.st_dev, after.st_ino) == seen or at_work
+        # Inode numbers are reused, so the same number may now belong to a pipe.
+        if not same or not stat.S_ISREG(after.st_mode):
+            os.close(fd)
+            raise _changed(path, "replaced by another file")
+        return EvidenceFile(fd, after.st_size, path)
+
+    def _replaced_at_work(self, kind: FileKind | None) -> bool:
+        return self.in_use is not False and kind in _REPLACED_AT_WORK
+
+    def read(self, path: str, limit: int) -> bytes:
+        """Read at most ``limit`` + 1 bytes from the start of a regular file.
+
+        An offset index is returned as it was when its log was listed. Raises
+        :class:`UnreadableError`.
+        """
+        with self.open(path) as source:
+            parts: list[bytes] = []
+            position = 0
+            want = min(limit + 1, source.size)
+            try:
+                while position < want:
+                    data = source.pread(min(want - position, 1 << 20), position)
+                    if not data:
+                        break
+                    parts.append(data)
+                    position += len(data)
+            except OSError as error:
+                raise UnreadableError(
+                    str(error), unreadable(path, error, self._kind_of(path))
+                ) from None
+        return self._as_listed(path, b"".join(parts))
+
+    def _as_listed(self, path: str, data: bytes) -> bytes:
+        """Remove the entries that a broker has added to an index since its log was listed.
+
+        The file of an active index has its full size from the start, so its size does not show
+        which entries are new.
+        """
+        entry = self._listing.entries.get(path)
+        if entry is None or entry.kind is not FileKind.SEGMENT_INDEX or entry.topic is None:
+            return data
+        name = layout.segment_log(entry.partition or 0, entry.base or 0)
+        log = self._listing.entries.get(layout.topic_file(entry.topic, name))
+        held = self._listing.held.get(log.path) if log is not None else None
+        if log is None or held is None or os.fstat(held).st_size <= log.size:
+            return data
+        return offset_index.without_entries_from(data, log.size)
+
+    def prefetch(self, segments: Iterable[Entry]) -> None:
+        """Announce which segments of a topic are scanned next, in this order.
+
+        Small segments are then read together. This affects only the speed.
+        """
+        self._small.prefetch(segments)
+
+    def scan(
+        self,
+        segment: SegmentRef,
+        visit: Visit | None = None,
+        index: Prefix | None = None,
+        *,
+        on_bytes: OnBytes | None = None,
+        on_hole: OnHole | None = None,
+        resume_from: SegmentScan | None = None,
+    ) -> SegmentScan:
+        """Scan one segment. If the file cannot be opened, ``end`` is ``unreadable``.
+
+        For ``index``, ``on_bytes``, ``on_hole`` and ``resume_from``, see
+        :func:`cursus.evidence.scan.vectorized.scan_segment`.
+        """
+        if on_bytes is None and resume_from is None:
+            good = self._small.scan(self.open, segment, visit, index)
+            if good is not None:
+                return good
+        try:
+            source = self.open(segment.path)
+        except UnreadableError as error:
+            return SegmentScan(
+                segment=segment,
+                end="unreadable",
+                end_position=0,
+                first_offset=None,
+                last_offset=None,
+                record_count=0,
+                expected_next=segment.base,
+                findings=(replace(error.finding, step=3 if segment.internal else 2),),
+            )
+        with source:
+            return scan_segment(
+                source,
+                segment,
+                visit,
+                index,
+                on_bytes=on_bytes,
+                on_hole=on_hole,
+                resume_from=resume_from,
+            )

@@ -1,0 +1,162 @@
+"""Findings that are based on the names and types of the entries in a log directory.
+
+Source: docs/spec/README.md, decision 24; docs/spec/journal.md, section 8.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Mapping
+from typing import Any, Final
+
+from cursus import layout
+from cursus.findings import Effect, Finding, Step, finding
+from cursus.layout import FileClass, FileKind
+from cursus.replay.finding_limits import Limit, type_name
+from cursus.replay.interfaces import Entry
+
+_NOT_PERMITTED: Final = {errno.EACCES, errno.EPERM}
+#: The broker does not read these files at startup, so it does not matter if they are unreadable.
+_NOT_READ: Final = {FileClass.FOREIGN, FileClass.LOCK, FileClass.TEMPORARY}
+#: The recovery step that has to read each kind of file or directory. The default is 3 inside
+#: ``__consumer_offsets``, otherwise 2.
+_STEPS: Final[dict[FileKind, Step]] = {
+    FileKind.TOPIC_MANIFEST: 1,
+    FileKind.JOURNAL: 4,
+    FileKind.JOURNAL_MANIFEST: 4,
+    FileKind.HWM: 5,
+    FileKind.PRODUCERS: 5,
+    FileKind.AGGREGATE_DIRECTORY: 5,
+    FileKind.AGGREGATE_INDEX: 5,
+    FileKind.AGGREGATE_KEYS: 5,
+    FileKind.AGGREGATE_SNAPSHOTS: 5,
+}
+#: Kinds of entries that are reported if they exist, with the code and the message.
+_NOTEWORTHY: Final[dict[FileKind, tuple[str, str]]] = {
+    FileKind.TOPIC_MANIFEST_TEMP: ("stale_temporary_file", "a save of the manifest was cut off"),
+    FileKind.JOURNAL_COMPACTION_TEMP: (
+        "stale_temporary_file",
+        "a compaction of the journal was cut off",
+    ),
+    FileKind.HWM_TEMP: ("stale_temporary_file", "a write of the checkpoint was cut off"),
+    FileKind.PRODUCERS_TEMP: ("stale_temporary_file", "a write of the checkpoint was cut off"),
+    FileKind.AGGREGATE_SNAPSHOTS_TEMP: (
+        "stale_temporary_file",
+        "a rewrite of the aggregate snapshots was cut off",
+    ),
+    FileKind.LIFECYCLE_EPOCH_TEMP: (
+        "stale_temporary_file",
+        "a write of the lifecycle marker was cut off",
+    ),
+    FileKind.MIGRATION_AUTHORITY: (
+        "obsolete_migration_file",
+        "the migration authority of the August builds; nothing reads it any more",
+    ),
+    FileKind.MANIFEST_MIGRATION_TEMP: (
+        "older_storage",
+        "a temporary file of a removed tool that created manifests",
+    ),
+    FileKind.COMPACTED_RANGE: ("newer_storage", "a file of later builds that support clusters"),
+    FileKind.RAFT_DIRECTORY: (
+        "distributed_internal_metadata",
+        "the state of a distributed broker: __consumer_offsets is not authoritative here",
+    ),
+}
+#: What the files of later releases are for (docs/spec/later-generations.md, section 5).
+_LATER: Final = {
+    FileKind.AGGREGATE_SNAPSHOTS_V2: "aggregate snapshots, which this broker does not read",
+    FileKind.BOOTSTRAP_PENDING: "the replacement of this replica is unfinished",
+    FileKind.BOOTSTRAP: "a part of the replacement of a replica",
+    FileKind.LINEAGE: "the lineage of the partition, which is derived from other files",
+    FileKind.CLEANUP_GENERATION: "a disposable token of the log cleanup",
+    FileKind.CONSUMER_CACHE: "a cache of consumer metadata",
+    FileKind.RAFT_FORMAT: "the format marker of a cluster",
+}
+assert _LATER.keys() == layout.LATER_KINDS
+
+
+def unreadable(path: str, error: OSError, kind: FileKind | None = None) -> Finding:
+    """Create the finding ``file_unreadable``.
+
+    It names the recovery step that has to read this file or directory.
+
+    Source: docs/spec/README.md, decision 24.
+    """
+    parts = tuple(path.split("/"))
+    if kind is None or (kind is FileKind.UNKNOWN and len(parts) == 1):
+        kind = layout.classify(parts, directory=True).kind
+    needed = layout.file_class(kind)
+    effect: Effect = "refuses"
+    if kind is not FileKind.RAFT_DIRECTORY and needed in _NOT_READ:
+        effect = "ignores"
+    elif error.errno in _NOT_PERMITTED:
+        effect = "unknown"
+    elif needed in {FileClass.DERIVED, FileClass.CLIENT_DATA}:
+        effect = "recovers"
+    return finding(
+        "file_unreadable",
+        path,
+        message=f"cannot be read: {error.strerror or error}",
+        effect=effect,
+        severity="error" if effect in {"refuses", "unknown"} else "info",
+        step=3 if parts[0] == layout.INTERNAL_TOPIC and len(parts) > 1 else _STEPS.get(kind, 2),
+        errno=errno.errorcode.get(error.errno or 0, str(error.errno)),
+    )
+
+
+def changed_while_reading(path: str, what: str) -> Finding:
+    """Create the finding ``file_changed_while_reading``. ``what`` is a word such as "removed"."""
+    message = f"was {what} while the directory was being read"
+    return finding("file_changed_while_reading", path, message=message)
+
+
+class _EntryFindings:
+    """Collects findings about temporary files, files of other builds, and unknown names."""
+
+    def __init__(self, in_use: bool | None) -> None:
+        self.in_use = in_use
+        self.items: list[Finding] = []
+        self._limit = Limit()
+
+    def add(self, code: str, path: str, message: str, **detail: Any) -> None:
+        if self._limit.admits(code):
+            self.items.append(finding(code, path, message=message, **detail))
+
+    def look(self, entry: Entry, parent: FileKind | None) -> None:
+        known = _NOTEWORTHY.get(entry.kind)
+        if known is not None:
+            code, message = known
+            if self.in_use and layout.file_class(entry.kind) is FileClass.TEMPORARY:
+                message = "a broker may be writing it right now"
+            self.add(code, entry.path, message)
+        elif entry.kind in _LATER and parent is not FileKind.BOOTSTRAP:
+            named = f"{entry.kind.replace('_', ' ')} files"
+            self.add("newer_storage", entry.path, _LATER[entry.kind], later_format=named)
+        elif entry.kind is FileKind.UNKNOWN and parent is not FileKind.UNKNOWN:
+            if entry.type == "symlink" and layout.is_topic_name(entry.path):
+                return  # another check reports links whose name is a topic name
+            what = "a file of this name" if entry.type == "file" else f"a {type_name(entry.type)}"
+            folder, _, name = entry.path.partition("/")
+            left = folder == layout.GUARD and name in layout.IN_GUARD
+            text = "`cursus replace` has left this" if left else f"no broker writes {what} here"
+            self.add("unknown_file", entry.path, text)
+
+    def close(self) -> list[Finding]:
+        for code, _, more in self._limit.hidden():
+            self.items.append(finding(code, "", message=f"{more} more of these", repeated=more))
+        return self.items
+
+
+def findings_of_names(by_path: Mapping[str, Entry], in_use: bool | None) -> list[Finding]:
+    """Return the findings that are based on entry names, in the order of ``by_path``."""
+    found = _EntryFindings(in_use)
+    if in_use:
+        found.add("storage_in_use", layout.LOG_DIR_LOCK, "a broker holds this lock")
+    for path, entry in by_path.items():
+        for moment in (entry.mtime_ns, entry.ctime_ns):
+            if not -(2**63) <= moment < 2**63:
+                found.add("file_time_out_of_range", path, f"its time is {moment} ns after 1970")
+        if entry.kind is FileKind.UNKNOWN or entry.kind in _NOTEWORTHY or entry.kind in _LATER:
+            parent = by_path.get(path.rpartition("/")[0])
+            found.look(entry, parent.kind if parent else None)
+    return found.close()

@@ -1,0 +1,265 @@
+"""List a log directory as it was at one moment, even while a broker writes to it.
+
+Files can appear, move or disappear between the listing of a directory and the reading of its
+entries. Every directory is therefore listed again after its entries were read, until two lists
+agree. The log directory itself is checked last, so that the manifest, the journal and the topic
+names match everything that was read.
+
+If a broker may be running, the files are opened immediately and remain open (*held*), so that
+retention and compaction cannot remove their data. Each log is read only up to its size in the
+listing. If a file refers to data in another file, the order of reading ensures that this data is
+also read::
+
+    journal, manifest        before every log, so that the logs contain all records of the
+                             transactions that are committed in the journal
+    __consumer_offsets       before the topics whose offsets were committed
+    checkpoints, indexes     before the logs of the same directory
+    journal again            after every log, to check that no transaction was decided meanwhile
+
+Source: docs/spec/README.md, decision 38.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from dataclasses import dataclass, field
+from typing import Final
+
+from cursus import layout
+from cursus.evidence.fs.entry_findings import changed_while_reading, unreadable
+from cursus.evidence.fs.files import (
+    DIRECTORY_FLAGS,
+    FILE_FLAGS,
+    entry_type,
+    names_at,
+    open_untouched,
+    status_of,
+)
+from cursus.findings import Finding, finding
+from cursus.layout import FileKind, Name
+from cursus.replay.interfaces import Entry
+from cursus.system import raise_descriptor_limit
+
+#: Maximum depth of the listing. A broker creates nothing below depth 3.
+MAX_DEPTH: Final = 16
+#: Maximum time, in seconds, to keep repeating the listing while the directory is changing.
+PATIENCE: Final = 1.0
+#: Maximum number of times that one directory is listed again because it changes.
+_TRIES: Final = 20
+#: File descriptors that are reserved for other purposes, and the maximum number of files that are
+#: held open.
+_RESERVED: Final = 256
+_MOST_HELD: Final = 1 << 18
+
+
+@dataclass(slots=True)
+class Listing:
+    """The result of a walk. ``held`` maps paths to descriptors, which :meth:`release` closes.
+
+    ``children`` contains the entries of each directory that could be listed. ``steady`` means that
+    all entries show the directory at the same moment.
+    """
+
+    entries: dict[str, Entry] = field(default_factory=dict)
+    children: dict[str, list[Entry]] = field(default_factory=dict)
+    findings: list[Finding] = field(default_factory=list)
+    held: dict[str, int] = field(default_factory=dict)
+    steady: bool = True
+
+    def add(self, other: Listing) -> None:
+        """Add the results of a subdirectory."""
+        self.entries.update(other.entries)
+        self.children.update(other.children)
+        self.findings += other.findings
+        self.held.update(other.held)
+        self.steady &= other.steady
+
+    def release(self) -> None:
+        """Close the held files. You can call this twice."""
+        while self.held:
+            os.close(self.held.popitem()[1])
+
+
+def take_listing(log_dir: int, *, hold: bool, topic: str | None = None) -> Listing:
+    """List everything below the open directory ``log_dir``.
+
+    Set ``hold`` if a broker may be writing. The files then remain open. With ``topic``, the open
+    directory is listed as the folder of this topic. Raises ``OSError`` if ``log_dir`` itself cannot
+    be listed.
+    """
+    patience = time.monotonic() + PATIENCE
+    while True:
+        walk = _Walk(hold)
+        listing = walk.root(log_dir) if topic is None else walk.as_topic(log_dir, topic)
+        if listing.steady or time.monotonic() > patience:
+            return listing
+        listing.release()
+
+
+def _entry(path: str, name: Name | Entry, found: os.stat_result) -> Entry:
+    """Create the entry at ``path`` from its ``name`` and its ``lstat`` result."""
+    return Entry(
+        path=path,
+        kind=name.kind,
+        type=entry_type(found.st_mode),
+        size=found.st_size,
+        mtime_ns=found.st_mtime_ns,
+        ctime_ns=found.st_ctime_ns,
+        mode=stat.S_IMODE(found.st_mode),
+        dev=found.st_dev,
+        ino=found.st_ino,
+        topic=name.topic,
+        partition=name.partition,
+        base=name.base,
+        number=name.number,
+    )
+
+
+class _Walk:
+    """A walk through the whole directory.
+
+    ``room`` is the number of additional files that can be held open. ``top`` is the path of the
+    directory at which the walk begins.
+    """
+
+    def __init__(self, hold: bool) -> None:
+        self.room = _room() if hold else 0
+        self.top: tuple[str, ...] = ()
+
+    def root(self, log_dir: int) -> Listing:
+        names = names_at(log_dir)
+        listing = self._look_at(log_dir, (), names)
+        if set(names_at(log_dir)) != set(names) or not _as_before(log_dir, listing):
+            listing.steady = False
+        return listing
+
+    def as_topic(self, folder: int, name: str) -> Listing:
+        self.top = (name,)
+        listing = self._directory(folder, self.top)
+        entry = _entry(name, layout.classify((name,), directory=True), os.fstat(folder))
+        listing.entries[name], listing.children[""] = entry, [entry]
+        return listing
+
+    def _directory(self, parent: int, parts: tuple[str, ...]) -> Listing:
+        path = "/".join(parts)
+        listing = Listing()
+        try:
+            fd = open_untouched("." if parts == self.top else parts[-1], DIRECTORY_FLAGS, parent)
+        except FileNotFoundError:
+            changed = changed_while_reading(path, "removed")
+            return Listing(findings=[changed], steady=False)
+        except OSError as error:
+            return Listing(findings=[_cannot_list(parts, error)])
+        try:
+            names = names_at(fd)
+            for _ in range(_TRIES):
+                listing = self._look_at(fd, parts, names)
+                before, names = names, names_at(fd)
+                if set(before) == set(names):
+                    return listing
+                listing.release()
+            listing = self._look_at(fd, parts, names)
+            listing.steady = False
+        except OSError as error:
+            listing.release()
+            return Listing(findings=[_cannot_list(parts, error)])
+        finally:
+            os.close(fd)
+        return listing
+
+    def _look_at(self, fd: int, parts: tuple[str, ...], names: list[str]) -> Listing:
+        """Read the entries of a directory and everything below it."""
+        path = "/".join(parts)
+        above = f"{path}/" if path else ""
+        listing = Listing()
+        found: list[Entry] = []
+        for name in names:
+            entry = _look(fd, above + name, (*parts, name), listing)
+            if entry is not None:
+                found.append(entry)
+        if self.room:
+            found.sort(key=_before_what_they_refer_to)
+        children = listing.children[path] = []
+        for entry in found:
+            if entry.type == "directory":
+                inner = (*parts, entry.path.removeprefix(above))
+                if len(inner) < MAX_DEPTH:
+                    listing.add(self._directory(fd, inner))
+                else:
+                    text = f"directory at depth {MAX_DEPTH}; not examined further"
+                    listing.findings.append(finding("unknown_file", entry.path, message=text))
+            elif self.room and entry.type == "file":
+                entry = self._hold(fd, entry, above, listing)
+            listing.entries[entry.path] = entry
+            children.append(entry)
+        return listing
+
+    def _hold(self, directory: int, entry: Entry, above: str, listing: Listing) -> Entry:
+        """Open a file and keep it open. Return its entry."""
+        try:
+            fd = open_untouched(entry.path.removeprefix(above), FILE_FLAGS, directory)
+        except OSError as error:
+            if error.errno in {errno.EMFILE, errno.ENFILE}:
+                self.room = 0
+            return entry  # the error is reported when the file is read
+        now = os.fstat(fd)
+        if not stat.S_ISREG(now.st_mode):
+            os.close(fd)
+            return entry
+        self.room -= 1
+        listing.held[entry.path] = fd
+        return _entry(entry.path, entry, now)
+
+
+def _look(directory: int, path: str, parts: tuple[str, ...], listing: Listing) -> Entry | None:
+    try:
+        found = status_of(parts[-1], dir_fd=directory)
+    except FileNotFoundError:
+        return None  # removed after it was listed; the next listing will show this
+    except OSError as error:
+        listing.findings.append(unreadable(path, error))
+        return None
+    return _entry(path, layout.classify(parts, directory=stat.S_ISDIR(found.st_mode)), found)
+
+
+def _cannot_list(parts: tuple[str, ...], error: OSError) -> Finding:
+    return unreadable("/".join(parts), error, layout.classify(parts, directory=True).kind)
+
+
+def _before_what_they_refer_to(entry: Entry) -> int:
+    """Return the position of an entry in the reading order.
+
+    The docstring of this module describes this order.
+    """
+    if "/" not in entry.path:
+        return 0 if entry.type != "directory" else 1 if entry.path == layout.INTERNAL_TOPIC else 2
+    if entry.type == "directory":
+        return 0
+    return 2 if entry.kind is FileKind.SEGMENT_LOG else 1
+
+
+def _as_before(log_dir: int, listing: Listing) -> bool:
+    """Are the manifest and the journal unchanged since the walk read them?"""
+    for path in (layout.MANIFEST, layout.JOURNAL):
+        entry = listing.entries.get(path)
+        try:
+            now = status_of(path, dir_fd=log_dir)
+        except OSError:
+            now = None
+        if entry is None or now is None:
+            if entry is not None or now is not None:
+                return False
+        elif (now.st_dev, now.st_ino, now.st_size) != (entry.dev, entry.ino, entry.size):
+            return False
+    return True
+
+
+def _room() -> int:
+    """Return the number of files that can be held open.
+
+    The function also raises the soft limit of the process for open files.
+    """
+    return max(raise_descriptor_limit(_MOST_HELD) - _RESERVED, 0)

@@ -1,0 +1,71 @@
+"""Use the kernel's list of locks to find out whether a broker is using a log directory.
+
+Source: docs/spec/README.md, decision 15.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from typing import Final
+
+from cursus import layout
+from cursus.evidence.fs.files import open_untouched, status_of
+
+#: Inode of the initial PID namespace (linux/proc_ns.h). Other namespaces do not list all locks.
+_INITIAL_PID_NAMESPACE: Final = 0xEFFFFFFC
+_PROC_LOCKS: Final = "/proc/locks"
+_PROC_PID_NAMESPACE: Final = "/proc/self/ns/pid"
+
+
+def is_in_use(log_dir: int) -> bool | None:
+    """Does a process hold the lock file of the open directory ``log_dir``?
+
+    Returns ``None`` if this is unknown. This happens if there is no ``/proc/locks``, or if this
+    process is in its own PID namespace, which hides locks of other processes. It also happens if
+    ``/proc/locks`` contains a lock with the inode number of the lock file, but with another device
+    number. Some file systems report two device numbers for one file.
+    """
+    try:
+        lock = status_of(layout.LOG_DIR_LOCK, log_dir)
+    except FileNotFoundError:
+        return False
+    except OSError:
+        return None
+    if not stat.S_ISREG(lock.st_mode):
+        return None if stat.S_ISLNK(lock.st_mode) else False
+    device = f"{os.major(lock.st_dev):02x}:{os.minor(lock.st_dev):02x}"
+    try:
+        with open(_PROC_LOCKS, encoding="ascii", errors="replace") as locks:
+            lines = locks.read().splitlines()
+        namespace = os.stat(_PROC_PID_NAMESPACE).st_ino
+    except OSError:
+        return None
+    doubtful = namespace != _INITIAL_PID_NAMESPACE
+    for line in lines:
+        # Format: "1: FLOCK  ADVISORY  WRITE 1234 08:01:5678 0 EOF".
+        # The lines of waiting processes contain "->".
+        if "->" in line:
+            continue
+        fields = line.split()
+        if len(fields) < 6 or fields[1] != "FLOCK":
+            continue
+        held_device, _, inode = fields[5].rpartition(":")
+        if inode != str(lock.st_ino):
+            continue
+        if held_device == device:
+            return True
+        doubtful = True
+    return None if doubtful else False
+
+
+def is_path_in_use(log_dir: str) -> bool | None:
+    """Call :func:`is_in_use` for a path. Return ``None`` if the directory cannot be opened."""
+    try:
+        fd = open_untouched(log_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except OSError:
+        return None
+    try:
+        return is_in_use(fd)
+    finally:
+        os.close(fd)

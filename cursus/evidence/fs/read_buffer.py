@@ -1,0 +1,243 @@
+"""Positioned reads through a reused window.
+
+Files are never mapped into memory. If a mapped file shrinks, the process dies, but a short read can
+be reported as a finding. A window has :data:`CHUNK` bytes, or contains one record if the record is
+larger (up to 64 MiB plus its length field).
+
+:class:`Window` returns bytes for decoding single records. :class:`FrameWindow` is a reused buffer
+for arrays. It only moves forward, so every byte of the file is read once.
+
+Source: docs/design.md, principle 6.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Final
+
+import numpy as np
+
+from cursus.formats.segment.columns import SLACK
+from cursus.formats.segment.text_column import Bytes
+from cursus.replay.interfaces import ByteSource
+
+#: Called once for each part of a file, in order, with its position and its bytes.
+OnBytes = Callable[[int, memoryview], None]
+#: Called for a hole instead of ``OnBytes``, with its position and length. A hole reads as
+#: zeros.
+OnHole = Callable[[int, int], None]
+
+CHUNK: Final = 1 << 20
+#: A buffer of up to this size is reused, even if the next file is small.
+_SMALL: Final = 8 << 20
+
+
+class ShortReadError(OSError):
+    """The file is shorter than when it was opened."""
+
+    def __init__(self, position: int) -> None:
+        super().__init__(f"the file ends at byte {position}, before the size it had when opened")
+        self.position = position
+
+
+def read_exactly(source: ByteSource, length: int, position: int) -> bytes:
+    """Read ``length`` bytes at ``position``. Raises :class:`ShortReadError`."""
+    return _read_at_least(source, length, length, position)
+
+
+class Window:
+    """A file that is read through a buffer. ``size`` does not change."""
+
+    __slots__ = ("_buffer", "_source", "_start", "size")
+
+    def __init__(self, source: ByteSource, size: int) -> None:
+        self._source = source
+        self.size = size
+        self._buffer = b""
+        self._start = 0
+
+    def get(self, position: int, length: int) -> bytes:
+        """Return ``length`` bytes from ``position`` onwards. The file must contain all of them."""
+        offset = position - self._start
+        if offset < 0 or offset + length > len(self._buffer):
+            self.fill(position, length)
+            offset = 0
+        return self._buffer[offset : offset + length]
+
+    def probe(self, position: int, length: int) -> bytes:
+        """Return bytes like :meth:`get`, but without moving the window.
+
+        Invalid lengths can point to places far ahead. If the window moved to each of them, the file
+        would be read many times.
+        """
+        offset = position - self._start
+        if offset < 0 or offset + length > len(self._buffer):
+            return read_exactly(self._source, length, position)
+        return self._buffer[offset : offset + length]
+
+    def find(self, prefix: bytes, position: int) -> int | None:
+        """Return the first position of ``prefix`` from ``position`` onwards, or ``None``.
+
+        ``prefix`` must not begin with a zero byte, because holes are skipped.
+        """
+        while position + len(prefix) <= self.size:
+            offset = position - self._start
+            if offset < 0 or offset + len(prefix) > len(self._buffer):
+                position = self._source.data_from(position)
+                if position + len(prefix) > self.size:
+                    break
+                self.fill(position, len(prefix))
+                offset = 0
+            at = self._buffer.find(prefix, offset)
+            if at >= 0:
+                return self._start + at
+            position = self._start + len(self._buffer) - len(prefix) + 1
+        return None
+
+    def fill(self, position: int, length: int) -> tuple[bytes, int]:
+        """Move the window so that it begins at ``position`` and has at least ``length`` bytes."""
+        want = min(max(length, CHUNK), self.size - position)
+        self._buffer, self._start = b"", position  # free the old buffer before reading the new one
+        self._buffer = _read_at_least(self._source, length, want, position)
+        return self._buffer, position
+
+
+def _read_at_least(source: ByteSource, least: int, want: int, position: int) -> bytes:
+    """Read up to ``want`` bytes, but no fewer than ``least``.
+
+    If the file shrinks or the disk fails, the bytes before the error are used. Raises
+    :class:`ShortReadError` and ``OSError``.
+    """
+    data = source.pread(want, position)
+    if len(data) == want:
+        return data
+    parts = [data]
+    got = len(data)
+    while got < want:
+        try:
+            more = source.pread(want - got, position + got)
+        except OSError:
+            if got < least:
+                raise
+            break
+        if not more:
+            if got < least:
+                raise ShortReadError(position + got)
+            break
+        parts.append(more)
+        got += len(more)
+    return b"".join(parts)
+
+
+class ScanBuffer:
+    """The memory of a window, which is reused."""
+
+    __slots__ = ("data", "raw")
+
+    def __init__(self) -> None:
+        self.raw = bytearray()
+        self.data: Bytes = np.frombuffer(self.raw, np.uint8)
+
+    def reserve(self, size: int, keep: slice | None = None) -> None:
+        """Make room for ``size`` bytes and SLACK, and copy the bytes of ``keep`` to the start.
+
+        The memory is reused unless it is too small, far too large, or still referenced by a batch.
+        """
+        wanted = size + SLACK
+        kept = self.raw[keep] if keep is not None else b""
+        if wanted <= len(self.raw) <= max(4 * wanted, _SMALL) and not self._watched():
+            self.raw[: len(kept)] = kept
+            return
+        del self.data  # free the old buffer first, unless a batch refers to it
+        self.raw = bytearray()
+        self.raw = bytearray(wanted)
+        self.raw[: len(kept)] = kept
+        self.data = np.frombuffer(self.raw, np.uint8)
+
+    def _watched(self) -> bool:
+        return self._references() > _UNWATCHED
+
+    def _references(self) -> int:
+        # Every column and every view of the window refers to this array.
+        return sys.getrefcount(self.data)
+
+
+_UNWATCHED: Final = ScanBuffer()._references()
+
+
+class FrameWindow:
+    """A file that is read through a :class:`ScanBuffer`, from ``start`` to its end.
+
+    ``start`` is the file position of the first byte of the buffer. ``filled`` is the number of
+    valid bytes.
+    """
+
+    __slots__ = ("_on_bytes", "_source", "buffer", "filled", "size", "start", "window")
+
+    def __init__(
+        self,
+        source: ByteSource,
+        size: int,
+        window: int,
+        on_bytes: OnBytes | None,
+        start: int = 0,
+    ) -> None:
+        self._source = source
+        self._on_bytes = on_bytes
+        self.size = size
+        self.window = window
+        self.buffer = ScanBuffer()
+        self.start = start
+        self.filled = 0
+        self.buffer.reserve(min(window, size - start))
+
+    @property
+    def at_end(self) -> bool:
+        """Has the whole file been read?"""
+        return self.start + self.filled >= self.size
+
+    def advance(self, used: int, need: int = 0) -> bool:
+        """Drop the first ``used`` bytes, and fill the window with at least ``need`` bytes.
+
+        Returns False at the end of the file or after an error. The next reader of the same bytes
+        gets the same error.
+        """
+        rest = self.filled - used
+        capacity = min(max(self.window, need), self.size - self.start - used)
+        self.buffer.reserve(capacity, slice(used, self.filled))
+        self.start += used
+        self.filled = rest
+        while self.filled < capacity:
+            got = self._read(capacity)
+            if not got:
+                break
+            if self._on_bytes is not None:
+                with memoryview(self.buffer.raw)[self.filled : self.filled + got] as part:
+                    self._on_bytes(self.start + self.filled, part.toreadonly())
+            self.filled += got
+        return self.filled > rest
+
+    def jump(self, position: int, window: int) -> None:
+        """Drop all bytes, and fill a window of this size at ``position``."""
+        self.start, self.filled, self.window = position, 0, window
+        self.advance(0)
+
+    def drain(self, on_hole: OnHole | None) -> None:
+        """Deliver all remaining bytes without storing them."""
+        while self.advance(self.filled):
+            if on_hole is None:
+                continue
+            at = self.start + self.filled
+            length = self._source.data_from(at) - at
+            if length > 0:
+                on_hole(at, length)
+                self.start, self.filled = at + length, 0
+
+    def _read(self, capacity: int) -> int:
+        position = self.start + self.filled
+        try:
+            with memoryview(self.buffer.raw)[self.filled : capacity] as part:
+                return self._source.pread_into(part, position)
+        except OSError:
+            return 0

@@ -1,0 +1,262 @@
+"""Use the bytes in and around a damaged part of a segment to find the cause of the damage.
+
+The scan reports which rule a frame breaks, but an operator needs the cause. For example, an invalid
+length can be caused by a flipped bit, a lost disk sector, a copy in text mode or the output of
+another program. A cause is named only if the bytes prove it.
+
+Source: docs/spec/README.md, decision 39.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from cursus.catalogue import FINDINGS
+from cursus.console.terminal import counted, spanned
+from cursus.findings import FormatError, Lost
+from cursus.formats import crlf as text_mode
+from cursus.formats.segment.later_records import decode
+from cursus.replay.interfaces import SegmentRef, UnreachableRun
+
+#: Maximum number of bytes that are examined in a damaged part. A longer run of zeros is reported
+#: with this length.
+LOOKED_AT: Final = 1 << 20
+#: A shorter run of zero bytes may belong to a valid record.
+_FEWEST_ZEROS: Final = 64
+SECTOR: Final = 512
+#: Maximum number of printable characters that a message quotes.
+_SHOWN: Final = 40
+_FEWEST_CHARACTERS: Final = 8
+#: Maximum number of ranges of damaged records that a message lists separately.
+_PIECES: Final = 2
+#: The first bytes of files that other programs write.
+_HEADERS: Final[Mapping[bytes, str]] = {
+    b"\x1f\x8b\x08": "gzip data",
+    b"\x28\xb5\x2f\xfd": "zstd data",
+    b"\x04\x22\x4d\x18": "lz4 data",
+    b"\xfd7zXZ\0": "xz data",
+    b"BZh": "bzip2 data",
+    b"PK\x03\x04": "a zip archive",
+    b"\x7fELF": "a program",
+    b"%PDF-": "a PDF document",
+    b"\x89PNG": "a PNG image",
+    b"SQLite format 3\0": "a SQLite database",
+}
+#: The advice for a damaged segment. It is the same for every error code.
+DAMAGED: Final = FINDINGS["corrupt_non_tail"].action
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A damaged part of a segment.
+
+    ``data`` contains the first bytes of this part, up to :data:`LOOKED_AT` bytes. ``before``
+    contains the bytes from the start of the disk sector up to this part. ``expected`` is the offset
+    of the record that should begin here. ``runs`` contains the complete frames after this part.
+    ``length`` is the length of the record according to its own fields, or ``None`` if they are
+    invalid. ``ordered`` is False if older records do not show which offsets are damaged.
+    """
+
+    ref: SegmentRef
+    position: int
+    data: bytes
+    expected: int
+    runs: Sequence[UnreachableRun] = ()
+    length: int | None = None
+    before: bytes = b""
+    ordered: bool = True
+
+    @property
+    def end(self) -> int | None:
+        """The offset after the last record of the segment, or ``None`` if unknown."""
+        read = max((run.last_offset + 1 for run in self.runs), default=None)
+        if read is None or self.ref.following is None:
+            return self.ref.following if read is None else read
+        return max(read, self.ref.following)
+
+    @property
+    def damaged(self) -> tuple[tuple[int, int], ...]:
+        """The first and last offset of each range of damaged records.
+
+        The result is empty if the offsets are unknown. This happens if compaction may have removed
+        records, or if the offsets are out of order.
+        """
+        if self.ref.gaps_allowed or self.end is None or not self.ordered:
+            return ()
+        found, at = [], self.expected
+        for run in self.runs:
+            if run.first_offset < at or run.last_offset - run.first_offset >= run.records:
+                return ()
+            if run.first_offset > at:
+                found.append((at, run.first_offset - 1))
+            at = run.last_offset + 1
+        if at < self.end:
+            found.append((at, self.end - 1))
+        return tuple(found)
+
+    @property
+    def lost(self) -> Lost:
+        """Describe what would be lost if the file were truncated here."""
+        records = sum(run.records for run in self.runs) or None
+        if not self.ordered:
+            return Lost(self.ref.size - self.position, records)
+        if self.damaged:
+            records = (records or 0) + sum(last - first + 1 for first, last in self.damaged)
+        last = None if self.end is None else max(self.end - 1, self.expected)
+        return Lost(self.ref.size - self.position, records, self.expected, last)
+
+
+@dataclass(frozen=True, slots=True)
+class Damage:
+    """The description of a damaged part of a segment.
+
+    If ``action`` is ``None``, the advice of the error code applies.
+    """
+
+    message: str
+    detail: Mapping[str, object]
+    action: str | None = None
+
+
+def explain(place: Place, found: str) -> Damage:
+    """Describe a damaged part of a segment. Name the cause if it can be proved.
+
+    Otherwise, use ``found``, which is the description from the scan.
+    """
+    detail = _offsets(place)
+    action = DAMAGED
+    if _was_copied_as_text(place.data):
+        found, action = text_mode.CAUSE, text_mode.ADVICE
+    elif (length := _flipped_length(place)) is not None:
+        found = f"its length differs from {length} in a single bit"
+    elif _is_complete(place):
+        pass  # only the length is wrong, so zeros in the payload are not damage
+    elif place.length == int.from_bytes(place.data[:4], "big"):
+        pass  # all lengths are right, so nothing shows which bytes have changed
+    elif (zeros := _zeros(place)) is not None:
+        at, count = zeros
+        detail["zeros"] = [at, count]
+        what = "disk sector" if at % SECTOR == count % SECTOR == 0 else "write"
+        found = f"a {what} was lost: the {count:,} bytes from byte {at} on are zeros"
+        if at < place.position:
+            record = f"record {place.expected - 1}" if place.ordered else "the record before it"
+            found += f". The end of {record} is among them"
+    elif (foreign := _foreign(place.data)) is not None:
+        found = f"another program wrote {foreign} into the file"
+    sentences = (_subject(place), found, _readable(place))
+    message = ". ".join(text[0].upper() + text[1:] for text in sentences if text)
+    return Damage(message[0].lower() + message[1:], detail, action)
+
+
+def unreadable_record(error: FormatError) -> str:
+    """Return a clause that explains why a record cannot be decoded."""
+    match error.code, error.detail:
+        case "record_field_truncated", {"field": field}:
+            return f"its field {field} runs past the end of the record"
+        case "record_trailing_bytes", {"trailing": int(count)}:
+            return f"{counted(count, 'byte')} follow its last field"
+        case code, _ if code.endswith("_out_of_range"):
+            return f"its {error.message}"
+        case "record_checksum_mismatch", _:
+            return "its checksum does not match its content"
+    return "it does not begin like a record"
+
+
+# -- affected records ---------------------------------------------------------------------
+
+
+def _offsets(place: Place) -> dict[str, object]:
+    """Return the first range of damaged offsets, and the range of readable offsets after it."""
+    if not place.damaged or not place.runs:
+        return {}
+    after = [place.runs[0].first_offset, place.runs[-1].last_offset]
+    return {"damaged_offsets": list(place.damaged[0]), "readable_offsets_after": after}
+
+
+def _subject(place: Place) -> str:
+    count = sum(last - first + 1 for first, last in place.damaged)
+    if not count:
+        return f"no record can be read at byte {place.position}"
+    if len(place.damaged) > _PIECES:
+        first, last = place.damaged[0][0], place.damaged[-1][1]
+        return f"{counted(count, 'record')} between offsets {first} and {last} are damaged"
+    pieces = [spanned("record", *piece) for piece in place.damaged]
+    return f"{' and '.join(pieces)} {'is' if count == 1 else 'are'} damaged"
+
+
+def _readable(place: Place) -> str:
+    """Describe the records after the damaged part that can still be read."""
+    if not place.runs:
+        return ""
+    count = sum(run.records for run in place.runs)
+    first, last = place.runs[0].first_offset, place.runs[-1].last_offset
+    what = counted(count, "complete record") + " after it"
+    if last - first + 1 == count and place.ordered:
+        what = spanned("record", first, last)
+    return f"{what} can still be read, but no broker will read {'it' if count == 1 else 'them'}"
+
+
+# -- causes -----------------------------------------------------------------------------------
+
+
+def _was_copied_as_text(data: bytes) -> bool:
+    """Is the record valid if every CR LF is replaced with LF?"""
+    original = text_mode.original(data)
+    if original is None:
+        return False
+    length = int.from_bytes(original[:4], "big")
+    try:
+        decode(original[4 : 4 + length])
+    except FormatError:
+        return False
+    return 4 + length <= len(original)
+
+
+def _flipped_length(place: Place) -> int | None:
+    """Return the true length of a complete record if the stored length differs in one bit."""
+    true = place.length
+    if true is None and place.runs:
+        true = place.runs[0].position - place.position - 4
+    stored = int.from_bytes(place.data[:4], "big")
+    if true is None or true <= 0 or (stored ^ true).bit_count() != 1:
+        return None
+    try:
+        decode(place.data[4 : 4 + true])
+    except FormatError:
+        return None
+    return true
+
+
+def _is_complete(place: Place) -> bool:
+    """Is the record valid if it extends to the next readable record, or to the end of the file?"""
+    end = place.runs[0].position if place.runs else place.ref.size
+    try:
+        decode(place.data[4 : end - place.position])
+    except FormatError:
+        return False
+    return True
+
+
+def _zeros(place: Place) -> tuple[int, int] | None:
+    """Return the position and length of the first long run of zeros."""
+    data = place.data
+    begin = data.find(bytes(_FEWEST_ZEROS))
+    if begin < 0:
+        return None
+    length = len(data) - begin - len(data[begin:].lstrip(b"\0"))
+    # The previous record can end with a few valid zeros, so only a long run of zeros counts.
+    if begin == 0 and len(place.before) >= _FEWEST_ZEROS and not place.before.strip(b"\0"):
+        begin, length = -len(place.before), length + len(place.before)
+    return place.position + begin, length
+
+
+def _foreign(data: bytes) -> str | None:
+    """Return the kind of data that another program wrote here, based on the first bytes."""
+    for header, name in _HEADERS.items():
+        if data.startswith(header):
+            return name
+    text = data[:_SHOWN].decode("latin-1")
+    end = next((at for at, char in enumerate(text) if not " " <= char <= "~"), len(text))
+    return f'the text "{text[:end]}"' if end >= _FEWEST_CHARACTERS else None

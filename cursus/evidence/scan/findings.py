@@ -1,0 +1,132 @@
+"""Findings about one segment file, limited in number.
+
+Source: docs/spec/segments.md, sections 10, 11 and 18.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from cursus.evidence.scan.damage_cause import DAMAGED
+from cursus.findings import Effect, Finding, Lost, Severity, Step, finding
+from cursus.formats.segment.compaction_marker import follows
+from cursus.replay.finding_limits import Limit
+from cursus.replay.interfaces import SegmentRef
+
+
+class ScanFindings:
+    """Collects the findings of a file, up to a limit for each code."""
+
+    def __init__(self, ref: SegmentRef) -> None:
+        self.ref = ref
+        self.items: list[Finding] = []
+        self._limit = Limit()
+        self._hidden_from: dict[str, int] = {}
+
+    def add(
+        self,
+        code: str,
+        position: int,
+        message: str,
+        *,
+        length: int | None = None,
+        lost: Lost | None = None,
+        effect: Effect | None = None,
+        severity: Severity | None = None,
+        detail: Mapping[str, object] | None = None,
+        action: str | None = None,
+    ) -> None:
+        """Add a finding. The limit does not apply, because a scan stops at a damaged frame."""
+        ref = self.ref
+        step: Step = 3 if ref.internal else 2
+        if ref.deleted:
+            # The segment is no longer part of the log, so its damage cannot prevent startup.
+            effect, severity = "ignores", "info"
+            message = f"in a segment that retention removed, {message}"
+        found = finding(
+            code,
+            ref.path,
+            position=position,
+            length=length,
+            message=message,
+            effect=effect,
+            severity=severity,
+            step=step,
+            lost=lost,
+            topic=ref.topic,
+            partition=ref.partition,
+            **(detail or {}),
+        )
+        if code.startswith("torn_") and found.effect == "refuses":
+            # The advice in the catalogue applies only to an active log, whose tail the broker
+            # truncates.
+            action = DAMAGED
+        if action is not None:
+            found = replace(found, action=action)
+        self.items.append(found)
+
+    def _of_record(
+        self, code: str, position: int, length: int, message: str, **detail: object
+    ) -> None:
+        """Add a finding about a valid frame, or only count it if there are too many."""
+        if self._limit.admits(code):
+            self.add(code, position, message, length=length, detail=detail)
+        else:
+            self._hidden_from.setdefault(code, position)
+
+    def identity(
+        self, position: int, length: int, topic: bytes, partition: int, offset: int
+    ) -> None:
+        """Report a record whose topic or partition differs from that of its file."""
+        found = topic.decode("utf-8", "surrogateescape")
+        self._of_record(
+            "record_identity_mismatch",
+            position,
+            length,
+            f'the record belongs to partition {partition} of topic "{found}"',
+            found_topic=found,
+            found_partition=partition,
+            offset=offset,
+        )
+
+    def contiguity(self, position: int, length: int, last: int, offset: int) -> None:
+        """Compare an offset with the previous one. ``last`` is -1 for the first record."""
+        base, gaps = self.ref.base, self.ref.gaps_allowed
+        if last < 0:
+            if not follows(base - 1, offset, gaps=gaps):
+                self._of_record(
+                    "segment_first_offset_mismatch",
+                    position,
+                    length,
+                    f"the first record has offset {offset}, but the file name says {base}",
+                    base=base,
+                    found=offset,
+                )
+        elif not follows(last, offset, gaps=gaps):
+            self._of_record(
+                "record_offset_not_contiguous",
+                position,
+                length,
+                f"offset {offset} comes after offset {last}",
+                previous=last,
+                expected=last + 1,
+                found=offset,
+            )
+
+    def room(self, code: str) -> int:
+        """Return how many more findings of this code can be reported separately."""
+        return self._limit.room(code)
+
+    def hide(self, code: str, count: int, position: int) -> None:
+        """Count findings that are not reported separately. The first one is at ``position``."""
+        if count:
+            self._limit.admits(code, count=count)
+            self._hidden_from.setdefault(code, position)
+
+    def close(self) -> tuple[Finding, ...]:
+        hidden = {code: count for code, _, count in self._limit.hidden()}
+        for code, position in self._hidden_from.items():
+            text = f"the file has {hidden[code]:,} more places like this, from byte {position} on"
+            self.add(code, position, text, detail={"repeated": hidden[code]})
+        return tuple(self.items)

@@ -1,0 +1,527 @@
+"""Scan one segment frame by frame. This module defines the correct result of a scan.
+
+``segment_scan`` is faster, but uses this scan for each frame with a problem. This scan trusts
+neither the index, nor a length field, nor the file name. It finds out which records exist, where
+the valid frames end, and whether a torn tail or damage follows. A crash during an append causes a
+torn tail.
+
+A tail counts as torn only if both of these rules apply:
+
+* Rule B0: the last frame is incomplete. If its fields end before the end of the file, only its
+  length field is wrong, and the code is ``record_length_corrupt``.
+* Rule B: no complete frame of this partition with a higher offset follows. If one follows, the code
+  is ``corrupt_non_tail``.
+
+A broker of this release refuses the records of other releases, but they are not damage. With
+``SegmentRef.later_formats``, the scan reports the first record of each such format and continues.
+Older records count only before the first record with a magic, because upgrades lead to newer
+formats. ``older_records`` collects their offsets.
+
+``after_damage`` finds the frames after a damaged part of the segment. ``damage`` finds the cause of
+the damage.
+
+Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decisions 2, 10, 13 and
+22.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from typing import Final, Literal
+
+import numpy as np
+
+from cursus.console.terminal import counted
+from cursus.evidence.fs.read_buffer import ShortReadError, Window
+from cursus.evidence.scan.damage_cause import LOOKED_AT, SECTOR, Place, explain, unreadable_record
+from cursus.evidence.scan.findings import ScanFindings
+from cursus.evidence.scan.index_comparison import IndexComparison
+from cursus.evidence.scan.older_records import OlderRecords
+from cursus.evidence.scan.resync import BATCH_BYTES, BATCH_RECORDS, FramesAfterDamage
+from cursus.findings import FormatError, Lost
+from cursus.formats.record import MAX_RECORD_BYTES, Record, decode
+from cursus.formats.segment import later_records
+from cursus.formats.segment.columns import record_prefix
+from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.older_records import A, OlderLayout
+from cursus.formats.segment.text_column import UInt64s
+from cursus.formats.segment.versions import decode_any
+from cursus.layout import MAX_OFFSET
+from cursus.replay.batches import Batch
+from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
+from cursus.replay.rows.records import ScannedRecord
+
+_U32 = struct.Struct(">I")
+
+#: A finding contains at most this many bytes of a wrong topic name. A valid name has at most 249
+#: bytes.
+KEPT_TOPIC: Final = 256
+
+End = Literal["clean", "torn", "in_progress", "damaged", "unreadable"]
+
+
+class VisitError(Exception):
+    """A visitor raised an ``OSError``, for example because of a closed pipe or a full disk."""
+
+    def __init__(self, error: OSError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+def _guarded(visit: Visit) -> Visit:
+    """Wrap ``visit``, so that its errors are not reported as errors of the file."""
+
+    def call(batch: RecordBatch) -> None:
+        try:
+            visit(batch)
+        except OSError as error:
+            raise VisitError(error) from None
+
+    return call
+
+
+def _own_length(data: bytes) -> int | None:
+    return later_records.record_length(lambda at, size: data[at : at + size], 0, len(data))
+
+
+class Scan:
+    """The state of a scan. ``position`` is the current end of the valid frames."""
+
+    def __init__(
+        self,
+        source: ByteSource,
+        ref: SegmentRef,
+        visit: Visit | None,
+        index: Prefix | None,
+        resume_from: SegmentScan | None = None,
+    ) -> None:
+        self.source = source
+        self.ref = ref
+        self.visit = visit = _guarded(visit) if visit is not None else None
+        self.window = Window(source, ref.size)
+        self.findings = ScanFindings(ref)
+        self.index = IndexComparison(index) if index is not None else None
+        self.topic = ref.topic.encode("utf-8", "surrogateescape")
+        # The first bytes of every record of this partition. The scan searches for them after a
+        # damaged part of the file.
+        self.record_prefix = record_prefix(self.topic, ref.partition)
+        self.position = 0
+        self.count = 0
+        self.first: int | None = None
+        self.last: int | None = None
+        self._later_formats: set[tuple[str, bool]] = set()
+        self.older = OlderRecords(ref, self.topic)
+        self.after_damage = FramesAfterDamage(self.window, self.record_prefix, ref, visit)
+        if resume_from is not None:
+            self._resume(resume_from)
+
+    def _resume(self, resume_from: SegmentScan) -> None:
+        """Continue where another scan found the end of the valid frames."""
+        self.position, self.count = resume_from.end_position, resume_from.record_count
+        self.first, self.last = resume_from.first_offset, resume_from.last_offset
+        if self.index is not None:
+            self.index.skip(resume_from.end_position)
+
+    @property
+    def expected(self) -> int:
+        return self.ref.base if self.last is None else self.last + 1
+
+    def run(self) -> SegmentScan:
+        end: End
+        try:
+            self.walk()
+            try:
+                end = "clean" if self.position == self.ref.size else self._judge_end()
+            finally:
+                self.after_damage.deliver()  # the records before an unreadable byte
+        except VisitError as error:
+            raise error.error from None
+        except ShortReadError as error:
+            self.findings.add("file_changed_while_reading", error.position, str(error))
+            end = "unreadable"
+        except OSError as error:
+            self.findings.add(
+                "file_unreadable",
+                self.position,
+                f"cannot be read at byte {self.position}: {error.strerror or error}",
+                effect="refuses",
+            )
+            end = "unreadable"
+        return SegmentScan(
+            segment=self.ref,
+            end=end,
+            end_position=self.position,
+            first_offset=self.first,
+            last_offset=self.last,
+            record_count=self.count,
+            expected_next=self.expected,
+            findings=self.findings.close(),
+            unreachable=tuple(self.after_damage.runs),
+            index=self.index.result() if self.index is not None else None,
+            layouts=tuple(sorted(self.older.layouts)),
+            ranges=self.older.ranges,
+            older_records=self.older.count,
+        )
+
+    # -- valid frames --------------------------------------------------------
+
+    def walk(self) -> None:
+        """Read valid frames from ``position`` onwards, up to the first invalid frame."""
+        self._walk_older()
+        size = self.ref.size
+        window = self.window
+        unpack = _U32.unpack_from
+        topic, partition = self.topic, self.ref.partition
+        batch: list[ScannedRecord] = []
+        batch_bytes = 0
+        buffer, start = b"", 0
+        position = self.position
+        last = -1 if self.last is None else self.last
+        try:
+            while True:
+                left = size - position
+                if left < 4:
+                    break
+                at = position - start
+                if at + 4 > len(buffer):
+                    buffer, start = window.fill(position, 4)
+                    at = 0
+                (length,) = unpack(buffer, at)
+                if not 0 < length <= MAX_RECORD_BYTES or length + 4 > left:
+                    break
+                if at + 4 + length > len(buffer):
+                    # Free this buffer, which may be large, before reading the next one.
+                    buffer = b""
+                    buffer, start = window.fill(position, 4 + length)
+                    at = 0
+                try:
+                    record = decode(buffer, at + 4, at + 4 + length)
+                except FormatError:
+                    later = self._later_record(position, buffer[at + 4 : at + 4 + length])
+                    if later is None:
+                        break
+                    record = later
+                offset = record.offset
+                if record.topic != topic or record.partition != partition:
+                    found = record.topic[:KEPT_TOPIC]
+                    self.findings.identity(position, 4 + length, found, record.partition, offset)
+                if (offset != last + 1 or last < 0) and not self.older.count:
+                    self.findings.contiguity(position, 4 + length, last, offset)
+                if last < 0:
+                    self.first = offset
+                last = offset
+                batch.append(ScannedRecord(position, 4 + length, record))
+                batch_bytes += length
+                position += 4 + length
+                if len(batch) >= BATCH_RECORDS or batch_bytes >= BATCH_BYTES:
+                    self._deliver(batch, position, last)
+                    batch, batch_bytes = [], 0
+        finally:
+            self._deliver(batch, position, last)
+
+    @property
+    def accepts_older(self) -> bool:
+        """Can the next record have the layout of an older release?"""
+        return self.ref.later_formats and self.count == self.older.count
+
+    def older_at(self, position: int, counted: int) -> tuple[OlderLayout, ScannedRecord] | None:
+        """Return the older record at ``position``. ``counted`` is its offset in layout A."""
+        if position + 8 > self.ref.size:
+            return None
+        head = self.window.get(position, 8)
+        length = 4 + _U32.unpack_from(head)[0]
+        if head[4:7] == b"CDM" or length > min(4 + MAX_RECORD_BYTES, self.ref.size - position):
+            return None
+        found = self.older.decode(self.window.get(position + 4, length - 4), counted)
+        return found and (found[0], ScannedRecord(position, length, found[1]))
+
+    def _walk_older(self) -> None:
+        """Read the records of older releases. Each batch has only one layout."""
+        batch: list[ScannedRecord] = []
+        position, layout = self.position, A
+        if not self.accepts_older:
+            return
+        try:
+            while found := self.older_at(position, min(self.expected + len(batch), MAX_OFFSET)):
+                full = len(batch) >= BATCH_RECORDS or position - self.position >= BATCH_BYTES
+                if batch and (full or found[0] != layout):
+                    batch, ready = [], batch
+                    self._deliver_older(ready, layout)
+                    continue  # the count for layout A may have changed
+                layout = found[0]
+                batch.append(found[1])
+                position += found[1].length
+        finally:
+            if batch:
+                self._deliver_older(batch, layout)
+
+    def _deliver_older(self, batch: list[ScannedRecord], layout: OlderLayout) -> None:
+        self.report_layout(layout, batch[0].position)
+        self.older.count += len(batch)
+        end = batch[-1].position + batch[-1].length
+        self._deliver(batch, end, -1, estimated=layout == A and self.ref.estimated)
+
+    def report_layout(self, layout: OlderLayout, position: int) -> None:
+        """Report the first record of each older layout."""
+        if self.older.note(layout, position):
+            name = layout.name if layout.name == "unversioned" else f"layout {layout.name}"
+            self.findings.add(
+                "unsupported_record_format",
+                position,
+                f"an older release wrote {name} records from byte {position} on",
+                detail={
+                    "record_format": layout.name,
+                    "groups": layout.groups,
+                    "reason": "unversioned_record",
+                    "decoded": True,
+                    "older_format": f"{name} records",
+                },
+            )
+
+    def take_unordered(self, offsets: UInt64s) -> None:
+        """Add the offsets of a batch to a segment that has older records."""
+        self.older.add_offsets(offsets)
+        self.first, self.last = self.older.bounds
+
+    def _later_record(self, position: int, data: bytes) -> Record | None:
+        """Return the valid record of a later release, if the scan accepts such records."""
+        if not self.ref.later_formats:
+            return None
+        try:
+            record = later_records.decode(data)
+        except FormatError:
+            return None
+        self.report_format(position, data[:4].decode())
+        return record
+
+    def report_format(self, position: int, generation: str, *, decoded: bool = True) -> None:
+        """Report the first record of a later format. ``decoded`` means that its layout is known."""
+        if (generation, decoded) not in self._later_formats:
+            self._later_formats.add((generation, decoded))
+            self.findings.add(
+                "unsupported_record_format",
+                position,
+                f"a later release wrote {generation} records from byte {position} on",
+                detail={"record_format": generation, "reason": generation, "decoded": decoded},
+            )
+
+    def _deliver(
+        self, batch: list[ScannedRecord], position: int, last: int, *, estimated: bool = False
+    ) -> None:
+        self.position = position
+        self.count += len(batch)
+        if self.older.count:
+            if batch:
+                self.take_unordered(np.array([item.record.offset for item in batch], np.uint64))
+        elif last >= 0:
+            self.last = last
+        if self.index is not None and self.index.wants(position):
+            self.index.records(
+                np.fromiter((item.position for item in batch), np.int64, len(batch)),
+                np.fromiter((item.record.offset for item in batch), np.uint64, len(batch)),
+                position,
+            )
+        if batch and self.visit is not None:
+            older = self.count == self.older.count
+            self.visit(Batch(self.ref, batch, reachable=True, estimated=estimated, older=older))
+
+    # -- the end of the valid frames -----------------------------------------------
+
+    def _judge_end(self) -> End:
+        position, left = self.position, self.ref.size - self.position
+        if left < 4:
+            return self._torn(
+                "torn_record_length",
+                f"the file ends after {counted(left, 'byte')} of the 4-byte length of a record",
+            )
+        (length,) = _U32.unpack_from(self.window.get(position, 4), 0)
+        if not 0 < length <= MAX_RECORD_BYTES:
+            self._search(position + 1)
+            return self._damaged(
+                "record_length_invalid",
+                f"the length field says {counted(length, 'byte')}, which no record can have",
+                {"found_length": length},
+            )
+        if length + 4 > left:
+            return self._past_the_end(length, left)
+        data = self.window.get(position + 4, length)
+        try:
+            decode(data)
+        except FormatError as error:
+            return self._undecodable(error, data)
+        raise AssertionError("the walk stopped at a good frame")
+
+    def _search(self, position: int) -> None:
+        """Find the frames from ``position`` onwards, which follow a damaged part.
+
+        A value can contain anything. So if the file has no sign of an older release, older frames
+        count only if there are no others.
+        """
+        after = self.after_damage
+        if not (self.older.count or self.ref.number is not None):
+            after.search(position)
+            if after.runs or after.later or not self.accepts_older:
+                return
+        for layout, first in after.search_older(position, self.older, self.expected).items():
+            self.report_layout(layout, first)
+
+    def _past_the_end(self, length: int, left: int) -> End:
+        """Report a frame that extends past the end of the file.
+
+        The frame is a torn tail, or its length field is wrong.
+        """
+        position = self.position
+        own = later_records.record_length(self.window.get, position + 4, self.ref.size)
+        self._search(position + 1)
+        if own is None and self.older.layouts and left - 4 <= MAX_RECORD_BYTES:
+            whole = self.older.decode(self.window.get(position + 4, left - 4), 0)
+            own = left - 4 if whole and whole[0] in self.older.layouts else None
+        says = f"its length field says {length:,} bytes"
+        facts = {"expected": self.expected, "found_length": length}
+        offsets = [run.last_offset for run in self.after_damage.runs]
+        offsets += (frame.offset for frame in self.after_damage.later.values())
+        if max(offsets, default=0) > self.expected or (offsets and self.older.layouts):
+            message = f"{says}, but only {left - 4:,} remain in the file"
+            return self._damaged("corrupt_non_tail", message, facts)
+        if own is not None:
+            message = f"{says}, but the record ends after {own:,}"
+            return self._damaged(
+                "record_length_corrupt", message, facts | {"record_length": own}, own
+            )
+        message = (
+            f"the last record is unfinished: the file has {left:,} of its {length + 4:,} bytes"
+        )
+        return self._torn("torn_record_body", message)
+
+    def _torn(self, code: str, message: str) -> End:
+        """Report an unfinished last frame.
+
+        The broker truncates such a frame only in the active segment of an application topic.
+        """
+        ref = self.ref
+        position, left = self.position, ref.size - self.position
+        lost = Lost(left, None, self.expected if self._is_ordered else None)
+        if ref.active and ref.in_use and not ref.deleted:
+            message += ". A broker is using the directory and may be writing this record"
+            self.findings.add("write_in_progress", position, message, length=left)
+            return "in_progress"
+        if ref.active and not ref.internal:
+            self.findings.add(code, position, message, length=left, lost=lost)
+            return "torn"
+        if ref.active:
+            code = "internal_metadata_tail_truncated"
+        else:
+            message += ". The segment is closed, so no append was under way"
+        self.findings.add(
+            code, position, message, length=left, lost=lost, effect="refuses", severity="error"
+        )
+        return "damaged"
+
+    def _undecodable(self, error: FormatError, data: bytes) -> End:
+        """Report the first record that cannot be decoded, with its record format."""
+        detail: dict[str, object] = dict(error.detail)
+        message = unreadable_record(error)
+        if (self.older.count or self.ref.number is not None) and data[:3] != b"CDM":
+            message, detail = "its fields do not fit its length or its partition", {}
+            error = FormatError("record_field_truncated", message)
+        elif error.code == "unsupported_record_format":
+            try:
+                foreign = decode_any(data, self.topic, self.ref.partition)
+            except FormatError as other:
+                if self.ref.later_formats and self._is_later(other, data):
+                    return self._damaged_later(other, data)
+                if data[:3] == b"CDM":
+                    magic = data[:4].decode("latin-1")
+                    message = f"it begins like a {magic} record of another build, but is damaged"
+                    detail |= {"record_format": magic, "reason": other.code}
+            else:
+                # The walk has read all valid older records, so this one has bytes left over.
+                if not (foreign.generation == "unversioned" and self.accepts_older):
+                    return self._of_another_build(foreign.generation, foreign.record is not None)
+                message = "its fields do not fit its length"
+        self._search(self.position + 1)
+        if self.older.layouts and error.code == "unsupported_record_format":
+            return self._damaged("record_field_truncated", message, {})
+        return self._damaged(error.code, message, detail)
+
+    def _is_later(self, error: FormatError, data: bytes) -> bool:
+        """Is it certain that a later release wrote this invalid record?"""
+        if error.code == "unsupported_record_format":
+            return False
+        return bool(self._later_formats) or _own_length(data) == len(data)
+
+    def _damaged_later(self, error: FormatError, data: bytes) -> End:
+        """Report an invalid record of a later release."""
+        generation = data[:4].decode("latin-1")
+        if not self._later_formats:
+            self.report_format(self.position, generation)
+        self.after_damage.search(self.position + 1)
+        detail = {**error.detail, "record_format": generation}
+        own = len(data) if _own_length(data) == len(data) else None
+        return self._damaged(error.code, unreadable_record(error), detail, own)
+
+    def _of_another_build(self, generation: str, decoded: bool) -> End:
+        """Report records that an older or newer build wrote, from the current position onwards."""
+        position = self.position
+        old = generation in {"unversioned", "A"}
+        if not (old and self.ref.skips_older):
+            end = self.after_damage.walk_other_generations(position, self.topic, self.ref.partition)
+            self.after_damage.search(end)
+        lost = self._place(None).lost
+        self._later_formats.add((generation, decoded))
+        self.findings.add(
+            "unsupported_record_format",
+            position,
+            f"{'an older' if old else 'a newer'} build wrote the records from byte {position} on",
+            length=self.ref.size - position,
+            lost=lost,
+            detail={
+                "record_format": generation,
+                "reason": "unversioned_record" if old else generation,
+                "decoded": decoded,
+            },
+        )
+        self._report_later()
+        return "damaged"
+
+    def _damaged(
+        self, code: str, found: str, detail: Mapping[str, object], own: int | None = None
+    ) -> End:
+        """Report a damaged part of the file. The caller has already searched for later frames."""
+        place = self._place(own)
+        damage = explain(place, found)
+        certain = code == "record_checksum_mismatch"
+        self.findings.add(
+            code,
+            self.position,
+            damage.message,
+            length=self.ref.size - self.position,
+            lost=place.lost,
+            detail={**detail, **damage.detail},
+            action=None if certain else damage.action,
+        )
+        self._report_later()
+        return "damaged"
+
+    def _report_later(self) -> None:
+        """Report records of a later release that follow a damaged part of the file."""
+        for frame in self.after_damage.later.values():
+            self.report_format(frame.position, frame.generation, decoded=frame.decoded)
+
+    def _place(self, own: int | None) -> Place:
+        runs = self.after_damage.runs
+        end = runs[0].position if runs else self.ref.size
+        length = min(end - self.position, LOOKED_AT)
+        data = self.window.probe(self.position, length)
+        in_sector = self.position % SECTOR if self.count else 0
+        before = self.window.probe(self.position - in_sector, in_sector)
+        ordered = self._is_ordered and self.after_damage.ordered
+        return Place(self.ref, self.position, data, self.expected, runs, own, before, ordered)
+
+    @property
+    def _is_ordered(self) -> bool:
+        """Is ``expected`` the offset of the record at ``position``?"""
+        ranges = self.older.ranges
+        whole = not ranges or (len(ranges) == 1 and ranges[0][0] == self.ref.base)
+        return whole and not self.ref.estimated

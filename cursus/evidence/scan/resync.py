@@ -1,0 +1,283 @@
+"""Find complete frames after a damaged part of a segment.
+
+These frames show what truncating the file would lose.
+
+The search looks for the topic and partition that follow the magic of a record. A match counts if
+the length before it is plausible, and the record is complete and valid. Later releases begin their
+records in the same way. The first record of each later format is noted, because no advice may
+delete such storage.
+
+Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 2.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from cursus.evidence.fs.read_buffer import Window
+from cursus.evidence.scan.older_records import OlderRecords
+from cursus.findings import FormatError
+from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES, Record, decode
+from cursus.formats.segment import later_records
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.older_records import MIN_OLDER_BYTES, A, OlderLayout
+from cursus.formats.segment.versions import decode_any
+from cursus.layout import MAX_OFFSET
+from cursus.replay.batches import Batch, ColumnBatch
+from cursus.replay.interfaces import SegmentRef, UnreachableRun, Visit
+from cursus.replay.rows.records import ScannedRecord
+
+#: A batch ends at this many records or bytes, whichever comes first.
+BATCH_RECORDS: Final = 4096
+BATCH_BYTES: Final = 4 << 20
+#: Maximum number of runs of frames that are stored. Further runs are merged into the last one.
+MAX_RUNS: Final = 10_000
+
+_U32 = struct.Struct(">I")
+
+#: A fast path. It gets a frame, its layout or magic, and the highest length of a record. It returns
+#: any number of the valid records that follow this frame directly and have the same format.
+Following = Callable[[ScannedRecord, OlderLayout | bytes, int], Iterable[RecordColumns]]
+
+
+class LaterFrame(NamedTuple):
+    """A frame of a later release. ``generation`` is its magic, and ``decoded`` means that its
+    layout is known.
+    """
+
+    position: int
+    generation: str
+    offset: int
+    decoded: bool
+
+
+class FramesAfterDamage:
+    """Finds frames, delivers them in batches, and groups them into consecutive runs.
+
+    ``record_prefix`` contains the first bytes of every record of the partition.
+    """
+
+    def __init__(
+        self, window: Window, record_prefix: bytes, ref: SegmentRef, visit: Visit | None
+    ) -> None:
+        self.following: Following | None = None
+        self.runs: list[UnreachableRun] = []
+        #: The first frame of each later format that was found, by its magic and layout.
+        self.later: dict[tuple[str, bool], LaterFrame] = {}
+        #: False if older records were found whose offsets are unknown or out of order.
+        self.ordered = True
+        self._estimated = False
+        self._window = window
+        # Each byte is read in vain only about twice, so that false matches do not take long.
+        # Frames whose fields fit their length have their own budget, because they are likely.
+        self._budgets = dict.fromkeys((False, True), 2 * window.size)
+        self._record_prefix = record_prefix
+        self._ref, self._visit = ref, visit
+        self._batch: list[ScannedRecord] = []
+        self._bytes = 0
+        # The run as [start, end, number of records, first offset, highest offset].
+        self._run: list[int] | None = None
+
+    def search(self, position: int) -> None:
+        """Find every complete frame of this partition from ``position`` onwards."""
+        size = self._window.size
+        address = self._record_prefix[4:].lstrip(b"\0")
+        before = 4 + len(self._record_prefix) - len(address)
+        while position + 4 + MIN_RECORD_BYTES <= size:
+            frame = self._frame_at(position)
+            if frame is None:
+                self._end_run()
+                found = self._window.find(address, position + before + 1)
+                if found is None:
+                    break
+                position = found - before
+                continue
+            self._take(position, frame.length, frame.record)
+            position, _, _ = self._take_following(frame, None)
+        self._close()
+
+    def search_older(
+        self, position: int, older: OlderRecords, expected: int
+    ) -> dict[OlderLayout, int]:
+        """Like :meth:`search`, but also find the records of older releases.
+
+        ``expected`` is the offset of the damaged record. In layout A, each damaged part counts as
+        one record. Returns the position of the first record of each layout.
+        """
+        layouts: dict[OlderLayout, int] = {}
+        address = self._record_prefix[4:].lstrip(b"\0")
+        before = len(self._record_prefix) - len(address)
+        start, counted = position, min(expected + 1, MAX_OFFSET - 1)
+        while position + 4 + MIN_OLDER_BYTES <= self._window.size:
+            layout, frame = self._older_at(position, older, counted)
+            if frame is None and self._run is None and position - len(MAGIC) >= start:
+                frame = self._frame_at(position - len(MAGIC))  # the address follows a magic
+            if frame is None:
+                counted += self._run is not None
+                self._end_run()
+                found = self._window.find(address, position + before + 1)
+                if found is None:
+                    break
+                position = found - before
+                continue
+            if (layout == A) != self._estimated:
+                self.deliver()
+                self._estimated = layout == A
+            if layout is not None:
+                layouts.setdefault(layout, frame.position)
+            offset = frame.record.offset
+            self.ordered &= layout != A and (
+                offset == counted or (offset > counted and not self._run)
+            )
+            self._take(frame.position, frame.length, frame.record)
+            position, offset, in_order = self._take_following(frame, layout)
+            self.ordered &= in_order
+            start = position
+            counted = min(offset + 1, MAX_OFFSET - 1)
+        self._close()
+        return layouts
+
+    def _older_at(
+        self, position: int, older: OlderRecords, counted: int
+    ) -> tuple[OlderLayout | None, ScannedRecord | None]:
+        """Return the frame at ``position``, with its layout if it is an older one."""
+        head = self._window.probe(
+            position, min(len(self._record_prefix), self._window.size - position)
+        )
+        (length,) = _U32.unpack_from(head, 0)
+        if head[4:] != self._record_prefix[4:]:
+            return None, self._frame_at(position)
+        if length > min(MAX_RECORD_BYTES, self._window.size - position - 4, self._budgets[False]):
+            return None, None
+        found = older.decode(self._window.probe(position + 4, length), counted)
+        if found is None:
+            self._budgets[False] -= length
+            return None, None
+        return found[0], ScannedRecord(position, 4 + length, found[1])
+
+    def walk_other_generations(self, position: int, topic: bytes, partition: int) -> int:
+        """Read consecutive frames that were written by older or newer builds.
+
+        This method does not search for frames. Returns the position of the first invalid frame.
+        """
+        size = self._window.size
+        while position + 4 <= size:
+            (length,) = _U32.unpack_from(self._window.get(position, 4), 0)
+            if not 0 < length <= MAX_RECORD_BYTES or position + 4 + length > size:
+                break
+            try:
+                data = self._window.get(position + 4, length)
+                found = decode_any(data, topic, partition)
+            except FormatError:
+                break
+            if (record := found.extended or found.record) is not None:
+                self._take(position, 4 + length, record)
+            position += 4 + length
+        self._close()
+        return position
+
+    def _frame_at(self, position: int) -> ScannedRecord | None:
+        """Return the record if a complete and valid frame begins at ``position``.
+
+        Fast checks come first, so that a file full of false matches does not take long.
+        """
+        window = self._window
+        head = window.probe(position, min(4 + len(self._record_prefix) + 8, window.size - position))
+        (length,) = _U32.unpack_from(head, 0)
+        magic, end = head[4:8], position + 4 + length
+        if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES or end > window.size:
+            return None
+        if not MAGIC <= magic <= b"CDM9" or head[8:-8] != self._record_prefix[4:]:
+            return None
+        fits = later_records.record_length(window.probe, position + 4, end) == length
+        if magic != MAGIC:
+            return self._later_frame(position, length, int.from_bytes(head[-8:], "big"), fits)
+        if not fits:
+            return None
+        return ScannedRecord(position, 4 + length, decode(window.get(position + 4, length)))
+
+    def _later_frame(
+        self, position: int, length: int, offset: int, fits: bool
+    ) -> ScannedRecord | None:
+        """Note a frame of a later release, and return its record if its layout is known."""
+        if length > self._budgets[fits]:
+            return None
+        with suppress(FormatError):
+            found = decode_any(self._window.probe(position + 4, length), b"", 0)
+            name, record = found.generation, found.extended
+            known = record is not None
+            self.later.setdefault((name, known), LaterFrame(position, name, offset, known))
+            if record is not None:
+                return ScannedRecord(position, 4 + length, record)
+        self._budgets[fits] -= length
+        return None
+
+    def _take(self, position: int, length: int, record: Record) -> None:
+        """Add the next frame to the current run, or begin a new one."""
+        self._batch.append(ScannedRecord(position, length, record))
+        self._bytes += length
+        if self._run is None:
+            self._run = [position, 0, 0, record.offset, record.offset]
+        self._extend_run(position + length, 1, record.offset)
+        if len(self._batch) >= BATCH_RECORDS or self._bytes >= BATCH_BYTES:
+            self.deliver()
+
+    def _take_following(
+        self, frame: ScannedRecord, layout: OlderLayout | None
+    ) -> tuple[int, int, bool]:
+        """Add the frames that the fast path reads after ``frame``.
+
+        Returns the end and the offset of the last frame, and whether the offsets were consecutive.
+        """
+        end, last, in_order = frame.position + frame.length, frame.record.offset, True
+        if self.following is None:
+            return end, last, in_order
+        form = layout or self._window.probe(frame.position + 4, len(MAGIC))
+        longest = MAX_RECORD_BYTES if form == MAGIC else self._budgets[layout is None]
+        for columns in self.following(frame, form, longest):
+            self.deliver()
+            offsets = columns.offset
+            before = np.minimum(np.append(np.uint64(last), offsets[:-1]), np.uint64(MAX_OFFSET - 2))
+            in_order &= np.array_equal(offsets, before + np.uint64(1))
+            end, last = int(columns.position[-1] + columns.length[-1]), int(offsets[-1])
+            self._extend_run(end, len(columns), int(offsets.max()))
+            if self._visit is not None:
+                estimated = self._estimated
+                self._visit(ColumnBatch(self._ref, columns, reachable=False, estimated=estimated))
+            del columns  # so that its buffer can be reused
+        return end, last, in_order
+
+    def _extend_run(self, end: int, records: int, highest: int) -> None:
+        run = self._run
+        assert run is not None
+        run[1], run[2], run[4] = end, run[2] + records, max(run[4], highest)
+
+    def _end_run(self) -> None:
+        """End the current run, because the next frame is not consecutive."""
+        if self._run is None:
+            return
+        start, end, records, first, last = self._run
+        self._run = None
+        if len(self.runs) == MAX_RUNS:
+            # Merge the runs, so that a file full of short runs does not use unlimited memory.
+            before = self.runs.pop()
+            start, first = before.position, before.first_offset
+            records += before.records
+            last = max(last, before.last_offset)
+        self.runs.append(UnreachableRun(start, end - start, records, first, last))
+
+    def _close(self) -> None:
+        """End the last run, and deliver the last batch."""
+        self._end_run()
+        self.deliver()
+
+    def deliver(self) -> None:
+        """Pass the waiting records to the visitor."""
+        batch, self._batch, self._bytes = self._batch, [], 0
+        if batch and self._visit is not None:
+            self._visit(Batch(self._ref, batch, reachable=False, estimated=self._estimated))

@@ -1,0 +1,326 @@
+"""Scan one segment by columns, with tens of thousands of records in one operation.
+
+The file is read once from start to end, through a reused buffer. In each window, ``frame_walk``
+finds the frames and ``record_columns`` decodes them. Lengths, ranges, trailing bytes, topic,
+partition and offsets are then checked on whole arrays.
+
+At the first frame with a problem, the plain scan (``plain_scan``) takes over. Only that module
+creates the findings about damage, so the result is the same as that of a plain scan, but with
+larger batches. After the damage, ``after_damage_columns`` returns to the columns.
+
+Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principles 6 and 10.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.evidence.fs.read_buffer import FrameWindow, OnBytes, OnHole
+from cursus.evidence.scan.frame_boundaries import Tuning, Walked, walk, walk_by_address
+from cursus.evidence.scan.reference import KEPT_TOPIC, Scan, VisitError
+from cursus.evidence.scan.resync_vectorized import COUNTABLE, RunReader
+from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES
+from cursus.formats.segment.columns import MAGICS, RecordColumns, decode_frames, decode_older
+from cursus.formats.segment.compaction_marker import follows
+from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.older_records import MIN_OLDER_BYTES, A, OlderLayout
+from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
+from cursus.replay.batches import ColumnBatch
+from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
+
+DEFAULT: Final = Tuning()
+
+Rows = NDArray[np.intp]
+NO_ROWS: Final[Rows] = np.empty(0, np.intp)
+_JUMP: Final = "record_offset_not_contiguous"
+
+
+def scan_segment(
+    source: ByteSource,
+    ref: SegmentRef,
+    visit: Visit | None = None,
+    index: Prefix | None = None,
+    *,
+    on_bytes: OnBytes | None = None,
+    on_hole: OnHole | None = None,
+    tuning: Tuning = DEFAULT,
+    resume_from: SegmentScan | None = None,
+) -> SegmentScan:
+    """Scan ``ref`` from byte 0, and pass its records to ``visit`` in batches.
+
+    This reads ``ref.size`` bytes and ignores later appends. Damage never raises an exception. If
+    the file shrinks, the finding is ``file_changed_while_reading``. If the file cannot be read, the
+    finding is ``file_unreadable``. In both cases, ``end`` is ``unreadable``.
+
+    ``index`` is the offset index of the segment. It makes the search for frames faster, and its
+    entries are compared with the frames. ``on_bytes`` is called with (position, bytes) for all
+    readable bytes in order, including those that follow a damaged part. The bytes are valid only
+    during the call. Holes after a damaged part are not read, and ``on_hole`` is called for them.
+
+    ``resume_from`` is an earlier scan of this file that found no problem before its
+    ``end_position``. This scan continues there, and returns the result for the whole file. The
+    caller guarantees that the earlier bytes and their index entries are unchanged.
+    """
+    return _ColumnScan(source, ref, visit, index, on_bytes, on_hole, tuning, resume_from).run()
+
+
+def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
+    """Pass the records that ``scan`` has found to ``visit`` again, without another search.
+
+    Each run is read like an intact segment, so all batches are ``reachable``. Returns False if that
+    does not give the same runs. The caller must then discard the batches and scan the segment.
+    """
+    ref, highest = scan.segment, max((run.last_offset for run in scan.unreachable), default=0)
+    if A in scan.layouts and (len(scan.layouts) > 1 or highest >= COUNTABLE):
+        return False  # only the search knows from where it has counted these offsets
+    head = scan_segment(source, replace(ref, size=scan.end_position), visit)
+    if (head.end, head.record_count) != ("clean", scan.record_count):
+        return False
+    for run in scan.unreachable:
+        # After a loss, the offsets of layout A are estimated. They continue from ``last``.
+        part = replace(ref, size=run.position + run.length, estimated=True)
+        last = run.first_offset - 1 if run.first_offset else None
+        before = replace(head, end_position=run.position, record_count=0, last_offset=last)
+        found = scan_segment(source, part, visit, resume_from=before)
+        if (found.end, found.record_count) != ("clean", run.records):
+            return False
+    return True
+
+
+class _ColumnScan(Scan):
+    def __init__(
+        self,
+        source: ByteSource,
+        ref: SegmentRef,
+        visit: Visit | None,
+        index: Prefix | None,
+        on_bytes: OnBytes | None,
+        on_hole: OnHole | None,
+        tuning: Tuning,
+        resume_from: SegmentScan | None,
+    ) -> None:
+        super().__init__(source, ref, visit, index, resume_from)
+        self.on_bytes = on_bytes
+        self.on_hole = on_hole
+        self.tuning = tuning
+        self.layout: OlderLayout | None = None  # of the next records, if they are older ones
+        self.after_damage.following = RunReader(source, ref, self.record_prefix, tuning)
+        self.small = ref.size - self.position < tuning.plain_below
+        self.frame_bytes = 0  # approximate frame length in the last window
+
+    def run(self) -> SegmentScan:
+        if self.small and self.on_bytes is None:
+            return super().run()
+        self.frames = FrameWindow(
+            self.source,
+            self.ref.size,
+            self.tuning.window,
+            self._take_bytes if self.on_bytes is not None else None,
+            start=self.position,
+        )
+        try:
+            found = super().run()
+            if self.on_bytes is not None:
+                try:
+                    self.frames.drain(self.on_hole)
+                except VisitError as error:
+                    raise error.error from None
+            return found
+        finally:
+            del self.frames  # breaks a reference cycle, so that the memory is freed
+
+    def _take_bytes(self, position: int, part: memoryview) -> None:
+        assert self.on_bytes is not None
+        try:
+            self.on_bytes(position, part)
+        except OSError as error:
+            raise VisitError(error) from None
+
+    def walk(self) -> None:
+        """Read as many valid frames as possible by columns, and the rest with the plain scan."""
+        if not self.small:
+            self._by_columns()
+        if self.position < self.ref.size:
+            super().walk()
+
+    def _by_columns(self) -> None:
+        frames = self.frames
+        used = need = 0
+        while frames.advance(used, need):
+            if not used and self.accepts_older:
+                self.layout = self._layout_at(0)
+            walked = self._walk_window()
+            taken = self._take_window(walked)
+            if taken < walked.stop or walked.invalid or frames.at_end:
+                return
+            used, need = walked.stop, 4
+            left = frames.filled - used
+            if left >= 4:
+                length = int.from_bytes(frames.buffer.raw[used : used + 4], "big")
+                if not self._least <= length <= MAX_RECORD_BYTES:
+                    return
+                need = 4 + length
+                if frames.start + used + need > self.ref.size:
+                    return
+
+    @property
+    def _least(self) -> int:
+        return MIN_OLDER_BYTES if self.layout else MIN_RECORD_BYTES
+
+    def _layout_at(self, at: int) -> OlderLayout | None:
+        """Return the layout of the frame at this place in the buffer, if it is an older one."""
+        raw = self.frames.buffer.raw
+        if raw[at + 4 : at + 7] == MAGIC[:3]:
+            return None
+        end = at + 4 + int.from_bytes(raw[at : at + 4], "big")
+        if end > self.frames.filled:
+            found = self.older_at(self.frames.start + at, 0)
+            return found and found[0]
+        decoded = self.older.decode(bytes(raw[at + 4 : end]), 0)
+        return decoded and decoded[0]
+
+    def _walk_window(self) -> Walked:
+        frames = self.frames
+        if self.layout is not None:
+            address = self.record_prefix[4:]
+            if found := walk_by_address(frames.buffer.data, frames.filled, address, self._least):
+                return found
+        guesses: Int64s | None = None
+        if self.index is not None:
+            start, end = frames.start, frames.start + frames.filled - 4 - MIN_RECORD_BYTES
+            guesses = self.index.between(start + 1, end) - start
+        return walk(
+            frames.buffer.raw,
+            frames.buffer.data,
+            frames.filled,
+            record_prefix=self.record_prefix[4:] if self.layout else self.record_prefix,
+            least=self._least,
+            guesses=guesses,
+            frame_bytes=self.frame_bytes,
+            lanes=self.tuning.lanes,
+        )
+
+    def _take_window(self, walked: Walked) -> int:
+        """Decode and deliver the frames. Return the end of the valid frames in the buffer."""
+        starts = walked.starts
+        if not len(starts):
+            return walked.stop
+        self.frame_bytes = walked.stop // len(starts)
+        lengths = np.append(starts[1:], walked.stop) - starts
+        begin = 0
+        while begin < len(starts):
+            part = slice(begin, begin + self.tuning.records)
+            start, length = starts[part], lengths[part]
+            data = self.frames.buffer.data
+            place = (data, start, length, start + self.frames.start)
+            if self.layout is None:
+                columns, alike = decode_frames(*place, self.record_prefix)
+            elif self.layout == A and self.expected >= COUNTABLE:
+                return int(start[0])
+            else:
+                columns = decode_older(*place, self.record_prefix[4:], self.layout, self.expected)
+                alike = True
+            count = len(columns)
+            if count:
+                self._deliver_columns(columns, alike=alike)
+            if count < len(start) and not self._change_format(int(start[count])):
+                return int(start[count])
+            begin += count
+        return walked.stop
+
+    def _change_format(self, at: int) -> bool:
+        """Continue with the format of the frame at this place in the buffer, if it is newer.
+
+        Upgrades only lead to newer formats. The plain scan reads any other mixture.
+        """
+        magic = bytes(self.frames.buffer.raw[at + 4 : at + 8])
+        if self.layout is not None:
+            before, self.layout = self.layout, self._layout_at(at)
+            if self.layout is not None:
+                return self.layout > before
+            if magic == MAGIC:
+                return True
+        if not (self.ref.later_formats and magic in MAGICS and magic > self.record_prefix[:4]):
+            return False
+        self.record_prefix = magic + self.record_prefix[4:]
+        return True
+
+    # -- the checks of a chunk -------------------------------------------------------------
+
+    def _deliver_columns(self, columns: RecordColumns, *, alike: bool) -> None:
+        if self.layout is not None:
+            self.report_layout(self.layout, int(columns.position[0]))
+            self.older.count += len(columns)
+        elif self.record_prefix[:4] != MAGIC:
+            self.report_format(int(columns.position[0]), self.record_prefix[:4].decode())
+        self._judge(columns, alike=alike)
+        end = int(columns.position[-1]) + int(columns.length[-1])
+        if self.first is None:
+            self.first = int(columns.offset[0])
+        self.position = end
+        self.count += len(columns)
+        self.last = int(columns.offset[-1])
+        if self.older.count:
+            self.take_unordered(columns.offset)
+        if self.index is not None and self.index.wants(end):
+            self.index.records(columns.position, columns.offset, end)
+        if self.visit is not None:
+            older, estimated = self.layout is not None, self.layout == A and self.ref.estimated
+            self.visit(
+                ColumnBatch(self.ref, columns, reachable=True, estimated=estimated, older=older)
+            )
+
+    def _judge(self, columns: RecordColumns, *, alike: bool) -> None:
+        """Create findings about records that decode correctly, in the order of the file."""
+        strange = self._strangers(columns, alike=alike)
+        jumps = NO_ROWS if self.older.count else self._jumps(columns.offset)
+        if not strange.size and not jumps.size:
+            return
+        # The offset of the first record is compared with the file name. A mismatch has its own
+        # error code.
+        first = self.last is None and jumps.size and not jumps[0]
+        hidden: list[tuple[int, str, int]] = []
+        told: list[set[int]] = []
+        for code, rows in (("record_identity_mismatch", strange), (_JUMP, jumps[bool(first) :])):
+            room = self.findings.room(code)
+            told.append(set(rows[:room].tolist()))
+            if len(rows) > room:
+                hidden.append((int(rows[room]), code, len(rows) - room))
+        strangers, jumping = told
+        if first:
+            jumping.add(0)
+        before = np.append(np.uint64(self.last or 0), columns.offset[:-1])
+        for row in sorted(strangers | jumping):
+            place = int(columns.position[row]), int(columns.length[row])
+            offset = int(columns.offset[row])
+            if row in strangers:
+                topic = columns.topic.at(row)[:KEPT_TOPIC]
+                self.findings.identity(*place, topic, int(columns.partition[row]), offset)
+            if row in jumping:
+                last = -1 if first and row == 0 else int(before[row])
+                self.findings.contiguity(*place, last, offset)
+        for row, code, count in sorted(hidden):
+            self.findings.hide(code, count, int(columns.position[row]))
+
+    def _strangers(self, columns: RecordColumns, *, alike: bool) -> Rows:
+        """Return the rows of records that belong to another topic or partition."""
+        if alike:
+            return NO_ROWS
+        ours: Mask = columns.topic.equals(self.topic)
+        ours &= columns.partition == self.ref.partition
+        return np.flatnonzero(~ours)
+
+    def _jumps(self, offset: UInt64s) -> Rows:
+        """Return the rows whose offset is not one above the previous offset."""
+        last, gaps = self.expected - 1, self.ref.gaps_allowed
+        jumps = np.zeros(len(offset), np.bool_)
+        jumps[1:] = offset[1:] <= offset[:-1]
+        if not gaps:
+            # The offsets are unsigned. The line above has already found offsets that wrap around.
+            jumps[1:] |= offset[1:] != offset[:-1] + np.uint64(1)
+        jumps[0] = not follows(last, int(offset[0]), gaps=gaps)
+        return np.flatnonzero(jumps)

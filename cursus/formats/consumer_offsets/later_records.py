@@ -1,0 +1,314 @@
+"""Records of ``__consumer_offsets`` with versions 2 to 7.
+
+The version identifies a kind of record. Later releases still write ordinary commits, tombstones and
+registrations for one topic as version 1 (:mod:`cursus.formats.consumer_offsets.records`)::
+
+    2      group_registration                 several topics, or a pattern, with their partitions
+    3, 7   transactional_offset_snapshot      the offsets of one transaction in one topic
+    4, 6   group_lifecycle_snapshot           members and assignments; 6 for cooperative groups
+    5      transaction_offset_reservations    offsets that undecided transactions have reserved
+
+Readers also accept version 2 for ``offset_snapshot`` and ``group_tombstone``. The rules inside
+``lifecycle.cooperative`` are unknown, so only its revision is checked.
+
+Source: docs/spec/later-generations.md, section 3.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import replace
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
+
+from cursus.console.display import shorten
+from cursus.findings import FormatError
+from cursus.formats import timestamps
+from cursus.formats.consumer_offsets import keys as consumer_keys
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.consumer_offsets.keys import REGISTRATION, SNAPSHOT, TOMBSTONE, OffsetItem
+from cursus.formats.consumer_offsets.records import ConsumerRecord, TopicSnapshot
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json.canonical import INT64, UINT64
+from cursus.layout import MAX_PARTITION
+
+TRANSACTIONAL: Final = "transactional_offset_snapshot"
+LIFECYCLE: Final = "group_lifecycle_snapshot"
+RESERVATIONS: Final = "transaction_offset_reservations"
+_RESERVATIONS_KEY_PREFIX: Final = "cursus.consumer.offset-reservations.v1."
+#: The types of record that each version can have.
+TYPES: Final = {
+    2: (REGISTRATION, SNAPSHOT, TOMBSTONE),
+    3: (TRANSACTIONAL,),
+    4: (LIFECYCLE,),
+    5: (RESERVATIONS,),
+    6: (LIFECYCLE,),
+    7: (TRANSACTIONAL,),
+}
+#: msgspec cannot check the upper limit of 2^64-1, so :func:`decode` does.
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+_Signed = Annotated[int, msgspec.Meta(ge=INT64[0], le=INT64[1])]
+_Partition = Annotated[int, msgspec.Meta(ge=0, le=MAX_PARTITION)]
+
+
+class _Object(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    pass
+
+
+class Offset(_Object, frozen=True):
+    """A partition, and in some lists an offset. ``topic`` is empty if the record names it."""
+
+    topic: str = ""
+    partition: _Partition = 0
+    offset: _Count = 0
+
+
+class InitialOffsets(_Object, frozen=True):
+    """The offsets of one topic with which a registration begins."""
+
+    topic: str = ""
+    revision: _Count = 0
+    offsets: tuple[Offset, ...] | None = None
+
+
+class Member(_Object, frozen=True):
+    """A member of a group. ``assignments`` are partitions of the group's only topic."""
+
+    id: str = ""
+    assignments: tuple[_Partition, ...] | None = None
+    topic_assignments: tuple[Offset, ...] | None = None
+
+
+class Lifecycle(_Object, frozen=True):
+    """The subscription and the members of a group in one generation."""
+
+    topic: str = ""
+    topics: tuple[str, ...] = ()
+    topic_pattern: str = ""
+    topic_partitions: tuple[Offset, ...] = ()
+    generation: _Signed = 0
+    members: tuple[Member, ...] | None = None
+    partitions: tuple[_Partition, ...] = ()
+    last_activity: str = ""
+    last_rebalance: str = ""
+    cooperative: dict[str, Any] | None = None
+
+
+class Reservation(_Object, frozen=True):
+    """The offsets that a transaction will commit if it commits."""
+
+    transactional_id: str = ""
+    producer_id: str = ""
+    producer_epoch: _Signed = 0
+    member_id: str = ""
+    generation: _Signed = 0
+    offsets: tuple[Offset, ...] = ()
+
+
+class Decision(_Object, frozen=True):
+    """How an earlier reservation ended."""
+
+    producer_id: str = ""
+    producer_epoch: _Signed = 0
+    committed: bool = False
+
+
+class Item(NamedTuple):
+    """What a record says about one partition. ``role`` is the list in which it says so."""
+
+    role: str
+    topic: str
+    partition: int
+    offset: int | None = None
+    member: str = ""
+    transactional_id: str = ""
+
+
+class GroupRecord(_Object, frozen=True):
+    """The members of all versions. Each version uses some of them."""
+
+    version: _Signed = 0
+    type: str = ""
+    group: str = ""
+    epoch: _Count = 0
+    timestamp: str = ""
+    topic: str = ""
+    partition_count: _Signed = 0
+    revision: _Count = 0
+    offsets: tuple[Offset, ...] = ()
+    initial_offsets: tuple[InitialOffsets, ...] = ()
+    topics: tuple[str, ...] = ()
+    topic_pattern: str = ""
+    topic_partitions: tuple[Offset, ...] = ()
+    transactional_id: str = ""
+    producer_id: str = ""
+    producer_epoch: _Signed = 0
+    coordinator_epoch: _Signed = 0
+    lifecycle: Lifecycle | None = None
+    reservations: tuple[Reservation, ...] = ()
+    reservation_decisions: dict[str, Decision] = {}
+
+    @property
+    def subscription(self) -> str:
+        """The topic, the pattern, or the topics separated by commas. No topic name has a comma."""
+        source = self.lifecycle or self
+        return source.topic_pattern or ",".join(sorted(source.topics)) or source.topic
+
+    @property
+    def written_at(self) -> int:
+        """The timestamp in nanoseconds since 0001-01-01. Raises ``ValueError``."""
+        return timestamps.parse(self.timestamp) if self.timestamp else timestamps.ZERO
+
+    def key(self) -> str:
+        """Return the key that the disk record must have."""
+        if self.type == TRANSACTIONAL:
+            names = (self.group, self.topic, self.transactional_id)
+            return consumer_keys.transaction_key(*names, self.producer_epoch)
+        if self.type == LIFECYCLE:
+            return consumer_keys.lifecycle_key(self.group)
+        if self.type == RESERVATIONS:
+            return _RESERVATIONS_KEY_PREFIX + hashlib.sha256(self.group.encode()).hexdigest()
+        if self.type == SNAPSHOT:
+            return consumer_keys.offset_key(self.group, self.topic)
+        return consumer_keys.group_key(self.group)
+
+    def as_version_1(self) -> ConsumerRecord:
+        """Convert a record of version 2. Its :attr:`subscription` becomes the topic."""
+        initial = (
+            TopicSnapshot(item.topic, item.revision, _plain(item.offsets or ()))
+            for item in self.initial_offsets
+        )
+        return ConsumerRecord(
+            self.type,
+            self.group,
+            self.epoch,
+            self.subscription,
+            self.partition_count,
+            self.revision,
+            _plain(self.offsets),
+            tuple(initial),
+            self.written_at,
+        ).canonical()
+
+    def items(self) -> Iterator[Item]:
+        """Every partition that the record mentions."""
+        for item in (self.lifecycle or self).topic_partitions:
+            yield Item("subscribed", item.topic, item.partition)
+        for initial in self.initial_offsets:
+            for item in initial.offsets or ():
+                yield Item("initial", initial.topic, item.partition, item.offset)
+        for item in self.offsets:
+            yield Item("offset", self.topic, item.partition, item.offset, "", self.transactional_id)
+        for held in self.reservations:
+            owner = (held.member_id, held.transactional_id)
+            for item in held.offsets:
+                yield Item("reserved", item.topic, item.partition, item.offset, *owner)
+        if (life := self.lifecycle) is not None:
+            yield from (Item("subscribed", life.topic, number) for number in life.partitions)
+            for member in life.members or ():
+                for number in member.assignments or ():
+                    yield Item("assigned", life.topic, number, None, member.id)
+                for item in member.topic_assignments or ():
+                    yield Item("assigned", item.topic, item.partition, None, member.id)
+
+
+def _plain(items: Sequence[Offset]) -> tuple[OffsetItem, ...]:
+    return tuple(OffsetItem(item.partition, item.offset) for item in items)
+
+
+_DECODER: Final = msgspec.json.Decoder(GroupRecord)
+
+
+def decode(payload: bytes) -> GroupRecord:
+    """Decode a record without checking its rules. Raises :class:`FormatError`."""
+    try:
+        canonical_json.parse(payload)  # refuses duplicate keys and deep nesting
+        record = _DECODER.decode(payload)
+        _ = record.written_at
+    except (canonical_json.JsonError, msgspec.MsgspecError, ValueError) as error:
+        raise FormatError("invalid_json", shorten(str(error))) from None
+    if record.version not in TYPES:
+        raise FormatError("unsupported_record_version", f"version {record.version} is unknown")
+    numbers = [item.offset or 0 for item in record.items()]
+    numbers += (item.revision for item in record.initial_offsets)
+    if max(record.epoch, record.revision, *numbers) > UINT64[1]:
+        raise FormatError("invalid_field_type", "a number is above 2^64-1")
+    return record
+
+
+def broken_rule(record: GroupRecord, key: bytes) -> str | None:
+    """Say why a later release would not accept this disk record, or return ``None``."""
+    if record.type not in TYPES[record.version]:
+        return f"version {record.version} does not have this type"
+    if not (record.group and record.epoch):
+        return "the group or the epoch is missing"
+    if key != record.key().encode():
+        return "the key does not match the content"
+    return _RULES.get(record.type, _of_version_1)(record)
+
+
+def _unique(values: Sequence[Hashable]) -> bool:
+    return len(set(values)) == len(values)
+
+
+def _of_version_1(record: GroupRecord) -> str | None:
+    try:
+        consumer_metadata.validate(replace(record.as_version_1(), topic=record.topic))
+    except FormatError as error:
+        return error.message
+    return None
+
+
+def _of_registration(record: GroupRecord) -> str | None:
+    lists = (record.topics, record.topic_partitions)
+    if not all(items and _unique(items) for items in lists):
+        return "topics or topic_partitions is empty or has duplicates"
+    named = {item.topic for item in record.topic_partitions}
+    initial = [item.topic for item in record.initial_offsets]
+    if not named.union(initial) <= set(record.topics):
+        return "a partition or an initial offset belongs to a topic that is not listed"
+    partitions = ([o.partition for o in item.offsets or ()] for item in record.initial_offsets)
+    if not (_unique(initial) and all(map(_unique, partitions))):
+        return "an initial offset appears twice"
+    return None
+
+
+def _of_transaction(record: GroupRecord) -> str | None:
+    names = (record.topic, record.transactional_id, record.producer_id)
+    if not (record.revision and record.offsets and all(names)):
+        return "the revision, the topic, the offsets or an ID is missing"
+    if record.coordinator_epoch < 0 or (
+        record.version == 7 and (record.coordinator_epoch < 1 or record.producer_epoch < 0)
+    ):
+        return "the coordinator epoch or the producer epoch is too low"
+    return None
+
+
+def _of_lifecycle(record: GroupRecord) -> str | None:
+    life = record.lifecycle
+    if life is None:
+        return "the lifecycle is missing"
+    if (life.cooperative is not None) != (record.version == 6):
+        return "exactly the records of version 6 must have cooperative"
+    due = life.generation if life.cooperative is None else life.cooperative.get("revision", 0)
+    return None if record.revision == due else "the revision differs from that of the lifecycle"
+
+
+def _of_reservations(record: GroupRecord) -> str | None:
+    if not record.revision:
+        return "the revision is missing"
+    owners = [item.transactional_id for item in record.reservations]
+    partitions = [(item.topic, item.partition) for item in record.items()]
+    if not (_unique(owners) and _unique(partitions)):
+        return "a transactional ID or a partition appears twice"
+    return None
+
+
+_RULES: Final = {
+    REGISTRATION: _of_registration,
+    TRANSACTIONAL: _of_transaction,
+    LIFECYCLE: _of_lifecycle,
+    RESERVATIONS: _of_reservations,
+}

@@ -1,0 +1,394 @@
+"""Read and write all JSON in Cursus storage.
+
+The reader is stricter than Python's parser. The text must be UTF-8 without a byte order mark, and
+can have at most :data:`MAX_DEPTH` levels of nesting. The reader refuses duplicate keys, ``NaN``,
+``Infinity``, and any text after the end of the top-level value. It returns numbers as
+:class:`Number` with their original text, so that ``1`` and ``1.0`` stay different. The length of a
+number is checked before the number is converted (docs/spec/README.md, decision 31).
+
+The writer produces the same bytes as the original broker. It escapes ``"`` and ``\\`` with a
+backslash, and uses the short escapes ``\\b \\f \\n \\r \\t``. Other control characters, ``<``,
+``>``, ``&``, U+2028 and U+2029 become ``\\uXXXX`` in lower case. All other characters are written
+as UTF-8. :func:`compact` adds no whitespace, and :func:`pretty` indents by two spaces.
+
+All functions run in linear time.
+
+Source: docs/spec/README.md, decisions 16, 30 and 31; docs/spec/manifest.md, section 6;
+docs/spec/consumer-metadata.md, sections 2.2 and 3; docs/spec/journal.md, section 1.4.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, Literal
+
+import msgspec
+
+from cursus.console.display import shorten
+from cursus.findings import FormatError
+from cursus.formats.json.syntax_errors import mistake
+
+MAX_DEPTH: Final = 64
+INT64: Final = (-(2**63), 2**63 - 1)
+UINT64: Final = (0, 2**64 - 1)
+#: 2^64-1 and -2^63 have 20 characters. Any longer number is out of range.
+_LONGEST_LITERAL: Final = 20
+
+JsonErrorKind = Literal["syntax", "utf8", "duplicate_key", "depth", "trailing"]
+
+_WHITE = re.compile(rb"[ \t\n\r]*")
+_INTEGER = re.compile(r"-?(?:0|[1-9][0-9]*)")
+_STRING_OR_BRACKET = re.compile(rb'["\[\]{}]')
+#: The quantifiers are possessive. Otherwise, the search could use a lot of memory for a string with
+#: millions of escapes and no closing quotation mark.
+_STRING_END = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+"', re.DOTALL)
+_STRING_OR_CONSTANT = re.compile(rb'"|NaN|-?Infinity')
+_COLON = re.compile(rb"[ \t\n\r]*:")
+_LONE_SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+class Number:
+    """A number with its original text.
+
+    This class is not a dataclass, because a JSON library would write a dataclass as an object.
+    """
+
+    __slots__ = ("literal",)
+
+    def __init__(self, literal: str) -> None:
+        self.literal: Final = literal
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Number) and other.literal == self.literal
+
+    def __hash__(self) -> int:
+        return hash(self.literal)
+
+    def __repr__(self) -> str:
+        return f"Number({self.literal!r})"
+
+    def as_int(self, low: int, high: int) -> int:
+        """Convert the number to an integer between ``low`` and ``high``.
+
+        Raises ``ValueError`` for a fraction, an exponent or a value out of range. ``-0`` is
+        accepted only if ``low`` is negative.
+        """
+        if len(self.literal) > _LONGEST_LITERAL or not _INTEGER.fullmatch(self.literal):
+            raise ValueError(f"{shorten(self.literal)} is not an integer in range")
+        if low >= 0 and self.literal.startswith("-"):
+            raise ValueError(f"{self.literal} is negative")
+        value = int(self.literal)
+        if not low <= value <= high:
+            raise ValueError(f"{self.literal} is out of range")
+        return value
+
+
+JsonValue = None | bool | str | Number | list["JsonValue"] | dict[str, "JsonValue"]
+
+
+class JsonError(FormatError):
+    """The document is not valid JSON, or the reader refuses it. ``kind`` is the reason."""
+
+    def __init__(
+        self, kind: JsonErrorKind, message: str, position: int, *, key: str | None = None
+    ) -> None:
+        super().__init__(
+            "duplicate_key" if kind == "duplicate_key" else "invalid_json",
+            message,
+            position=position,
+        )
+        self.kind: JsonErrorKind = kind
+        self.key = key
+
+    def with_code(self, code: str) -> FormatError:
+        """Return the error with the code of a format. A duplicate key keeps its own code."""
+        code = self.code if self.kind == "duplicate_key" else code
+        return FormatError(code, self.message, position=self.position)
+
+
+class _DuplicateKeyError(Exception):
+    pass
+
+
+class _ConstantError(Exception):
+    pass
+
+
+def parse(data: bytes, *, max_depth: int = MAX_DEPTH) -> JsonValue:
+    """Parse a document with exactly one value. Whitespace around the value is allowed.
+
+    Lone surrogates in ``\\u`` escapes become U+FFFD, as in the reference implementation. Raises
+    :class:`JsonError`, whose ``position`` is a byte position in ``data``.
+    """
+    value, end = parse_prefix(data, max_depth=max_depth)
+    if end != len(data):
+        raise JsonError("trailing", "something follows the value", end)
+    return value
+
+
+def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue, int]:
+    """Parse the first value. Returns the value and the position after the following whitespace."""
+    _no_bom(data)
+    start = _skip_white(data, 0)
+    if start == len(data):
+        raise JsonError("syntax", "the document is empty", start)
+    stop = _extent(data, start, max_depth) or len(data)
+    # Only the first value must be valid UTF-8. The caller checks the bytes after this value.
+    try:
+        text = data[start:stop].decode("utf-8")
+    except UnicodeDecodeError as error:
+        raise JsonError("utf8", "invalid UTF-8", start + error.start) from None
+    decoder = json.JSONDecoder(
+        object_pairs_hook=_pairs,
+        parse_int=Number,
+        parse_float=Number,
+        parse_constant=_constant,
+        strict=True,
+    )
+    try:
+        value, end = decoder.raw_decode(text)
+    except json.JSONDecodeError as error:
+        found = mistake(error)
+        at = start + len(text[: found.position].encode("utf-8"))
+        raise JsonError("syntax", found.message, at) from None
+    except _DuplicateKeyError:
+        raise _duplicate(data, start) from None
+    except _ConstantError as error:
+        at = _constant_position(data, start)
+        raise JsonError("syntax", f"{error} is not a JSON value", at) from None
+    except RecursionError:
+        raise JsonError("depth", "nested too deeply", start) from None
+    if "\\u" in text:
+        try:
+            value = _replace_surrogates(value)
+        except _DuplicateKeyError:
+            raise _duplicate(data, start) from None
+    behind = start + (len(text[:end].encode("utf-8")) if end != len(text) else stop - start)
+    return value, _skip_white(data, behind)
+
+
+def _no_bom(data: bytes) -> None:
+    if data.startswith(b"\xef\xbb\xbf"):
+        raise JsonError("syntax", "a byte order mark stands in front", 0)
+
+
+def _skip_white(data: bytes, position: int) -> int:
+    match = _WHITE.match(data, position)
+    assert match is not None
+    return match.end()
+
+
+def _brackets(data: bytes, position: int) -> Iterator[tuple[int, int]]:
+    """Return the position of each bracket outside strings, and the nesting level after it."""
+    level = 0
+    while (match := _STRING_OR_BRACKET.search(data, position)) is not None:
+        token, position = match.group(), match.end()
+        if token == b'"':
+            end = _STRING_END.match(data, position)
+            if end is None:
+                return
+            position = end.end()
+        else:
+            level += 1 if token in b"{[" else -1
+            yield position - 1, level
+
+
+def _extent(data: bytes, start: int, max_depth: int) -> int | None:
+    """Return the position after the last bracket of the object or array at ``start``.
+
+    The result is ``None`` for any other value, or if the last bracket is missing. Raises
+    :class:`JsonError` if there are too many levels of nesting. The parser of the standard library
+    is recursive, so the depth must be checked before it runs.
+    """
+    if data[start : start + 1] not in (b"{", b"["):
+        return None
+    for position, level in _brackets(data, start):
+        if level > max_depth:
+            raise JsonError("depth", f"nested deeper than {max_depth} levels", position)
+        if level == 0:
+            return position + 1
+    return None
+
+
+def _pairs(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
+    found = dict(pairs)
+    if len(found) != len(pairs):
+        raise _DuplicateKeyError
+    return found
+
+
+def _duplicate(data: bytes, start: int) -> JsonError:
+    """Return the error for the first duplicate key of a document.
+
+    The parser does not report the position of a key, so this function reads the document again. It
+    runs only for documents with a duplicate key.
+    """
+    open_objects: list[set[str] | None] = []
+    position = start
+    while (match := _STRING_OR_BRACKET.search(data, position)) is not None:
+        token, position = match.group(), match.end()
+        if token in b"]}":
+            open_objects.pop()
+        elif token in b"{[":
+            open_objects.append(set() if token == b"{" else None)
+        elif (end := _STRING_END.match(data, position)) is not None:
+            position = end.end()
+            keys = open_objects[-1] if open_objects else None
+            if keys is None or _COLON.match(data, position) is None:
+                continue
+            text = json.loads(data[match.start() : position].decode("utf-8"))
+            key = _LONE_SURROGATE.sub("\ufffd", text)
+            if key in keys:
+                told = f'key "{shorten(key)}" stands twice in one object'
+                return JsonError("duplicate_key", told, match.start(), key=key)
+            keys.add(key)
+    raise AssertionError("no duplicate key")
+
+
+def _constant_position(data: bytes, start: int) -> int:
+    """Return the position of the first ``NaN`` or ``Infinity`` outside strings."""
+    position = start
+    while (match := _STRING_OR_CONSTANT.search(data, position)) is not None:
+        if match.group() != b'"':
+            return match.start()
+        end = _STRING_END.match(data, match.end())
+        if end is None:
+            break
+        position = end.end()
+    return start
+
+
+def _constant(name: str) -> JsonValue:
+    raise _ConstantError(name)
+
+
+def _replace_surrogates(value: JsonValue) -> JsonValue:
+    if isinstance(value, str):
+        return _LONE_SURROGATE.sub("\ufffd", value)
+    if isinstance(value, list):
+        return [_replace_surrogates(item) for item in value]
+    if isinstance(value, dict):
+        replaced: dict[str, JsonValue] = {}
+        for key, item in value.items():
+            name = _LONE_SURROGATE.sub("\ufffd", key)
+            if name in replaced:
+                raise _DuplicateKeyError
+            replaced[name] = _replace_surrogates(item)
+        return replaced
+    return value
+
+
+# -- writing -----------------------------------------------------------------
+
+Writable = None | bool | int | str | Number | Sequence["Writable"] | Mapping[str, "Writable"]
+
+_ESCAPES: Final[dict[str, str]] = {
+    **{chr(code): f"\\u{code:04x}" for code in range(0x20)},
+    "\b": "\\b",
+    "\f": "\\f",
+    "\n": "\\n",
+    "\r": "\\r",
+    "\t": "\\t",
+    '"': '\\"',
+    "\\": "\\\\",
+    "<": "\\u003c",
+    ">": "\\u003e",
+    "&": "\\u0026",
+    "\u2028": "\\u2028",
+    "\u2029": "\\u2029",
+}
+_UNESCAPED: Final = {char.encode(): _ESCAPES[char].encode() for char in "<>&\u2028\u2029"}
+_TO_ESCAPE: Final = re.compile('[\x00-\x1f"\\\\<>&\u2028\u2029]')
+
+
+def _escape(match: re.Match[str]) -> str:
+    return _ESCAPES[match.group()]
+
+
+def quote(text: str) -> str:
+    """Encode ``text`` as a JSON string. Lone surrogates become U+FFFD."""
+    escaped = _TO_ESCAPE.sub(_escape, _LONE_SURROGATE.sub("\ufffd", text))
+    return f'"{escaped}"'
+
+
+def compact(value: Writable) -> bytes:
+    """Encode a value on one line, without whitespace and without a newline at the end."""
+    return quickly(value) or _write(value, None, "").encode("utf-8")
+
+
+def pretty(value: Writable) -> bytes:
+    """Encode a value with one element on each line, and a newline at the end.
+
+    Each level is indented by two spaces. An empty list is ``[]``.
+    """
+    quick = quickly(value)
+    if quick is not None:
+        return msgspec.json.format(quick, indent=2) + b"\n"
+    return (_write(value, "  ", "\n") + "\n").encode("utf-8")
+
+
+def quickly(value: object) -> bytes | None:
+    """Encode a value with a faster library, or return ``None`` if this is not possible.
+
+    The library cannot encode a :class:`Number`, integers over 64 bits, or text with surrogates. It
+    does not escape some characters that :func:`compact` must escape, so this function escapes them
+    afterwards.
+    """
+    try:
+        text = msgspec.json.encode(value)
+    except (TypeError, ValueError, OverflowError):
+        return None
+    for char, escaped in _UNESCAPED.items():
+        if char[0] in text:  # a search for one byte is much faster than a replacement
+            text = text.replace(char, escaped)
+    return text
+
+
+def _write(value: Writable, indent: str | None, line: str) -> str:
+    if value is None:
+        return "null"
+    if value is True:
+        return "true"
+    if value is False:
+        return "false"
+    if isinstance(value, str):
+        return quote(value)
+    if isinstance(value, Number):
+        return value.literal
+    if isinstance(value, int):
+        return str(value)
+    if isinstance(value, Mapping):
+        colon = ":" if indent is None else ": "
+        deeper = "" if indent is None else line + indent
+        items = [
+            f"{deeper}{quote(key)}{colon}{_write(item, indent, deeper)}"
+            for key, item in value.items()
+        ]
+        return "{" + ",".join(items) + (line if items else "") + "}"
+    deeper = "" if indent is None else line + indent
+    elements = [f"{deeper}{_write(item, indent, deeper)}" for item in value]
+    return "[" + ",".join(elements) + (line if elements else "") + "]"
+
+
+def object_starts(data: bytes, depth: int) -> Iterator[int]:
+    """Return the positions of all objects at nesting level ``depth``. The outermost level is 1.
+
+    The document must be valid. Brackets inside strings do not count.
+    """
+    for position, level in _brackets(data, 0):
+        if level == depth and data.startswith(b"{", position):
+            yield position
+
+
+def document_end(data: bytes) -> int | None:
+    """Return the end of the object at the start of ``data``, or ``None`` if it is incomplete.
+
+    This function checks only brackets and strings. If there are too many levels of nesting, it
+    returns the position of the first bracket that exceeds the limit.
+    """
+    try:
+        return _extent(data, 0, MAX_DEPTH)
+    except JsonError as error:
+        return error.position

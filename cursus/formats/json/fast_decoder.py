@@ -1,0 +1,112 @@
+"""Read the objects of a :class:`Table` quickly, with typed ``msgspec`` structs.
+
+``msgspec`` accepts more than the strict reader, for example duplicate keys. So each document is
+encoded again. If the result has the same bytes, the document has no duplicate key, unknown member
+or unusual spelling, and both readers return the same value. All other documents are left to the
+strict reader (``json_members``), which defines the correct result and every error.
+
+The structs are derived from the tables, so a new member needs no change here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, structs
+
+from cursus.formats import timestamps
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json.schema import RANGES, Member, Reader, Table
+
+_Convert = Callable[[Any], Any]
+
+#: ``msgspec`` supports only limits of 64 signed bits. The strict reader takes larger numbers.
+_TYPES: Final[dict[str, Any]] = {
+    "string": str,
+    "bool": bool,
+    "time": str,
+    "base64": bytes | None,
+    **{
+        kind: Annotated[int, msgspec.Meta(ge=low, le=min(high, canonical_json.INT64[1]))]
+        for kind, (low, high) in RANGES.items()
+    },
+}
+
+
+class TypedReader:
+    """Reads documents whose members are in the order of ``table``, without whitespace.
+
+    All results share the values of missing members, so a caller must not change lists or maps.
+    """
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+
+    @cached_property
+    def _parts(self) -> tuple[msgspec.json.Decoder[Any], _Convert]:
+        struct, convert = _object(self._table)
+        return msgspec.json.Decoder(struct), convert
+
+    def read(self, data: bytes) -> Any:
+        """Return what ``Reader.object`` would return, or ``None`` if that reader must decide."""
+        decoder, convert = self._parts
+        try:
+            found = decoder.decode(data)
+            # Brokers escape a few more characters than the library does.
+            if msgspec.json.encode(found) == data or canonical_json.quickly(found) == data:
+                return convert(found)
+        except (msgspec.MsgspecError, ValueError):
+            pass
+        return None
+
+
+def _object(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
+    """Return the struct for ``table``, and a function that turns it into the value of the table."""
+    attributes = tuple(member.attribute or name for name, member in table.members.items())
+    types, converts = zip(*map(_member, table.members.values()), strict=True)
+    # A missing member stays unset, so that it is also missing when the struct is encoded again.
+    struct = msgspec.defstruct(
+        "Members",
+        [(attribute, kind, UNSET) for attribute, kind in zip(attributes, types, strict=True)],
+        rename=dict(zip(attributes, table.members, strict=True)),
+        forbid_unknown_fields=True,
+        gc=False,
+    )
+    empty = Reader("").object(None, table)
+    zeros = [
+        empty[name] if isinstance(empty, dict) else getattr(empty, name) for name in attributes
+    ]
+    steps = [(at, step) for at, step in enumerate(converts) if step is not None]
+    make = table.make
+    by_position = getattr(make, "__struct_fields__", None) == attributes
+
+    def convert(found: msgspec.Struct) -> Any:
+        values = list(structs.astuple(found))
+        for at, step in steps:
+            if values[at] is not UNSET:
+                values[at] = step(values[at])
+        if UNSET in values:
+            values = [zeros[at] if value is UNSET else value for at, value in enumerate(values)]
+        return make(*values) if by_position else make(**dict(zip(attributes, values, strict=True)))
+
+    return struct, convert
+
+
+def _member(member: Member) -> tuple[Any, _Convert | None]:
+    """Return the type of a member in a struct, and its conversion if it needs one."""
+    kind: Any
+    one: _Convert | None
+    if isinstance(member.kind, Table):
+        kind, one = _object(member.kind)
+    else:
+        kind, one = _TYPES[member.kind], timestamps.parse if member.kind == "time" else None
+    if member.many is None:
+        return kind, one
+    each = one or (lambda item: item)
+    if member.many == "map":
+        return dict[str, kind], lambda items: {key: each(item) for key, item in items.items()}
+    collect = list if member.many == "list" else tuple
+    return list[kind], lambda items: collect(map(each, items))

@@ -1,0 +1,247 @@
+"""Read and write the JSON objects of all formats.
+
+A :class:`Table` lists the members of one type of object, in the order in which they are written. If
+a member is missing or ``null``, its value is the zero value of its type. Formats treat wrong types
+and unknown members differently, so each format has its own :class:`Reader`.
+
+Source: docs/spec/README.md, decisions 16, 30 and 31.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, Final, Literal, get_args
+
+import msgspec
+
+from cursus.findings import FormatError
+from cursus.formats import timestamps
+from cursus.formats.json import base64_text
+from cursus.formats.json.canonical import INT64, UINT64, JsonValue, Number, Writable
+from cursus.layout import name_order
+
+Kind = Literal["string", "i64", "u64", "u32", "i16", "bool", "time", "base64", "any"]
+RANGES: Final[Mapping[str, tuple[int, int]]] = {
+    "i64": INT64,
+    "u64": UINT64,
+    "u32": (0, 2**32 - 1),
+    "i16": (-(2**15), 2**15 - 1),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A member of a JSON object.
+
+    ``many`` is ``"list"`` or ``"tuple"`` for an array, and ``"map"`` for an object with any keys.
+    With ``omit``, the member is not written if its value is zero or empty.
+    """
+
+    kind: Kind | Table
+    many: Literal["list", "tuple", "map"] | None = None
+    omit: bool = False
+    nullable: bool = False  # null is different from zero, and an empty array is written as null
+    later: bool = False  # only later releases write this member
+    attribute: str = ""  # the name in Python, if it differs from the name in JSON
+
+
+U64 = Annotated[int, Member("u64")]
+_KINDS: Final[Mapping[type, Kind]] = {str: "string", int: "i64", bool: "bool"}
+
+
+class Table:
+    """The members of one type of object, by name.
+
+    ``what`` is the name of such an object in messages, for example "a topic". ``make`` creates the
+    result from the values, which are passed as keyword arguments. For a member without options, its
+    type can be given instead of a :class:`Member`.
+    """
+
+    def __init__(
+        self, what: str, make: Callable[..., Any] = dict, /, **members: Member | Kind | Table
+    ) -> None:
+        self.what: Final = what
+        self.make: Final = make
+        self.members: Final[Mapping[str, Member]] = {
+            name: item if isinstance(item, Member) else Member(item)
+            for name, item in members.items()
+        }
+        #: Members that are written without conversion.
+        self.plain: Final = frozenset(
+            name
+            for name, item in self.members.items()
+            if item.kind in {"string", "bool", "any", *RANGES} and not (item.many or item.nullable)
+        )
+
+    @classmethod
+    def of(cls, what: str, struct: type[msgspec.Struct]) -> Table:
+        """Create the table from the fields of a struct.
+
+        The type of a field is ``str``, ``int`` (i64), ``bool`` or ``Annotated[type, Member(…)]``.
+        """
+        members = {}
+        for item in msgspec.structs.fields(struct):
+            member = Member(_KINDS[item.type]) if item.type in _KINDS else get_args(item.type)[1]
+            members[item.encode_name] = replace(member, attribute=item.name)
+        return cls(what, struct, **members)
+
+
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """Reads objects of one format. Raises :class:`FormatError`.
+
+    ``code`` is the error code for a member with a wrong type. ``unknown`` returns the error for a
+    member that is not in the table, or ``None`` to ignore the member. With ``in_order``, the first
+    problem in the document is reported. Otherwise, unknown members are reported before wrong types.
+    """
+
+    code: str
+    unknown: Callable[[str, Table], FormatError | None] = lambda name, table: None
+    in_order: bool = False
+
+    def object(self, value: JsonValue, table: Table, name: str | None = None) -> Any:
+        """Read an object with the members of ``table``.
+
+        ``name`` is the name of the object in messages.
+        """
+        fields, members = self.fields(value, name or table.what), table.members
+        found = {}
+        if self.in_order:
+            for key, item in fields.items():
+                if key in members:
+                    found[members[key].attribute or key] = self._member(members[key], item, key)
+                else:
+                    self._refuse(key, table)
+        else:
+            for key in fields:
+                if key not in members:
+                    self._refuse(key, table)
+        for key, member in members.items():
+            attribute = member.attribute or key
+            if attribute not in found:
+                found[attribute] = self._member(member, fields.get(key), key)
+        return table.make(**found)
+
+    def fields(self, value: JsonValue, name: str) -> dict[str, JsonValue]:
+        """Return the members of an object. ``null`` counts as an empty object."""
+        if value is None:
+            return {}
+        if not isinstance(value, dict):
+            raise self._wrong(name, "an object")
+        return value
+
+    def array(self, value: JsonValue, name: str) -> list[JsonValue]:
+        """Return the items of an array. ``null`` counts as an empty array."""
+        if value is None:
+            return []
+        if not isinstance(value, list):
+            raise self._wrong(name, "an array")
+        return value
+
+    def scalar(self, kind: str, value: JsonValue, name: str) -> Any:
+        """Read a value that is not an object or array."""
+        if kind == "any" or (kind == "string" and isinstance(value, str)):
+            return value
+        if kind in RANGES:
+            return self._integer(value, RANGES[kind], name)
+        if kind == "bool":
+            if value is not None and not isinstance(value, bool):
+                raise self._wrong(name, "a boolean")
+            return bool(value)
+        if value is not None and not isinstance(value, str):
+            raise self._wrong(name, "a string")
+        if kind == "time":
+            return timestamps.ZERO if value is None else self._time(value, name)
+        if kind == "base64":
+            return None if value is None else self._bytes(value, name)
+        return value or ""
+
+    def _member(self, member: Member, value: JsonValue, name: str) -> Any:
+        if member.many == "map":
+            items = self.fields(value, name).items()
+            return {key: self._one(member.kind, item, name) for key, item in items}
+        if member.many:
+            found = [self._one(member.kind, item, name) for item in self.array(value, name)]
+            return found if member.many == "list" else tuple(found)
+        if value is None and member.nullable:
+            return None
+        if isinstance(member.kind, Table):
+            return self.object(value, member.kind)
+        return self.scalar(member.kind, value, name)
+
+    def _one(self, kind: Kind | Table, value: JsonValue, name: str) -> Any:
+        if isinstance(kind, Table):
+            return self.object(value, kind, f"an item of {name}")
+        return self.scalar(kind, value, f"an entry of {name}")
+
+    def _integer(self, value: JsonValue, limits: tuple[int, int], name: str) -> int:
+        if value is None:
+            return 0
+        if not isinstance(value, Number):
+            raise self._wrong(name, "an integer")
+        try:
+            return value.as_int(*limits)
+        except ValueError as error:
+            raise FormatError(self.code, f"{name}: {error}", field=name) from None
+
+    def _time(self, value: str, name: str) -> int:
+        try:
+            return timestamps.parse(value)
+        except ValueError as error:
+            raise FormatError(self.code, f"{name}: {error}", field=name) from None
+
+    def _bytes(self, value: str, name: str) -> bytes:
+        try:
+            return base64_text.decode(value)
+        except ValueError:
+            raise self._wrong(name, "base64") from None
+
+    def _wrong(self, name: str, wanted: str) -> FormatError:
+        return FormatError(self.code, f"{name} is not {wanted}", field=name)
+
+    def _refuse(self, name: str, table: Table) -> None:
+        refusal = self.unknown(name, table)
+        if refusal is not None:
+            raise refusal
+
+
+# -- writing -------------------------------------------------------------------
+
+
+def written(value: Any, table: Table, *, later: bool = False) -> dict[str, Writable]:
+    """Return the members to write for ``value``, which is a mapping or an object.
+
+    With ``later``, the result also contains the members that only later releases write. Raises
+    ``ValueError`` for a time outside the years 0 to 9999.
+    """
+    found: dict[str, Writable] = {}
+    from_object = not isinstance(value, dict)
+    for name, member in table.members.items():
+        if member.later and not later:
+            continue
+        item = getattr(value, member.attribute or name) if from_object else value[name]
+        if item or not member.omit:
+            found[name] = item if name in table.plain else _written(member, item, later)
+    return found
+
+
+def _written(member: Member, value: Any, later: bool) -> Writable:
+    kind = member.kind
+    if member.nullable and not value:
+        return None
+    if member.many == "map":
+        ordered = {name: value[name] for name in sorted(value, key=name_order)}
+        if not isinstance(kind, Table):
+            return ordered
+        return {name: written(item, kind, later=later) for name, item in ordered.items()}
+    if isinstance(kind, Table):
+        if member.many:
+            return [written(item, kind, later=later) for item in value]
+        return written(value, kind, later=later)
+    if kind == "time":
+        return timestamps.canonical(value)
+    if kind == "base64":
+        return None if value is None else base64.b64encode(value).decode("ascii")
+    return value  # type: ignore[no-any-return]

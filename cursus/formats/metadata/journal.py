@@ -1,0 +1,601 @@
+"""The transaction journal, ``__transaction_state.journal``.
+
+The file is a sequence of frames without header, footer or padding::
+
+    4   payload length   u32, 1 … 33,554,432 (32 MiB)
+    n   payload          one JSON object, UTF-8, no newline
+    4   CRC-32 (IEEE) of the payload bytes
+
+    {"version":1,"transaction":{snapshot}}           this broker
+    {"version":2|3,"transaction":{snapshot}}         later releases
+    {"version":3,"delta":{…}}                        changes since the last state of an ID
+    {"version":2|3,"next_producer_epoch":N}          watermark of producer epochs
+
+    snapshot of version 1, members in this order (* = omitted if
+    zero, empty or false)
+    id, producer, epoch, revision*, ready*, expired*, state, messages*, offsets*,
+    created_at, updated_at
+
+Only the last frame of each ID is valid, even if an earlier frame has a higher epoch or revision.
+Readers ignore unknown members. They refuse duplicate members, and known members with different
+capitalisation (docs/spec/README.md, decisions 16 and 30).
+
+The last frame of a finished transaction still has its records. A broker keeps only their outline in
+memory (:func:`outlined`), and copies them from the old file when it rewrites the journal.
+
+Source: docs/spec/journal.md, section 1.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Annotated, Any, Final, Literal
+
+import google_crc32c
+import msgspec
+from msgspec import field, structs
+
+from cursus import layout
+from cursus.console.display import shorten
+from cursus.findings import FormatError
+from cursus.formats import timestamps
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json import schema as json_members
+from cursus.formats.json.canonical import JsonError, Writable
+from cursus.formats.json.fast_decoder import TypedReader
+from cursus.formats.json.schema import U64, Member, Reader, Table
+from cursus.formats.metadata.packed_sequence import Packed
+
+MAX_PAYLOAD_BYTES: Final = 33_554_432
+OVERHEAD: Final = 8
+_U32: Final = struct.Struct(">I")
+#: All payloads of all versions begin with these bytes.
+PAYLOAD_START: Final = b'{"version":'
+MAX_WATERMARK: Final = 2**63
+VERSION: Final = 1
+#: States in which a transaction needs no more work, and can expire.
+FINISHED: Final = frozenset({"committed", "aborted"})
+
+FrameKind = Literal["snapshot", "delta", "watermark"]
+#: The members of a JSON object by name, for the parts that only later releases write.
+Values = dict[str, Any]
+
+
+class Message(msgspec.Struct, frozen=True, rename="pascal"):
+    """The content of a staged record. The fields have the same order as in the journal."""
+
+    topic: str = ""
+    partition: int = 0
+    offset: U64 = 0
+    timestamp: int = 0
+    producer_id: str = field(default="", name="ProducerID")
+    sequence: U64 = field(default=0, name="SeqNum")
+    payload: str = ""
+    key: str = ""
+    epoch: int = 0
+    event_type: str = ""
+    schema_version: Annotated[int, Member("u32")] = 0
+    aggregate_version: U64 = 0
+    metadata: str = ""
+    event_id: str = field(default="", name="EventID")
+    payload_digest: str = ""
+    transactional_id: str = field(default="", name="TransactionalID")
+    transaction_state: str = ""
+    transaction_marker: str = ""
+    control_batch_type: str = ""
+    control_batch_version: Annotated[int, Member("i16")] = 0
+    control_batch_coordinator_epoch: int = 0
+    control_batch_key: Annotated[bytes | None, Member("base64")] = None
+    control_batch_value: Annotated[bytes | None, Member("base64")] = None
+    retry_count: int = 0
+    retry: bool = False
+
+
+_MESSAGE: Final = Table.of("Message", Message)
+
+
+class StagedRecord(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
+    """A record that the broker writes to a partition when the transaction commits.
+
+    The last two members describe the request, so that the broker recognises its repetition after a
+    restart (docs/spec/README.md, decision 72). ``client_sequence`` is the sequence number that the
+    client sent, or 0 if the message has the same number. ``any_partition`` means that the broker
+    chose the partition. Other brokers ignore both members.
+    """
+
+    topic: str
+    partition: int
+    message: Annotated[Message, Member(_MESSAGE)]
+    client_sequence: Annotated[int, Member("u64", omit=True)] = 0
+    any_partition: Annotated[bool, Member("bool", omit=True)] = False
+
+
+class StagedOffset(msgspec.Struct, frozen=True, rename="pascal"):
+    """An offset that the broker commits for a group when the transaction commits.
+
+    ``registration_epoch`` is the lifecycle epoch of the group, or 0 if it is unknown.
+    """
+
+    topic: str
+    group: str
+    member: str
+    generation: int
+    partition: int
+    offset: U64
+    registration_epoch: Annotated[int, Member("u64", omit=True)] = field(name="registration_epoch")
+
+
+_ANY_RECORD: Final = StagedRecord("", 0, Message())
+_MESSAGES: Final = Table.of("a staged record", StagedRecord)
+_OFFSETS: Final = Table.of("a staged offset", StagedOffset)
+_STREAMS: Final = Table(
+    "a staged event",
+    Topic="string",
+    Partition="i64",
+    Key="string",
+    ExpectedVersion="u64",
+    Message=_MESSAGE,
+)
+_PARTICIPANTS: Final = Table(
+    "a participant",
+    topic="string",
+    partition="i64",
+)
+_ASSIGNMENT: Final = Table(
+    "an assignment",
+    topic="string",
+    requested_partition="i64",
+    client_sequence="u64",
+    partition="i64",
+    sequence="u64",
+    fingerprint="string",
+)
+
+
+class Transaction(msgspec.Struct, frozen=True):
+    """One state of a transactional ID. Times are in nanoseconds since 0001-01-01T00:00:00Z.
+
+    ``state`` is ``open``, ``committing``, ``committed``, ``aborted``, or a state of a later
+    release. ``revision`` is the number of changes. If ``ready`` is True, the ID is initialised and
+    a new transaction can begin. ``expired`` marks a tombstone. ``messages`` contains the staged
+    records, and ``offsets`` contains the staged group offsets.
+    """
+
+    id: str = ""
+    mode: str = ""
+    producer: str = ""
+    epoch: int = 0
+    coordinator_epoch: int = 0
+    revision: int = 0
+    ready: bool = False
+    expired: bool = False
+    offsets_materialized: bool = False
+    offset_reservations_pending: bool = False
+    state: str = ""
+    messages: Sequence[StagedRecord] = []
+    streams: Sequence[Values] = []
+    offsets: Sequence[StagedOffset] = []
+    participants: Sequence[Values] = []
+    sequence_by_partition: Mapping[str, int] = {}
+    request_assignments: Mapping[str, Values] = {}
+    deadline: int = timestamps.ZERO
+    created_at: int = timestamps.ZERO
+    updated_at: int = timestamps.ZERO
+
+    def topics(self) -> set[str]:
+        """The topics with staged records or offsets."""
+        return {item.topic for item in self.messages} | {item.topic for item in self.offsets}
+
+    def partitions(self) -> list[tuple[str, int]]:
+        """The partitions with staged records, sorted by topic name and partition number."""
+        found = {(item.topic, item.partition) for item in self.messages}
+        return sorted(found, key=lambda item: (layout.name_order(item[0]), item[1]))
+
+
+_SNAPSHOT: Final = Table(
+    "transaction",
+    Transaction,
+    id="string",
+    mode=Member("string", omit=True, later=True),
+    producer="string",
+    epoch="i64",
+    coordinator_epoch=Member("i64", omit=True, later=True),
+    revision=Member("u64", omit=True),
+    ready=Member("bool", omit=True),
+    expired=Member("bool", omit=True),
+    offsets_materialized=Member("bool", omit=True, later=True),
+    offset_reservations_pending=Member("bool", omit=True, later=True),
+    state="string",
+    messages=Member(_MESSAGES, many="list", omit=True),
+    streams=Member(_STREAMS, many="list", omit=True, later=True),
+    offsets=Member(_OFFSETS, many="list", omit=True),
+    participants=Member(_PARTICIPANTS, many="list", omit=True, later=True),
+    sequence_by_partition=Member("u64", many="map", omit=True, later=True),
+    request_assignments=Member(_ASSIGNMENT, many="map", omit=True, later=True),
+    deadline=Member("time", later=True),
+    created_at="time",
+    updated_at="time",
+)
+_DELTA: Final = Table(
+    "delta",
+    base_epoch="i64",
+    base_revision="u64",
+    metadata=_SNAPSHOT,
+    messages_append=Member(_MESSAGES, many="list", omit=True),
+    streams_append=Member(_STREAMS, many="list", omit=True),
+    offsets_append=Member(_OFFSETS, many="list", omit=True),
+    participants_append=Member(_PARTICIPANTS, many="list", omit=True),
+    sequence_updates=Member("u64", many="map", omit=True),
+    sequence_deletes=Member("string", many="list", omit=True),
+    request_assignment_updates=Member(_ASSIGNMENT, many="map", omit=True),
+    request_assignment_deletes=Member("string", many="list", omit=True),
+)
+_COLLECTIONS: Final = (
+    "messages",
+    "streams",
+    "offsets",
+    "participants",
+    "sequence_by_partition",
+    "request_assignments",
+)
+_ENVELOPE: Final = Table(
+    "the payload",
+    version="i64",
+    transaction=Member(_SNAPSHOT, nullable=True),
+    delta=Member(_DELTA, nullable=True),
+    next_producer_epoch=Member("u64", nullable=True),
+)
+#: The payload of this broker, without the members that only later releases write.
+_OWN_ENVELOPE: Final = Table(
+    "the payload",
+    version="i64",
+    transaction=Member(_SNAPSHOT, nullable=True),
+    delta="any",
+    next_producer_epoch="any",
+)
+
+
+def _misspelt(name: str, table: Table) -> FormatError | None:
+    """Ignore unknown members, but refuse known members with different capitalisation."""
+    spelled = next((known for known in table.members if known.lower() == name.lower()), None)
+    if spelled is None:
+        return None
+    text = f'member "{shorten(name)}" should be spelled "{spelled}"'
+    return FormatError("journal_payload_unknown_field", text, field=name)
+
+
+_READER: Final = Reader("journal_payload_json_invalid", _misspelt)
+_TYPED_READER: Final = TypedReader(_ENVELOPE)
+
+
+@dataclass(frozen=True, slots=True)
+class Envelope:
+    """A decoded payload. It contains either a transaction, a delta or a watermark."""
+
+    version: int
+    kind: FrameKind
+    transaction: Transaction | None = None
+    delta: Values | None = None
+    watermark: int | None = None
+    unknown_members: tuple[str, ...] = ()
+
+
+# -- reading -------------------------------------------------------------------
+
+
+def checksum(payload: bytes | memoryview) -> int:
+    """Return the CRC-32 of a payload."""
+    return zlib.crc32(payload)
+
+
+def decode(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Envelope:
+    """Decode one payload whose checksum is correct.
+
+    ``versions`` contains the accepted payload versions. If it contains only version 1, the payload
+    is checked with the rules of this broker (profile A). Otherwise, the payload is checked with the
+    rules of later releases. Raises :class:`FormatError` with the codes of docs/spec/journal.md,
+    section 2.
+    """
+    found = _TYPED_READER.read(payload)
+    if found is None:
+        return decode_strictly(payload, versions=versions)
+    return _envelope(found, (), versions)
+
+
+def decode_strictly(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Envelope:
+    """Decode a payload in any spelling. This is slow, and defines the result of :func:`decode`."""
+    try:
+        value = canonical_json.parse(payload)
+    except JsonError as error:
+        raise error.with_code("journal_payload_json_invalid") from None
+    if not isinstance(value, dict):
+        raise FormatError("journal_payload_json_invalid", "the payload is not an object")
+    found = _READER.object(value, _OWN_ENVELOPE if versions == {VERSION} else _ENVELOPE)
+    unknown = tuple(name for name in value if name not in _ENVELOPE.members)
+    return _envelope(found, unknown, versions)
+
+
+def _envelope(found: Values, unknown: tuple[str, ...], versions: frozenset[int]) -> Envelope:
+    later = versions != {VERSION}
+    version = found["version"]
+    if version not in versions:
+        note = " (a bare snapshot without envelope)" if "id" in unknown else ""
+        raise FormatError(
+            "journal_version_unsupported",
+            f"payload version {version} is not supported{note}",
+            version=version,
+        )
+    delta, watermark = (found["delta"], found["next_producer_epoch"]) if later else (None, None)
+    return _body(version, found["transaction"], delta, watermark, unknown, later)
+
+
+def _body(
+    version: int,
+    transaction: Transaction | None,
+    delta: Values | None,
+    watermark: int | None,
+    unknown: tuple[str, ...],
+    later: bool,
+) -> Envelope:
+    if watermark is not None:
+        if version == 1 or transaction is not None or delta is not None:
+            raise FormatError(
+                "journal_watermark_record_invalid",
+                "a watermark is not allowed in version 1, or with a transaction or a delta",
+            )
+        if watermark > MAX_WATERMARK:
+            raise FormatError("journal_watermark_out_of_range", f"watermark {watermark}")
+        return Envelope(version, "watermark", watermark=watermark, unknown_members=unknown)
+    if delta is not None:
+        metadata = delta["metadata"]
+        if version != 3 or transaction is not None or not metadata.id:
+            raise FormatError("journal_delta_invalid", "a delta is malformed")
+        if delta["base_epoch"] < 0 or metadata.epoch < 0:
+            raise FormatError("journal_delta_epoch_negative", "a delta has a negative epoch")
+        return Envelope(version, "delta", delta=delta, unknown_members=unknown)
+    if transaction is None or not transaction.id:
+        raise FormatError("journal_transaction_missing", "the frame holds no transaction")
+    if later and transaction.epoch < 0:
+        raise FormatError("journal_epoch_negative", f"epoch {transaction.epoch}")
+    return Envelope(version, "snapshot", transaction=transaction, unknown_members=unknown)
+
+
+def merge(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
+    """Apply a delta to the last state of its ID (docs/spec/journal.md, section 1.5)."""
+    metadata: Transaction = delta["metadata"]
+    base = latest.get(metadata.id)
+    if base is None:
+        raise FormatError("journal_delta_no_baseline", f"nothing is known of {metadata.id!r}")
+    if (base.epoch, base.revision) != (delta["base_epoch"], delta["base_revision"]):
+        raise FormatError(
+            "journal_delta_base_mismatch",
+            f"builds on epoch {delta['base_epoch']} revision {delta['base_revision']}, "
+            f"found {base.epoch} and {base.revision}",
+        )
+    if any(getattr(metadata, name) for name in _COLLECTIONS):
+        raise FormatError("journal_delta_metadata_not_empty", "metadata carries collections")
+    merged: Values = {}
+    for name in ("messages", "streams", "offsets", "participants"):
+        merged[name] = [*getattr(base, name), *delta[f"{name}_append"]]
+    for name, prefix in (
+        ("sequence_by_partition", "sequence"),
+        ("request_assignments", "request_assignment"),
+    ):
+        found = {**getattr(base, name), **delta[f"{prefix}_updates"]}
+        for key in delta[f"{prefix}_deletes"]:
+            found.pop(key, None)
+        merged[name] = found
+    return structs.replace(metadata, **merged)
+
+
+def records_in(envelope: Envelope) -> Sequence[StagedRecord]:
+    """Return the records that one frame contains, followed by the events of a later release."""
+    events = _collection(envelope, "streams")
+    records = _collection(envelope, "messages")
+    return [*records, *map(_as_record, events)] if events else records
+
+
+def topics_besides_records(envelope: Envelope) -> list[str]:
+    """Return the topics for which one frame has offsets or participants."""
+    offsets, participants = _collection(envelope, "offsets"), _collection(envelope, "participants")
+    return [item.topic for item in offsets] + [item["topic"] for item in participants]
+
+
+def _collection(envelope: Envelope, name: str) -> Sequence[Any]:
+    delta = envelope.delta
+    found: Sequence[Any] = (
+        delta[f"{name}_append"] if delta else getattr(envelope.transaction, name, ())
+    )
+    return found
+
+
+def _as_record(event: Values) -> StagedRecord:
+    message: Message = event["Message"]
+    version = message.aggregate_version or event["ExpectedVersion"]
+    message = structs.replace(message, key=message.key or event["Key"], aggregate_version=version)
+    return StagedRecord(event["Topic"], event["Partition"], message)
+
+
+def packed(state: Transaction) -> Transaction:
+    """Return an equal state whose staged records and offsets need a fraction of the memory."""
+    if not state.messages and not state.offsets:
+        return state
+    return structs.replace(
+        state,
+        messages=state.messages and _PackedRecords(state.messages),
+        offsets=state.offsets and _PackedOffsets(state.offsets),
+    )
+
+
+def outlined(state: Transaction) -> Transaction:
+    """Return what a broker needs of a finished transaction. Other states are not changed.
+
+    Each record keeps its topic, partition, sequence and epoch, and loses everything else. So only
+    :func:`copy_frame` can write the result.
+    """
+    if state.state not in FINISHED or not (state.messages or state.offsets):
+        return state
+    if state.messages and not is_outline(state):
+        state = structs.replace(state, messages=_Outline(state.messages))
+    if state.offsets and not isinstance(state.offsets, Packed):
+        with suppress(UnicodeEncodeError):  # a group from a program that embeds the engine
+            state = structs.replace(state, offsets=_PackedOffsets(state.offsets))
+    return state
+
+
+def is_outline(state: Transaction) -> bool:
+    """Is the content of the staged records only in the journal?"""
+    return isinstance(state.messages, _Outline)
+
+
+class _Outline(Packed[StagedRecord]):
+    __slots__ = ()
+    repetitive = True
+
+    @staticmethod
+    def flatten(item: StagedRecord) -> Sequence[Any]:
+        return item.topic, item.partition, item.message.sequence, item.message.epoch
+
+    @staticmethod
+    def restore(row: Sequence[Any]) -> StagedRecord:
+        topic, partition, sequence, epoch = row
+        return StagedRecord(topic, partition, Message(sequence=sequence, epoch=epoch))
+
+
+class _PackedRecords(Packed[StagedRecord]):
+    __slots__ = ()
+
+    @staticmethod
+    def flatten(item: StagedRecord) -> Sequence[Any]:
+        topic, partition, message, *request = structs.astuple(item)
+        return topic, partition, structs.astuple(message), *request
+
+    @staticmethod
+    def restore(row: Sequence[Any]) -> StagedRecord:
+        topic, partition, message, *request = row
+        return StagedRecord(topic, partition, Message(*message), *request)
+
+
+class _PackedOffsets(Packed[StagedOffset]):
+    __slots__ = ()
+    repetitive = True
+
+    @staticmethod
+    def flatten(item: StagedOffset) -> Sequence[Any]:
+        return structs.astuple(item)
+
+    @staticmethod
+    def restore(row: Sequence[Any]) -> StagedOffset:
+        return StagedOffset(*row)
+
+
+# -- writing -------------------------------------------------------------------
+
+
+def written(state: Transaction, *, later: bool = False) -> dict[str, Writable]:
+    """Return the members to write for a snapshot, in order."""
+    return json_members.written(state, _SNAPSHOT, later=later)
+
+
+def encode_payload(state: Transaction) -> bytes:
+    """Encode a payload of version 1. Raises :class:`FormatError` ``journal_payload_too_large``."""
+    if is_outline(state):
+        raise ValueError(f"the records of transaction {state.id!r} are only in the journal")
+    # The library writes staged records like `written`, but much faster. One record is enough to
+    # give the member its place among the others.
+    members: dict[str, object] = {**written(structs.replace(state, messages=state.messages[:1]))}
+    if state.messages:
+        members["messages"] = list(state.messages)
+    data = canonical_json.quickly({"version": VERSION, "transaction": members})
+    data = data or canonical_json.compact({"version": VERSION, "transaction": written(state)})
+    if len(data) > MAX_PAYLOAD_BYTES:
+        raise FormatError(
+            "journal_payload_too_large", f"payload of {len(data)} bytes is over 32 MiB"
+        )
+    return data
+
+
+def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
+    """Return how many bytes these records or offsets add to a payload, at most."""
+    if not items:
+        return 0
+    table = _MESSAGES if isinstance(items[0], StagedRecord) else _OFFSETS
+    data = canonical_json.quickly(list(items))
+    return len(data or canonical_json.compact([json_members.written(i, table) for i in items])) - 1
+
+
+def encode_frame(state: Transaction) -> bytes:
+    """Encode a complete frame of version 1."""
+    payload = encode_payload(state)
+    return b"".join((_U32.pack(len(payload)), payload, _U32.pack(checksum(payload))))
+
+
+def copy_frame(state: Transaction, stored: bytes) -> bytes:
+    """Return the frame of a finished transaction, with the records from its frame ``stored``.
+
+    ``state`` may have lost the records of deleted topics since. Raises :class:`FormatError`
+    ``file_changed_while_reading`` if ``stored`` is damaged or belongs to another transaction.
+    """
+    payload = memoryview(stored)[4:-4]
+    if stored[:4] + stored[-4:] == _U32.pack(len(payload)) + _U32.pack(checksum(payload)):
+        # If everything around the records is as it would be written now, they need no decoding.
+        around = encode_payload(structs.replace(state, messages=[_ANY_RECORD]))
+        head, _, tail = around.partition(msgspec.json.encode(_ANY_RECORD))
+        if tail and payload[: len(head)] == head and payload[-len(tail) :] == tail:
+            return stored
+        old = decode(bytes(payload)).transaction
+        if old is not None and (old.id, old.epoch) == (state.id, state.epoch):
+            topics = {item.topic for item in state.messages}
+            messages = [item for item in old.messages if item.topic in topics]
+            if len(messages) == len(state.messages):
+                return encode_frame(structs.replace(state, messages=messages))
+    text = f'the frame of transaction "{shorten(state.id)}" has changed on disk'
+    raise FormatError("file_changed_while_reading", text)
+
+
+# -- the journal manifest of later releases --------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class JournalManifest:
+    """The content of ``__transaction_state.manifest``. No broker reads this file."""
+
+    version: int
+    state: str
+    journal_size: int
+    record_count: int
+    latest_transactions: int
+    next_producer_epoch: int
+    has_producer_epoch_watermark: bool
+    checksum_ok: bool
+
+
+_MANIFEST: Final = Table(
+    "the journal manifest",
+    version="i64",
+    state="string",
+    journal_size="i64",
+    record_count="i64",
+    latest_transactions="i64",
+    next_producer_epoch="u64",
+    has_producer_epoch_watermark="bool",
+    checksum="u32",
+)
+
+
+def decode_manifest(data: bytes) -> JournalManifest:
+    """Decode a journal manifest. Raises :class:`FormatError` ``journal_manifest_json_invalid``."""
+
+    try:
+        values = _READER.object(canonical_json.parse(data), _MANIFEST)
+    except FormatError as error:
+        raise FormatError(
+            "journal_manifest_json_invalid", error.message, position=error.position
+        ) from None
+    stored = values.pop("checksum")
+    plain = canonical_json.compact({**values, "checksum": 0})
+    return JournalManifest(**values, checksum_ok=stored == google_crc32c.value(plain))

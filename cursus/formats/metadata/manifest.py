@@ -1,0 +1,534 @@
+"""The topic manifest, ``__topic_metadata.json``, version 3.
+
+The file contains one JSON object in UTF-8, with two-space indentation and one newline at the end::
+
+    {
+      "version": 3,
+      "topics": [                       sorted by name, byte order; [] when empty
+        {
+          "name": "orders",             1-249 bytes of A-Z a-z 0-9 . _ - =
+          "revision": 1,                u64, at least 1: increases with each definition change
+          "lifecycle_epoch": 1,         u64, at least 1: increases when the data is truncated
+          "partitions": 1,              i64, at least 1
+          "replication_factor": 1,      i64, at least 1
+          "idempotent": false,
+          "event_sourcing": false,
+          "policy": {
+            "retention_hours": 24,          only when not 0 (0 = broker default)
+            "retention_bytes": 1073741824,  only when not 0
+            "cleanup_policy": "delete",     delete | compact | delete,compact
+            "partitioner": "hash_key",      hash_key | round_robin
+            "auth_policy": "open",          open | deny_write | deny_read | acl
+            "read_acl": ["alice"],          only when not empty
+            "write_acl": ["alice"],         only when not empty
+            "min_in_sync_replicas": 1       only when present
+          }
+        }
+      ]
+    }
+
+The maximum size is 16 MiB. A broker refuses unknown fields, known fields with different
+capitalisation, duplicate keys, numbers with a fraction, and content after the object. If a
+manifest has version 1 or 2, only its topic names can be read (:func:`topic_names`).
+
+Source: docs/spec/manifest.md, sections 2, 3, 5.1 and 6; docs/spec/README.md, decisions 16 and 30.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from cursus import layout
+from cursus.console.display import shorten
+from cursus.findings import FormatError
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json.canonical import INT64, UINT64, JsonError, JsonValue, Number
+from cursus.formats.json.schema import Member, Reader, Table, written
+from cursus.formats.metadata.checkpoints import WHITE_SPACE
+
+VERSION: Final = 3
+MAX_BYTES: Final = 16_777_216
+DEFAULT_PARTITIONS: Final = 4
+DEFAULT_REPLICATION_FACTOR: Final = 3
+
+_NAME: Final = re.compile("[A-Za-z0-9._=-]*")
+_PARTITIONERS: Final = ("hash_key", "round_robin")
+_AUTH_POLICIES: Final = ("open", "deny_write", "deny_read", "acl")
+#: Names that the broker uses for its own files. CREATE refuses these names, but an existing
+#: manifest can contain them.
+RESERVED_NAMES: Final = frozenset(
+    {
+        layout.MANIFEST,
+        layout.MANIFEST_TEMP,
+        layout.JOURNAL,
+        layout.LOG_DIR_LOCK,
+        layout.RAFT,
+    }
+)
+
+
+Judged = TypeVar("Judged")
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """The policy of a topic. ``min_in_sync_replicas`` is optional."""
+
+    retention_hours: int = 0
+    retention_bytes: int = 0
+    cleanup_policy: str = "delete"
+    partitioner: str = "hash_key"
+    auth_policy: str = "open"
+    read_acl: tuple[str, ...] = ()
+    write_acl: tuple[str, ...] = ()
+    min_in_sync_replicas: int | None = None
+
+
+INTERNAL_POLICY: Final = Policy(cleanup_policy="compact")
+
+
+@dataclass(frozen=True, slots=True)
+class TopicDefinition:
+    """The definition of one topic.
+
+    In a definition that has not been normalised, zero means "not given".
+    """
+
+    name: str = ""
+    revision: int = 0
+    lifecycle_epoch: int = 0
+    partitions: int = 0
+    replication_factor: int = 0
+    idempotent: bool = False
+    event_sourcing: bool = False
+    policy: Policy = field(default_factory=Policy)
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """A decoded manifest. The topics are sorted by name."""
+
+    definitions: tuple[TopicDefinition, ...]
+
+
+def trim(text: str) -> str:
+    """Remove whitespace from both ends of ``text``, with the same rules as the original broker."""
+    return text.strip(WHITE_SPACE)
+
+
+# -- rules ---------------------------------------------------------------------
+
+
+def check_topic_name(name: str) -> None:
+    """Check a topic name.
+
+    Raises :class:`FormatError` with the codes of docs/spec/manifest.md, section 2.1.
+    """
+    if not name:
+        raise FormatError("topic_name_empty", "topic name is empty")
+    if len(name.encode("utf-8", "surrogateescape")) > 249:
+        raise FormatError("topic_name_too_long", "topic name has more than 249 bytes")
+    if name in {".", ".."}:
+        raise FormatError("topic_name_reserved", f'topic name "{name}" is reserved')
+    if not _NAME.fullmatch(name):
+        raise FormatError(
+            "topic_name_invalid_character",
+            "topic name holds a character outside A-Z a-z 0-9 . _ - =",
+        )
+
+
+def normalize_cleanup_policy(value: str) -> str:
+    """Return the canonical cleanup policy.
+
+    Raises :class:`FormatError` ``cleanup_policy_invalid``.
+    """
+    parts = {trim(part) for part in trim(value).lower().split(",")}
+    if not parts <= {"delete", "compact"}:
+        raise FormatError(
+            "cleanup_policy_invalid",
+            f'cleanup policy "{shorten(value)}" is not delete, compact or both',
+        )
+    return ",".join(name for name in ("delete", "compact") if name in parts)
+
+
+def _choice(value: str, allowed: tuple[str, ...], code: str) -> str:
+    if value == "":
+        return allowed[0]
+    found = trim(value).lower()
+    if found not in allowed:
+        raise FormatError(code, f'"{shorten(value)}" is not one of {allowed}')
+    return found
+
+
+def normalize_policy(policy: Policy) -> Policy:
+    """Check a policy, and return it in canonical form.
+
+    Source: docs/spec/manifest.md, section 2.2, item 5.
+    """
+    cleanup = normalize_cleanup_policy(policy.cleanup_policy) if policy.cleanup_policy else "delete"
+    partitioner = _choice(policy.partitioner, _PARTITIONERS, "partitioner_invalid")
+    auth = _choice(policy.auth_policy, _AUTH_POLICIES, "auth_policy_invalid")
+    if policy.retention_hours < 0:
+        raise FormatError("retention_hours_negative", "retention_hours is negative")
+    if policy.retention_bytes < 0:
+        raise FormatError("retention_bytes_negative", "retention_bytes is negative")
+    if policy.min_in_sync_replicas is not None and policy.min_in_sync_replicas < 1:
+        raise FormatError("min_in_sync_replicas_invalid", "min_in_sync_replicas is below 1")
+    return replace(policy, cleanup_policy=cleanup, partitioner=partitioner, auth_policy=auth)
+
+
+def normalize(definition: TopicDefinition) -> TopicDefinition:
+    """Check a definition, and return it in canonical form.
+
+    The checks are in the order of docs/spec/manifest.md, section 2.2. Raises :class:`FormatError`
+    for the first violated rule.
+    """
+    check_topic_name(definition.name)
+    if definition.partitions <= 0:
+        raise FormatError(
+            "partitions_invalid",
+            f'topic "{definition.name}" has {definition.partitions} partitions',
+        )
+    if definition.replication_factor < 0:
+        raise FormatError("replication_factor_invalid", "replication factor is negative")
+    policy = normalize_policy(definition.policy)
+    if (
+        definition.event_sourcing
+        and definition.name != layout.INTERNAL_TOPIC
+        and (policy.retention_hours > 0 or policy.retention_bytes > 0)
+    ):
+        raise FormatError(
+            "event_topic_retention_forbidden",
+            f'event-sourcing topic "{definition.name}" has a retention limit',
+        )
+    return replace(
+        definition,
+        replication_factor=definition.replication_factor or DEFAULT_REPLICATION_FACTOR,
+        revision=definition.revision or 1,
+        lifecycle_epoch=definition.lifecycle_epoch or 1,
+        policy=policy,
+    )
+
+
+def check_internal_contract(definition: TopicDefinition) -> None:
+    """Check the definition of ``__consumer_offsets``, which has a fixed mode and policy.
+
+    Source: docs/spec/manifest.md, section 2.3.
+    """
+    if definition.name != layout.INTERNAL_TOPIC:
+        return
+    if definition.idempotent or definition.event_sourcing:
+        raise FormatError(
+            "internal_topic_contract_mismatch",
+            "internal topic must be neither idempotent nor event-sourcing",
+            mode=True,
+        )
+    if definition.policy != INTERNAL_POLICY:
+        raise FormatError(
+            "internal_topic_contract_mismatch",
+            "internal topic does not have its fixed policy",
+            mode=False,
+        )
+
+
+def check_compaction(definition: TopicDefinition) -> None:
+    """Refuse compaction for an event-sourcing topic, because it must retain all events.
+
+    Raises :class:`FormatError` ``event_topic_compaction_forbidden``.
+    """
+    if definition.event_sourcing and "compact" in definition.policy.cleanup_policy:
+        raise FormatError(
+            "event_topic_compaction_forbidden",
+            f'event-sourcing topic "{definition.name}" is compacted',
+        )
+
+
+# -- reading -------------------------------------------------------------------
+
+
+def unknown_field(name: str, table: Table) -> FormatError:
+    """Return the error for a member that ``table`` does not have."""
+    shown = f'unknown field "{shorten(name)}" in {table.what}'
+    return FormatError("manifest_unknown_field", shown, field=name)
+
+
+_READER: Final = Reader("manifest_json_invalid", unknown_field)
+#: The members in the order in which they are written.
+POLICY: Final = Table(
+    "a policy",
+    Policy,
+    retention_hours=Member("i64", omit=True),
+    retention_bytes=Member("i64", omit=True),
+    cleanup_policy="string",
+    partitioner="string",
+    auth_policy="string",
+    read_acl=Member("string", many="tuple", omit=True),
+    write_acl=Member("string", many="tuple", omit=True),
+    min_in_sync_replicas=Member("i64", omit=True, nullable=True),
+)
+DEFINITION: Final = Table(
+    "a topic",
+    TopicDefinition,
+    name="string",
+    revision="u64",
+    lifecycle_epoch="u64",
+    partitions="i64",
+    replication_factor="i64",
+    idempotent="bool",
+    event_sourcing="bool",
+    policy=POLICY,
+)
+_ROOT: Final = Table("the manifest", version="i64", topics="any")
+
+
+def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
+    """Decode a manifest of version 3.
+
+    With ``whole_definition_rules``, :func:`check_internal_contract` and :func:`check_compaction`
+    are also applied. A broker does this later, when it restores the topics (docs/spec/manifest.md,
+    sections 2.2 and 3.1).
+
+    Raises :class:`FormatError` with the codes of docs/spec/manifest.md, section 3.1. The
+    ``position`` of the error is the byte position of the problem in ``data``, or ``None`` if the
+    problem is not at one position.
+    """
+    if len(data) > MAX_BYTES:
+        raise FormatError("manifest_too_large", f"manifest is over {MAX_BYTES} bytes")
+    value, end = _first_value(data)
+    root = _READER.object(value, _ROOT)
+    version, items = root["version"], _READER.array(root["topics"], "topics")
+    raw = [
+        _at(data, items, number, partial(_READER.object, item, DEFINITION))
+        for number, item in enumerate(items)
+    ]
+    if end != len(data):
+        raise FormatError(
+            "manifest_trailing_content",
+            f"{len(data) - end} bytes follow the manifest",
+            position=end,
+            length=len(data) - end,
+        )
+    if version != VERSION:
+        raise FormatError(
+            "manifest_version_unsupported",
+            f"unsupported topic metadata version {version}; clean bootstrap required",
+            version=version,
+        )
+    # The inspector first checks the required numeric fields of all topics. A broker checks one
+    # topic after another.
+    if whole_definition_rules:
+        for number, definition in enumerate(raw):
+            _at(data, items, number, partial(_check_required, definition))
+    seen: dict[str, TopicDefinition] = {}
+    for number, definition in enumerate(raw):
+        _at(data, items, number, partial(take, definition, seen, whole_definition_rules))
+    return Manifest(tuple(seen[name] for name in sorted(seen)))
+
+
+def _at(
+    data: bytes,
+    items: list[JsonValue],
+    number: int,
+    judge: Callable[[], Judged],
+) -> Judged:
+    """Check one definition.
+
+    An error contains the number and the byte position of the definition.
+    """
+    try:
+        return judge()
+    except FormatError as error:
+        position = None
+        if isinstance(items[number], dict):
+            before = sum(isinstance(item, dict) for item in items[:number])
+            starts = canonical_json.object_starts(data, 3)
+            position = next(islice(starts, before, None), None)
+        text = f"topics[{number}]: {error.message}"
+        raise FormatError(error.code, text, position=position, **error.detail) from None
+
+
+def _check_required(definition: TopicDefinition) -> None:
+    for code, value in (
+        ("topic_revision_missing", definition.revision),
+        ("topic_replication_factor_missing", definition.replication_factor),
+        ("topic_lifecycle_epoch_missing", definition.lifecycle_epoch),
+    ):
+        if value == 0:
+            problem = code.removeprefix("topic_").replace("_", " ")
+            raise FormatError(code, f'topic "{shorten(definition.name)}": {problem}')
+
+
+def take(definition: TopicDefinition, seen: dict[str, TopicDefinition], whole: bool) -> None:
+    """Check a definition, and add its canonical form to ``seen``. Raises :class:`FormatError`."""
+    if not whole:
+        _check_required(definition)
+    found = normalize(definition)
+    if whole:
+        check_internal_contract(found)
+    if found.name in seen:
+        raise FormatError("topic_duplicate", f'topic "{found.name}" is declared twice')
+    if whole:
+        check_compaction(found)
+    seen[found.name] = found
+
+
+def _first_value(data: bytes) -> tuple[JsonValue, int]:
+    try:
+        return canonical_json.parse_prefix(data)
+    except JsonError as error:
+        raise error.with_code("manifest_json_invalid") from None
+
+
+def topic_names(data: bytes) -> tuple[int | None, tuple[str, ...]]:
+    """Return the version and the topic names of a manifest of any version.
+
+    Use this function for a manifest that :func:`decode` refuses. It ignores unreadable parts and
+    never raises an error.
+    """
+    try:
+        value, _ = canonical_json.parse_prefix(data[: MAX_BYTES + 1])
+    except JsonError:
+        return None, ()
+    if not isinstance(value, dict):
+        return None, ()
+    version: int | None = None
+    found = value.get("version")
+    if isinstance(found, Number):
+        try:
+            version = found.as_int(*INT64)
+        except ValueError:
+            version = None
+    listed = value.get("topics")
+    names = {
+        name
+        for item in (listed if isinstance(listed, list) else [])
+        if isinstance(item, dict) and isinstance(name := item.get("name"), str)
+    }
+    return version, tuple(sorted(names, key=layout.name_order))
+
+
+#: Later releases also write these members under version 3.
+_LATER_MEMBER: Final = re.compile(
+    rb'"(retention_time|instance_id|truncate_revision|truncate_epoch|aggregate_replay)"\s*:'
+)
+
+
+def later_format(data: bytes) -> str | None:
+    """Say what shows that a later release wrote this manifest, or return ``None``.
+
+    Source: docs/spec/later-generations.md, section 2.
+    """
+    version, _ = topic_names(data)
+    if version is not None and version != VERSION:
+        return f"manifest version {version}" if version > VERSION else None
+    member = _LATER_MEMBER.search(data)
+    return f"{member[1].decode()} in the manifest" if member else None
+
+
+# -- writing -------------------------------------------------------------------
+
+
+def encode(definitions: Iterable[TopicDefinition]) -> bytes:
+    """Check all definitions, and encode them as a canonical manifest.
+
+    Raises :class:`FormatError`.
+    """
+    checked: dict[str, TopicDefinition] = {}
+    for definition in definitions:
+        take(definition, checked, whole=True)
+    data = canonical_json.pretty(
+        {
+            "version": VERSION,
+            "topics": [written(checked[name], DEFINITION) for name in sorted(checked)],
+        }
+    )
+    if len(data) > MAX_BYTES:
+        raise FormatError("manifest_too_large", f"manifest is over {MAX_BYTES} bytes")
+    return data
+
+
+# -- patches -------------------------------------------------------------------
+
+
+def patch(
+    current: TopicDefinition | None, name: str, given: Mapping[str, Any]
+) -> tuple[TopicDefinition, bool]:
+    """Apply a create request to a topic. Returns the definition, and whether it has changed.
+
+    ``given`` contains only the fields that are in the request (docs/spec/manifest.md, section 5.1).
+    They are applied even if they are zero, false or empty. Raises :class:`FormatError` for the
+    first violated rule.
+    """
+    # For a new topic, ``normalize`` adds the other defaults below.
+    base = normalize(current) if current else TopicDefinition(name, partitions=DEFAULT_PARTITIONS)
+    changes: dict[str, Any] = {}
+    if "partitions" in given:
+        if given["partitions"] <= 0:
+            raise FormatError("partitions_invalid", "the number of partitions must be positive")
+        if current is not None and given["partitions"] < base.partitions:
+            raise FormatError("partitions_decrease_forbidden", "a topic cannot lose partitions")
+        changes["partitions"] = given["partitions"]
+    if "replication_factor" in given:
+        if given["replication_factor"] <= 0:
+            raise FormatError("replication_factor_invalid", "replication factor must be positive")
+        if current is not None and given["replication_factor"] != base.replication_factor:
+            raise FormatError("replication_factor_immutable", "replication factor cannot change")
+        changes["replication_factor"] = given["replication_factor"]
+    for name_, code in (
+        ("idempotent", "idempotent_immutable"),
+        ("event_sourcing", "event_sourcing_immutable"),
+    ):
+        if name_ in given:
+            if current is not None and given[name_] != getattr(base, name_):
+                raise FormatError(code, f"{name_} cannot change")
+            changes[name_] = given[name_]
+    policy: dict[str, Any] = {
+        key: tuple(value) if key in {"read_acl", "write_acl"} else value
+        for key, value in given.items()
+        if key in POLICY.members
+    }
+    result = normalize(replace(base, **changes, policy=replace(base.policy, **policy)))
+    check_internal_contract(result)
+    check_compaction(result)
+    if current is None:
+        return result, True
+    if result == base:
+        return base, False
+    if base.revision == UINT64[1]:
+        raise FormatError("revision_overflow", "the revision of the topic cannot grow any more")
+    return replace(result, revision=base.revision + 1), True
+
+
+# Encode a manifest again and again, without encoding its unchanged topics again.
+#
+# Source: docs/spec/manifest.md, section 2.
+
+#: The text before and after the list of topics.
+_HEAD, _TAIL = encode(()).split(b"[]")
+_BEFORE: Final = _HEAD + b"[\n"
+_AFTER: Final = b"\n  ]" + _TAIL
+
+
+class ManifestEncoder:
+    """Gives the same results and errors as :func:`cursus.formats.metadata.manifest.encode`."""
+
+    def __init__(self) -> None:
+        self._entries: dict[str, tuple[TopicDefinition, bytes]] = {}
+
+    def encode(self, definitions: Mapping[str, TopicDefinition]) -> bytes:
+        """Encode definitions, which are given by name."""
+        entries = self._entries
+        for name, definition in definitions.items():
+            if name not in entries or entries[name][0] is not definition:
+                entries[name] = definition, encode([definition])[len(_BEFORE) : -len(_AFTER)]
+        if len(entries) > len(definitions):
+            entries = self._entries = {name: entries[name] for name in definitions}
+        topics = b",\n".join([entries[name][1] for name in sorted(entries)])
+        if not topics or len(_BEFORE) + len(topics) + len(_AFTER) > MAX_BYTES:
+            return encode(definitions.values())
+        return b"".join((_BEFORE, topics, _AFTER))

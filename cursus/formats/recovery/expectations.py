@@ -1,0 +1,100 @@
+"""The topics, policies and groups that must exist after a clean bootstrap.
+
+``inspect-db bootstrap-plan`` writes this file from the old manifest, and an operator checks it.
+``cursus restore --expect``, ``cursus topic create --from``, ``cursus group register --from`` and
+``inspect-db bootstrap-check`` read the file. It contains no offsets, because offsets start again
+at 0.
+
+Source: docs/spec/runbook.md, "Clean bootstrap".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import fields
+from typing import Any
+
+import msgspec
+
+from cursus.console.name_lists import listed
+from cursus.formats.json import user_json as typed_json
+from cursus.formats.metadata.manifest import Policy
+
+
+class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A topic that must exist with exactly this definition."""
+
+    topic: str
+    partitions: int
+    cleanup_policy: str = "delete"
+    retention_hours: int = 0
+    retention_bytes: int = 0
+    idempotent: bool = False
+    event_sourcing: bool = False
+    partitioner: str = "hash_key"
+    auth_policy: str = "open"
+    read_acl: tuple[str, ...] = ()
+    write_acl: tuple[str, ...] = ()
+    min_in_sync_replicas: int | msgspec.UnsetType = msgspec.UNSET
+
+    def definition(self) -> dict[str, Any]:
+        """Return the definition without the topic name."""
+        found = msgspec.structs.asdict(self)
+        del found["topic"]
+        return {name: value for name, value in found.items() if value is not msgspec.UNSET}
+
+    @property
+    def policy(self) -> Policy:
+        """The members that make up the policy, as they are written."""
+        given = self.definition()
+        return Policy(**{it.name: given[it.name] for it in fields(Policy) if it.name in given})
+
+
+class ExpectedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A consumer group that must exist, without offsets.
+
+    Only a group on a pattern has ``partitions``, because no single topic gives their number.
+    """
+
+    group: str
+    topic: str
+    partitions: int | msgspec.UnsetType = msgspec.UNSET
+
+
+class Expectations(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of the file."""
+
+    topics: tuple[ExpectedTopic, ...] = ()
+    groups: tuple[ExpectedGroup, ...] = ()
+
+    @property
+    def policies(self) -> dict[str, Policy]:
+        """The policy of each topic."""
+        return {item.topic: item.policy for item in self.topics}
+
+
+def encode(expectations: Expectations) -> bytes:
+    """Encode the file with indentation, so that an operator can read it."""
+    return msgspec.json.format(msgspec.json.encode(expectations), indent=2) + b"\n"
+
+
+def decode(data: bytes) -> Expectations:
+    """Decode a file as editors and Windows save it. Raises ``ValueError``."""
+    found = typed_json.decode(data, Expectations, "a file of expectations")
+    _require_agreement("topic", ((item.topic, _meaning(item)) for item in found.topics))
+    _require_agreement("group", ((item.group, item) for item in found.groups))
+    return found
+
+
+def _meaning(topic: ExpectedTopic) -> object:
+    return topic.definition() | {"read_acl": {*topic.read_acl}, "write_acl": {*topic.write_acl}}
+
+
+def _require_agreement(noun: str, entries: Iterable[tuple[str, object]]) -> None:
+    """Otherwise the last entry would win silently, and it can be the one that opens a topic."""
+    first: dict[str, object] = {}
+    if names := {name: None for name, it in entries if first.setdefault(name, it) != it}:
+        raise ValueError(
+            f"not a file of expectations: its entries contradict each other for the {noun}"
+            f"{'s' * (len(names) > 1)} {listed(names)}; keep one entry for each {noun}"
+        )

@@ -1,0 +1,112 @@
+"""The file in which ``cursus restore`` says where the next record of each group now lies.
+
+::
+
+    {"version": 1, "positions": [
+      {"group": "billing", "topic": "payments", "partition": 0, "offset": 2907, "old_offset": 2929}
+    ], "last_records": [
+      {"topic": "payments", "partition": 0, "offset": 3107, "sha256": "9f86…"}
+    ]}
+
+``offset`` is the offset on the new broker. ``old_offset`` is the committed offset on the old one,
+and is only there for the reader. ``cursus offset reset --from`` reads the file. If
+some groups have no positions, the member ``unknown`` has the reason for each of them.
+
+``last_records`` ties the file to one recovery. It has the last record that the restore has sent to
+each partition; :func:`cursus.restore.source.digest_of` defines the digest. Files of 0.4.1 and
+earlier lack this member.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from cursus.console.name_lists import listed
+from cursus.formats.json import user_json as typed_json
+
+FILE_NAME: Final = "positions.json"
+#: The exact positions together with those of :func:`dated_name`, if there are both.
+ALL_NAME: Final = "positions-all.json"
+#: Commits that may be from an earlier life of their topic, and the sentence that must go with them.
+UNPROVEN_NAME: Final = "unproven-positions.json"
+UNPROVEN_RISK: Final = "skips records for good if the topic was truncated or created again since"
+
+_Number = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The next offset that a group reads from one partition."""
+
+    group: str
+    topic: str
+    partition: _Number
+    offset: _Number
+    old_offset: int | None = None
+
+
+class LastRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The offset and the digest of the last record that a restore has sent to one partition."""
+
+    topic: str
+    partition: _Number
+    offset: _Number
+    sha256: str
+
+
+class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of the file."""
+
+    version: Literal[1]
+    positions: tuple[Position, ...]
+    unknown: dict[str, str] = {}
+    last_records: tuple[LastRecord, ...] | None = None
+
+
+def dated_name(date: str) -> str:
+    """The name of the file with the earlier positions of groups that have no exact ones."""
+    return f"positions-{re.sub('[^0-9a-z-]', '', date)[:10]}.json"
+
+
+def warn_of_new_records(
+    topics: Collection[str],
+    remedy: str = "first remove the topic's lines from the file, and all its groups read it again",
+) -> str:
+    """The warning that goes with offsets in topics that have lost the end of a log."""
+    which = "it" if len(topics) == 1 else "one of them"
+    return (
+        f"Groups had read beyond the end of {listed(topics)}. If producers may have written to "
+        f"{which} since the loss, these offsets skip the new records. Then {remedy}"
+    )
+
+
+def encode(
+    positions: Iterable[Position],
+    last_records: Iterable[LastRecord],
+    unknown: Mapping[str, str] | None = None,
+) -> bytes:
+    """Encode the file with one position per line, so that an operator can search and edit it."""
+    members = f'"positions": {_array(positions)}, "last_records": {_array(last_records)}'
+    rest = f', "unknown": {json.dumps(unknown, ensure_ascii=False, indent=2)}' if unknown else ""
+    return f'{{"version": 1, {members}{rest}}}\n'.encode("utf-8", "backslashreplace")
+
+
+def _array(items: Iterable[msgspec.Struct]) -> str:
+    lines = (f"\n  {json.dumps(msgspec.to_builtins(item), ensure_ascii=False)}" for item in items)
+    return f"[{','.join(lines)}\n]"
+
+
+def decode(data: bytes) -> Positions:
+    """Decode a file as editors and Windows save it. Raises ``ValueError``."""
+    content = typed_json.decode(data, Positions, "a file of positions", by_lines=True)
+    found: dict[tuple[str, str, int], Position] = {}
+    for item in content.positions:
+        if found.setdefault((item.group, item.topic, item.partition), item).offset != item.offset:
+            raise ValueError(
+                f"group {item.group} has two offsets for {item.topic} partition {item.partition}"
+            )
+    return msgspec.structs.replace(content, positions=tuple(found.values()))

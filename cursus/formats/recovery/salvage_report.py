@@ -1,0 +1,259 @@
+"""The file ``salvage.json``, which describes the output of ``inspect-db salvage``.
+
+::
+
+    salvage.json                  this report; written last, so an interrupted run has none
+    salvage.unfinished            empty; exists until the report is written
+    TOPIC-N.jsonl                 the records that consumers of partition N receive
+    snapshots/TOPIC-N.jsonl       aggregate snapshots; the last one of each key is current
+    undecided/TOPIC-N.jsonl       records of aborted and undecided transactions
+    conflicting/TOPIC-N.jsonl     records with the offset of another, different record
+    doubtful/TOPIC-N.jsonl        records that may be wrong
+    doubtful-snapshots/TOPIC-N.jsonl
+
+All lines have the format of ``record_lines``, and a file exists only if it has lines. Releases that
+wrote no report wrote the same files of records. A reader ignores unknown members of the report.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from types import MappingProxyType
+from typing import Final, Literal
+
+import msgspec
+
+from cursus.formats.json import user_json as typed_json
+from cursus.formats.metadata.access_risks import Policies, Risk, policies, risks
+from cursus.formats.metadata.manifest import Policy, TopicDefinition
+
+FILE_NAME: Final = "salvage.json"
+#: The producer ID of all restored records.
+RESTORE_PRODUCER: Final = "restore"
+
+#: ``expired`` means that retention deleted the record, ``later_release`` that this release cannot
+#: decode it, and ``missing`` that the reason is unknown.
+Reason = Literal["expired", "compacted", "damaged", "missing", "later_release"]
+
+
+class Gap(msgspec.Struct, frozen=True):
+    """Offsets from ``first`` to ``last`` without a saved record, and the reason."""
+
+    first: int
+    last: int
+    reason: Reason
+
+    @property
+    def is_loss(self) -> bool:
+        """Do neither retention nor compaction explain the gap?"""
+        return self.reason not in {"expired", "compacted"}
+
+
+class Filled(msgspec.Struct, frozen=True):
+    """Offsets from ``first`` to ``last`` that come from the copy ``origin``.
+
+    ``records`` is their number without transaction markers.
+    """
+
+    first: int
+    last: int
+    records: int
+    origin: str
+
+
+class Salvaged(msgspec.Struct, frozen=True):
+    """The result for one partition. Each ``*_file`` is ``None`` if its count is 0.
+
+    ``records`` counts the lines of ``file``. The last ``from_journal`` of them were only in the
+    transaction journal, and ``from_deleted`` of them only in segments that retention had removed.
+    ``repaired`` has the offsets of records whose length field was wrong.
+    ``unread_bytes`` is the number of bytes that do not belong to a complete record, and
+    ``undecoded`` counts the records in an unknown format of a later release. ``skipped`` lists
+    segments that are not regular files, such as symbolic links. ``problems`` has all other reasons
+    why data may be missing, including those that concern the whole directory. ``sha256`` and
+    ``snapshots_sha256`` are the digests of ``file`` and ``snapshots_file``. ``filled`` has the
+    ranges that come from copies, and ``unfilled`` says why a copy did not fill a gap.
+    """
+
+    topic: str
+    partition: int
+    file: str
+    records: int
+    undecided: int
+    undecided_file: str | None
+    markers: int
+    gaps: tuple[Gap, ...]
+    unread_bytes: int
+    conflicting: int = 0
+    conflicting_file: str | None = None
+    skipped: tuple[str, ...] = ()
+    from_journal: int = 0
+    repaired: tuple[int, ...] = ()
+    doubtful: int = 0
+    doubtful_file: str | None = None
+    undecoded: int = 0
+    snapshots: int = 0
+    snapshots_file: str | None = None
+    problems: tuple[str, ...] = ()
+    sha256: str | None = None
+    snapshots_sha256: str | None = None
+    from_deleted: int = 0
+    filled: tuple[Filled, ...] = ()
+    unfilled: tuple[str, ...] = ()
+    #: Those ``undecided`` records that may have been committed, because their decision is lost.
+    unresolved: int = 0
+
+    @property
+    def lost(self) -> tuple[Gap, ...]:
+        """The gaps that neither retention nor compaction explains."""
+        return tuple(gap for gap in self.gaps if gap.is_loss)
+
+    @property
+    def complete(self) -> bool:
+        """Is everything saved that a recovered broker would serve, with no sign of a loss?"""
+        return not self.shows_loss(())
+
+    def shows_loss(self, unknown: Collection[str]) -> bool:
+        """Is the partition incomplete for another reason than the problems in ``unknown``?"""
+        left_out = self.unread_bytes or self.skipped or self.doubtful or self.undecoded
+        return bool(left_out or self.lost or set(self.problems).difference(unknown))
+
+
+class SavedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A topic. Without a ``definition``, its settings are unknown, including who has access.
+
+    ``later`` has the members that the manifest of a later release adds to the definition.
+    """
+
+    topic: str
+    definition: TopicDefinition | None
+    later: dict[str, str | int | bool] = {}
+
+
+class SavedGroup(msgspec.Struct, frozen=True):
+    """A consumer group. ``topic`` can be a pattern, or in later releases a list with commas.
+
+    ``offsets`` has the next offset to read, by topic and partition, after decided commits.
+    ``partitions`` is the number of partitions that the group reads, or 0 if it is unknown.
+    If the offsets are not provably exact, they are left out, and ``doubt`` gives the reason.
+    """
+
+    group: str
+    topic: str
+    offsets: dict[str, dict[int, int]]
+    partitions: int = 0
+    doubt: str | None = None
+
+    def offsets_by_partition(self) -> dict[tuple[str, int], int]:
+        """The same offsets, with the topic and the partition as one key."""
+        return {(name, at): to for name, its in self.offsets.items() for at, to in its.items()}
+
+
+class DatedPositions(msgspec.Struct, frozen=True):
+    """Earlier offsets of groups without exact ones, which repeat records and skip none.
+
+    They are those of the copy ``origin`` on a day, or higher ones that the directory proves. The
+    groups in ``last_readable`` have their last readable commit. If no copy has offsets, ``origin``
+    is the directory, and ``date`` the day of the latest of these commits.
+    """
+
+    origin: str
+    date: str
+    groups: tuple[SavedGroup, ...]
+    last_readable: tuple[str, ...] = ()
+
+
+class LastCommit(msgspec.Struct, frozen=True):
+    """The last readable commit of a group. It is evidence, and nothing carries it over.
+
+    ``versioned`` is false for the consumer metadata of releases before 14 August 2026.
+    """
+
+    group: str
+    topic: str
+    partition: int
+    offset: int
+    versioned: bool
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the file.
+
+    ``only_topic`` is the value of ``--topic``. ``offsets_replayed`` is true if versioned consumer
+    metadata and the journal replayed without damage or conflict. Otherwise ``exact_groups`` names
+    the groups whose offsets are still provably exact, and ``groups_missing`` says why ``groups``
+    may lack some. ``later_release`` lists the signs of a later release. ``notes`` are warnings that
+    do not mean that records are missing.
+
+    ``older_release`` is the approximate date of an older release that wrote the storage, and
+    ``never_stored`` says what its formats lack. ``unknown`` has those ``problems`` of the
+    partitions that are no sign of a loss, because that release kept no record of the matter.
+    """
+
+    version: Literal[1] = 1
+    complete: bool
+    only_topic: str | None
+    later_release: tuple[str, ...]
+    notes: tuple[str, ...]
+    topics: tuple[SavedTopic, ...]
+    offsets_replayed: bool
+    groups: tuple[SavedGroup, ...]
+    partitions: tuple[Salvaged, ...]
+    older_release: str | None = None
+    never_stored: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
+    last_commits: tuple[LastCommit, ...] = ()
+    exact_groups: tuple[str, ...] = ()
+    groups_missing: str | None = None
+    dated_positions: DatedPositions | None = None
+    #: Last readable commits that may be from before a truncation or a deletion of their topic.
+    unproven_positions: tuple[SavedGroup, ...] = ()
+    #: The topics with an intact log that ends before an exact or earlier offset of a group.
+    outrun_topics: tuple[str, ...] = ()
+    #: Those ``notes`` that name settings from copies.
+    borrowed: tuple[str, ...] = ()
+    #: Those ``notes`` that say that groups or their offsets may be missing.
+    about_groups: tuple[str, ...] = ()
+    #: Those ``problems`` that only say that the manifest is lost, if copies have all settings.
+    about_manifest: tuple[str, ...] = ()
+    #: The topics that the law on access names if a restore gets no other settings.
+    access: tuple[Risk, ...] = ()
+    #: The policies that differ from the saved ones, by source and topic.
+    other_policies: dict[str, dict[str, Policy]] = {}
+
+    def risks(
+        self, restored: Policies, more: Mapping[str, Policies] = MappingProxyType({})
+    ) -> tuple[Risk, ...]:
+        """Apply the law on access to the policies of a restore, which can have ``more`` sources."""
+        saved = policies(item.definition for item in self.topics if item.definition)
+        unknown = {item.topic for item in self.topics if item.definition is None}
+        return risks(restored, {"the old storage": saved, **self.other_policies, **more}, unknown)
+
+    @property
+    def with_positions(self) -> tuple[SavedGroup, ...]:
+        """The groups whose offsets can be carried over."""
+        exact = set(self.exact_groups)
+        return tuple(item for item in self.groups if self.offsets_replayed or item.group in exact)
+
+    @property
+    def has_all_positions(self) -> bool:
+        """Are all groups saved, each with its exact offsets?"""
+        proven = bool(self.exact_groups) and len(self.exact_groups) == len(self.groups)
+        return self.offsets_replayed or (proven and not self.groups_missing)
+
+    @property
+    def losses(self) -> tuple[Salvaged, ...]:
+        """The partitions with a sign of a loss."""
+        return tuple(item for item in self.partitions if item.shows_loss(self.unknown))
+
+
+def encode(report: Report) -> bytes:
+    """Encode the file with indentation, so that an operator can read it."""
+    # Unlike msgspec, the json module can write file names that are not valid UTF-8.
+    return json.dumps(msgspec.to_builtins(report), indent=2).encode() + b"\n"
+
+
+def decode(data: bytes) -> Report:
+    """Decode the file. Raises ``ValueError``."""
+    return typed_json.decode(data, Report, "the report of a salvage")

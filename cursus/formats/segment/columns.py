@@ -1,0 +1,507 @@
+"""Decode many records into columns: one array for each field, with one element per record.
+
+A segment can contain millions of records, and creating a Python object for each record is slow.
+This module decodes the records of a read window into a few arrays. Numbers are stored in the
+arrays. For values of variable length, the arrays contain only the position and the length in
+``data``. The bytes of a value are copied only when they are needed.
+
+All arrays have one element for each record, in file order, and native byte order::
+
+    position                    int64    position of the frame in the file
+    length                      int64    size of the frame with its length field
+    partition                   int64    0 .. 2^31-1
+    offset                      uint64
+    sequence                    uint64   0 = none
+    epoch                       int64    0 .. 2^63-1
+    schema_version              uint32
+    aggregate_version           uint64
+    control_version             int16
+    control_coordinator_epoch   int64
+    twelve values               TextColumn: start int64, length int64, into data
+
+Numbers that are unsigned on disk stay unsigned. Do not mix them with signed numbers: NumPy would
+convert both to floating-point numbers, which have a precision of only 53 bits.
+
+The module ``record.py`` decodes one record at a time. Both modules return the same values.
+
+Source: docs/spec/segments.md, section 4; docs/design.md, principle 10.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, fields
+from typing import Any, Final, Self, TypeVar
+
+import numpy as np
+from msgspec.structs import astuple
+from numpy.typing import NDArray
+
+from cursus.formats.record import MAGIC, MAX_TEXT, MIN_RECORD_BYTES, Record
+from cursus.formats.record_fields import FORMS, VALUES
+from cursus.formats.segment.later_records import IDS, ExtendedRecord, checksum_matches
+from cursus.formats.segment.older_records import OlderLayout
+from cursus.formats.segment.text_column import ROOM, Bytes, Int64s, Mask, TextColumn, UInt64s
+from cursus.layout import MAX_PARTITION
+
+#: The number fields of a record, with the type of each column.
+NUMBER_FIELDS: Final[dict[str, type[np.generic]]] = {
+    "partition": np.int64,
+    "offset": np.uint64,
+    "sequence": np.uint64,
+    "epoch": np.int64,
+    "schema_version": np.uint32,
+    "aggregate_version": np.uint64,
+    "control_version": np.int16,
+    "control_coordinator_epoch": np.int64,
+}
+_TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transaction_marker")
+_CONTROL_FIELDS: Final = ("control_type", "control_key", "control_value")
+_NOT_LATER: Final = ExtendedRecord(record_format="CDM2")
+assert {*VALUES, *NUMBER_FIELDS} == set(Record.__struct_fields__)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RecordColumns:
+    """The fields of consecutive records. Each field is one array.
+
+    ``data`` is the read window with the values. The scan reuses this window after the visitor
+    returns, so a visitor must copy all values that it needs later. ``values()``, ``at()`` and
+    ``distinct()`` return copies. Arrays of numbers stay valid.
+    """
+
+    data: Bytes
+    position: Int64s
+    length: Int64s
+    topic: TextColumn
+    partition: Int64s
+    offset: UInt64s
+    producer_id: TextColumn
+    sequence: UInt64s
+    epoch: Int64s
+    payload: TextColumn
+    event_type: TextColumn
+    schema_version: NDArray[np.uint32]
+    aggregate_version: UInt64s
+    metadata: TextColumn
+    key: TextColumn
+    transactional_id: TextColumn
+    transaction_state: TextColumn
+    transaction_marker: TextColumn
+    control_type: TextColumn
+    control_version: NDArray[np.int16]
+    control_coordinator_epoch: Int64s
+    control_key: TextColumn
+    control_value: TextColumn
+
+    def __len__(self) -> int:
+        return len(self.position)
+
+    def text(self, field: str) -> TextColumn:
+        """Return the column of a field with values of variable length."""
+        column: TextColumn = getattr(self, field)
+        return column
+
+    def rows(self, chosen: Mask | NDArray[np.intp] | slice) -> Self:
+        """Return the columns with only the given rows."""
+        taken: dict[str, Any] = {"data": self.data}
+        for item in fields(self):
+            value = getattr(self, item.name)
+            if isinstance(value, TextColumn):
+                taken[item.name] = value.rows(chosen)
+            elif item.name != "data":
+                taken[item.name] = value[chosen]
+        return type(self)(**taken)
+
+    def by_offset(self) -> Self:
+        """Return the rows in the order of their offsets."""
+        if (self.offset[1:] >= self.offset[:-1]).all():
+            return self
+        return self.rows(np.argsort(self.offset, kind="stable"))
+
+    def transaction_runs(
+        self, chosen: NDArray[np.intp]
+    ) -> tuple[NDArray[np.intp], Iterator[tuple[bytes, int]]]:
+        """Divide the given rows into runs with one transactional ID and epoch.
+
+        A marker is a run of its own. Returns where in ``chosen`` each run begins, and its key.
+        """
+        names, codes = self.transactional_id.rows(chosen).distinct()
+        epochs, begins = self.epoch[chosen], self.transaction_marker.present[chosen]
+        begins[1:] |= begins[:-1] | (codes[1:] != codes[:-1]) | (epochs[1:] != epochs[:-1])
+        begins[:1] = True
+        ids = map(names.__getitem__, codes[begins].tolist())
+        return np.flatnonzero(begins), zip(ids, epochs[begins].tolist(), strict=True)
+
+    def has_transaction_key(
+        self, chosen: NDArray[np.intp], keys: Collection[tuple[bytes, int]]
+    ) -> Mask:
+        """For each of the given rows: are its transactional ID and epoch among ``keys``?"""
+        if not keys:
+            return np.zeros(len(chosen), np.bool_)
+        heads, own = self.transaction_runs(chosen)
+        found = np.fromiter(map(keys.__contains__, own), np.bool_, len(heads))
+        return np.repeat(found, np.diff(heads, append=len(chosen)))
+
+    def record(self, row: int) -> Record:
+        """Return one row as a :class:`Record`."""
+        values: dict[str, Any] = {name: self.text(name).at(row) for name in VALUES}
+        values |= {name: int(getattr(self, name)[row]) for name in NUMBER_FIELDS}
+        return Record(**values)
+
+    def records(self) -> Iterator[Record]:
+        """Return all rows as records. This is three times faster than decoding each record."""
+        columns = (getattr(self, name) for name in Record.__struct_fields__)
+        values = (
+            column.values() if isinstance(column, TextColumn) else column.tolist()
+            for column in columns
+        )
+        return map(Record, *values)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ExtendedColumns(RecordColumns):
+    """The columns of records of which some or all are from later releases.
+
+    ``generation`` is the digit in the magic. ``leader_epoch`` is -1, and ``append_time_ms`` is 0,
+    if the format does not have the field.
+    """
+
+    generation: Int64s
+    leader_epoch: Int64s
+    event_id: TextColumn
+    payload_digest: TextColumn
+    append_time_ms: Int64s
+
+    def record(self, row: int) -> Record:
+        """Return one row as a record."""
+        return next(self.rows(np.array([row], np.intp)).records())
+
+    def records(self) -> Iterator[Record]:
+        """Return all rows. Those of later releases are of type :class:`ExtendedRecord`."""
+        rows = zip(
+            RecordColumns.records(self),
+            self.generation.tolist(),
+            self.leader_epoch.tolist(),
+            self.event_id.values(),
+            self.payload_digest.values(),
+            self.append_time_ms.tolist(),
+            strict=True,
+        )
+        for record, digit, leader, event_id, digest, time in rows:
+            added = (f"CDM{digit}", None if leader < 0 else leader, event_id, digest, time or None)
+            values: tuple[Any, ...] = (*astuple(record), *added)
+            yield record if digit == 2 else ExtendedRecord(*values)
+
+
+def from_records(
+    records: Sequence[Record], positions: Iterable[int], lengths: Iterable[int]
+) -> RecordColumns:
+    """Create columns from decoded records. This is slow."""
+    count = len(records)
+    columns: dict[str, Any] = {
+        name: np.fromiter((getattr(item, name) for item in records), kind, count)
+        for name, kind in NUMBER_FIELDS.items()
+    }
+    columns["position"] = np.fromiter(positions, np.int64, count)
+    columns["length"] = np.fromiter(lengths, np.int64, count)
+    parts = [getattr(item, name) for name in VALUES for item in records]
+    extended = ExtendedRecord in map(type, records)
+    if extended:
+        later = [item if isinstance(item, ExtendedRecord) else _NOT_LATER for item in records]
+        parts += (getattr(item, name) for name in IDS for item in later)
+        numbers = {
+            "generation": (int(item.record_format[3]) for item in later),
+            "leader_epoch": (-1 if it.leader_epoch is None else it.leader_epoch for it in later),
+            "append_time_ms": (item.append_time_ms or 0 for item in later),
+        }
+        columns |= {name: np.fromiter(values, np.int64, count) for name, values in numbers.items()}
+    data = np.frombuffer(b"".join([*parts, bytes(ROOM)]), np.uint8)
+    sizes = np.fromiter(map(len, parts), np.int64, len(parts))
+    starts = np.cumsum(sizes) - sizes
+    for number, name in enumerate((*VALUES, *IDS) if extended else VALUES):
+        part = slice(number * count, (number + 1) * count)
+        columns[name] = TextColumn(data, starts[part], sizes[part])
+    return (ExtendedColumns if extended else RecordColumns)(data=data, **columns)
+
+
+# -- decoding ------------------------------------------------------------------------------
+
+#: Number of additional bytes that the buffer must contain after the last frame. A record has 2
+#: values of at most 65,535 bytes before the payload, and up to 11 after it. After each group, the
+#: current position is compared with the end of the frame. So the decoder never reads more than this
+#: number of bytes after a frame.
+SLACK: Final = 1 << 20
+assert 13 * (2 + MAX_TEXT) + 256 < SLACK
+
+_PREFIX_AT: Final = 4  # size of the length field, which is followed by magic, topic and partition
+#: Number of bytes that the decoder copies from each record at once.
+_BLOCK: Final = 64
+#: The last fields of a record without a transaction: 4 empty values, 2 zeros, 2 empty values.
+_PLAIN_TAIL: Final = bytes(4 * 2 + 2 + 8 + 2 * 2)
+#: The formats that can be decoded by columns.
+MAGICS: Final = (MAGIC, b"CDM5", b"CDM6")
+_T = TypeVar("_T")
+
+
+def record_prefix(topic: bytes, partition: int) -> bytes:
+    """Return the bytes with which all records of a partition begin: magic, topic and partition."""
+    return MAGIC + len(topic).to_bytes(2, "big") + topic + partition.to_bytes(4, "big")
+
+
+def decode_frames(
+    data: Bytes, start: Int64s, length: Int64s, position: Int64s, begins: bytes
+) -> tuple[RecordColumns, bool]:
+    """Decode frames with the magic of ``begins``, and stop before the first other frame.
+
+    For each frame, ``start`` contains its position in ``data``, ``length`` contains its size,
+    including the length field, and ``position`` contains its position in the file. ``begins`` is
+    the :func:`record_prefix` of the partition, with one of :data:`MAGICS`.
+    ``data`` must contain at least :data:`SLACK` bytes
+    after the last frame. Otherwise, the function raises ``ValueError``.
+
+    Returns the columns, and True if every record begins with ``begins``. In that case, the caller
+    does not need to compare topics and partitions. The columns have one row for each valid frame.
+    If there are more frames, the frame after the last row is invalid. Decode it with
+    ``record.decode`` to get the error.
+    """
+    return _valid_rows(data, start, length, position, lambda decoder: decoder.decode(begins))
+
+
+def decode_older(
+    data: Bytes,
+    start: Int64s,
+    length: Int64s,
+    position: Int64s,
+    begins: bytes,
+    layout: OlderLayout,
+    counted: int,
+) -> RecordColumns:
+    """Like :func:`decode_frames`, for frames that have an older ``layout``.
+
+    ``begins`` is the ``record_older.address`` of the partition. In layout A, the offsets are
+    counted from ``counted``.
+    """
+    return _valid_rows(
+        data, start, length, position, lambda decoder: decoder.older(begins, layout, counted)
+    )
+
+
+def _valid_rows(
+    data: Bytes, start: Int64s, length: Int64s, position: Int64s, read: Callable[[_Decoder], _T]
+) -> _T:
+    while True:
+        try:
+            return read(_Decoder(data, start, length, position))
+        except _NotGoodError as stop:
+            # All earlier rows passed the check that failed for this row. The next iteration
+            # can therefore fail only at a later check, so this loop runs only a few times.
+            start, length, position = start[: stop.row], length[: stop.row], position[: stop.row]
+
+
+class _NotGoodError(Exception):
+    """The frame of this row is invalid. Earlier frames can be valid."""
+
+    def __init__(self, row: int) -> None:
+        super().__init__(row)
+        self.row = row
+
+
+class _Decoder:
+    """Decodes all records in parallel, field by field.
+
+    Copying 2 bytes of each record takes as long as copying 64 bytes. So the decoder copies a block
+    from each record, and reads as many fields from these blocks as it can. It needs new blocks
+    after a value that is long, or whose length differs between the records.
+
+    The next field of each record is at ``base + skip``. ``block`` contains the bytes at ``base``.
+    """
+
+    def __init__(self, data: Bytes, start: Int64s, length: Int64s, position: Int64s) -> None:
+        self.data = data
+        self.start = start
+        self.length = length
+        self.position = position
+        self.end = start + length
+        self.base, self.skip = start, _PREFIX_AT
+        self.block: NDArray[Any] | None = None
+        self.empty = TextColumn(data, start, np.zeros(len(start), np.int64))
+        if len(start) and (int(start.min()) < 0 or int(self.end.max()) + SLACK > len(data)):
+            raise ValueError("a frame lies outside of the window")
+
+    def decode(self, begins: bytes) -> tuple[RecordColumns, bool]:
+        self._demand(self.length >= 4 + MIN_RECORD_BYTES)
+        alike, topic, partition = self._address(begins)
+        offset = self._number(">u8", np.uint64)
+        producer = self._text()
+        sequence = self._number(">u8", np.uint64)
+        epoch = self._number(">i8", np.int64)
+        self._demand(epoch >= 0)  # a negative number means that the unsigned number is above 2^63-1
+        leader_epoch = None if begins[:4] == MAGIC else self._number(">i8", np.int64)
+        payload = self._text(">u4")
+        self._demand(self._at() <= self.end)
+        columns = RecordColumns(
+            data=self.data,
+            position=self.position,
+            length=self.length,
+            topic=topic,
+            partition=partition,
+            offset=offset,
+            producer_id=producer,
+            sequence=sequence,
+            epoch=epoch,
+            payload=payload,
+            event_type=self._text(),
+            schema_version=self._number(">u4", np.uint32),
+            aggregate_version=self._number(">u8", np.uint64),
+            metadata=self._text(),
+            key=self._text(),
+            **self._tail(),
+        )
+        if leader_epoch is not None:
+            return self._extended(columns, int(begins[3:4]), leader_epoch), alike
+        self._demand(self._at() == self.end)
+        return columns, alike
+
+    def older(self, begins: bytes, layout: OlderLayout, counted: int) -> RecordColumns:
+        """Read the fields that ``layout`` lists. All other fields are empty."""
+        count = len(self.start)
+        if len(begins) < 8 or not self._skip_over(begins):
+            for at, byte in enumerate(begins):
+                self._demand(self._look("u1", at) == byte)
+            self.skip += len(begins)
+        found: dict[str, Any] = {}
+        for name in layout.fields:
+            size, has_length, signed = FORMS[name]
+            if has_length:
+                found[name] = self._text(f">u{size}")
+            else:
+                stored = f">{'i' if signed else 'u'}{size}"
+                found[name] = self._number(stored, NUMBER_FIELDS.get(name, np.int64))
+            if name == "payload":
+                self._demand(self._at() <= self.end)
+        self._demand((self._at() == self.end) & (found["epoch"] >= 0))
+        envelope = self.length - (_PREFIX_AT + len(begins) + 12)
+        if layout.name == "A":
+            self._demand(found.pop("envelope_length") == envelope)
+            found["offset"] = np.arange(count, dtype=np.uint64) + np.uint64(counted)
+        elif layout.name == "B":
+            # The plain decoder decides about a record that may also fit layout A.
+            begun = found["producer_id"].length << 16
+            self._demand((envelope < begun) | (envelope - begun > MAX_TEXT) | (begun == 0))
+            self._demand((begun > 0) | ((found["sequence"] >> 48).astype(np.int64) != envelope))
+        elif "event_id" in found:
+            self._demand(found.pop("event_id").present | found.pop("payload_digest").present)
+        zeros = np.zeros(count, np.int64)
+        found["topic"] = TextColumn(
+            self.data, self.start + (_PREFIX_AT + 2), zeros + (len(begins) - 6)
+        )
+        found["partition"] = np.full(count, int.from_bytes(begins[-4:], "big"), np.int64)
+        absent: dict[str, Any] = dict.fromkeys(VALUES, self.empty)
+        absent |= {
+            name: zeros.astype(kind) for name, kind in NUMBER_FIELDS.items() if name not in found
+        }
+        return RecordColumns(self.data, self.position, self.length, **(absent | found))
+
+    def _extended(self, columns: RecordColumns, digit: int, leader_epoch: Int64s) -> RecordColumns:
+        """Read the last fields of ``CDM5`` or ``CDM6`` records, and check their checksums."""
+        count = len(columns)
+        event_id, digest = self._text(), self._text()
+        times = self._number(">i8", np.int64) if digit == 6 else np.zeros(count, np.int64)
+        self._demand((self._at() + 4 == self.end) & (leader_epoch >= 0) & (times >= digit - 5))
+        spans = map(slice, (self.start + _PREFIX_AT).tolist(), self.end.tolist())
+        records = map(bytes, map(self.data.data.__getitem__, spans))
+        self._demand(np.fromiter(map(checksum_matches, records), np.bool_, count))
+        return ExtendedColumns(
+            **{item.name: getattr(columns, item.name) for item in fields(columns)},
+            generation=np.full(count, digit, np.int64),
+            leader_epoch=leader_epoch,
+            event_id=event_id,
+            payload_digest=digest,
+            append_time_ms=times,
+        )
+
+    def _demand(self, good: Mask) -> None:
+        if not good.all():
+            raise _NotGoodError(int(np.argmin(good)))
+
+    def _at(self) -> Int64s:
+        return self.base + self.skip if self.skip else self.base
+
+    def _look(self, kind: str, ahead: int = 0) -> NDArray[Any]:
+        """Return the number that is ``ahead`` bytes after the current position of each record."""
+        size = ahead + np.dtype(kind).itemsize
+        if self.block is None or self.skip + size > self.block.itemsize:
+            # SLACK ensures that all positions are inside the buffer. ``take`` would copy the whole
+            # view. The type ``V`` copies each element in one step.
+            size = max(size, _BLOCK)
+            blocks: NDArray[Any] = np.ndarray(
+                (len(self.data) - size + 1,), f"V{size}", self.data, strides=(1,)
+            )
+            self.base, self.skip = self._at(), 0
+            self.block = blocks[self.base]
+        block = self.block
+        if not len(block):
+            return np.empty(0, kind)
+        return np.ndarray(block.shape, kind, block, self.skip + ahead, block.strides)
+
+    def _number(self, stored: str, wanted: type[np.generic]) -> NDArray[Any]:
+        """Read a number at the current position of each record, and advance the position."""
+        found = self._look(stored)
+        self.skip += found.itemsize
+        return found.astype(wanted)
+
+    def _text(self, stored: str = ">u2") -> TextColumn:
+        """Read a length field, and then a value of that length."""
+        length = self._number(stored, np.int64)
+        longest = int(length.max(initial=0))
+        if not longest:
+            return self.empty
+        start = self._at()
+        if length[0] == longest and length.min() == longest:
+            self.skip += longest
+        else:
+            self.base, self.skip, self.block = start + length, 0, None
+        return TextColumn(self.data, start, length)
+
+    def _skip_over(self, expected: bytes) -> bool:
+        """Advance past these bytes if all records continue with them. They must be at least 8.
+
+        The bytes are compared in words of 8 bytes. The last word overlaps the previous word.
+        """
+        size = len(expected)
+        for at in (size - 8, *range(0, size - 8, 8)):
+            if not (self._look("u8", at) == np.frombuffer(expected, np.uint64, 1, at)[0]).all():
+                return False
+        self.skip += size
+        return True
+
+    def _address(self, begins: bytes) -> tuple[bool, TextColumn, Int64s]:
+        """Read magic, topic and partition. The first result is True if they equal ``begins``."""
+        if self._skip_over(begins):
+            count = len(self.start)
+            size = np.full(count, len(begins) - 10, np.int64)
+            topic = TextColumn(self.data, self.start + (_PREFIX_AT + 6), size)
+            return True, topic, np.full(count, int.from_bytes(begins[-4:], "big"), np.int64)
+        self._demand(self._number(">u4", np.uint32) == int.from_bytes(begins[:4], "big"))
+        topic = self._text()
+        partition = self._number(">u4", np.int64)
+        self._demand(partition <= MAX_PARTITION)
+        return False, topic, partition
+
+    def _tail(self) -> dict[str, Any]:
+        """Read all fields after the key."""
+        if self._skip_over(_PLAIN_TAIL):
+            return {
+                **dict.fromkeys((*_TRANSACTION_FIELDS, *_CONTROL_FIELDS), self.empty),
+                "control_version": np.zeros(len(self.start), np.int16),
+                "control_coordinator_epoch": np.zeros(len(self.start), np.int64),
+            }
+        return {
+            **{name: self._text() for name in _TRANSACTION_FIELDS},
+            "control_type": self._text(),
+            "control_version": self._number(">i2", np.int16),
+            "control_coordinator_epoch": self._number(">i8", np.int64),
+            "control_key": self._text(),
+            "control_value": self._text(),
+        }

@@ -1,0 +1,93 @@
+"""Consecutive record frames in one array, which the log stores and reads without decoding them.
+
+Source: docs/spec/segments.md, sections 3 and 4.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.formats.segment.text_column import Bytes, Int64s
+
+_SIZE: Final = struct.Struct(">I")
+#: Total size of the fields before the offset, not counting the topic name. These fields are the
+#: length, the magic number, the topic length and the partition.
+_BEFORE_OFFSET: Final = 14
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RecordFrames:
+    """Consecutive frames of one partition.
+
+    Frame ``n`` is ``data[start[n] : start[n + 1]]``. So ``start`` has one more element than there
+    are frames.
+    """
+
+    data: Bytes
+    start: Int64s
+
+    def __len__(self) -> int:
+        return len(self.start) - 1
+
+    @property
+    def last_offset(self) -> int:
+        """Return the offset in the last frame."""
+        start = int(self.start[-2])
+        at = start + _BEFORE_OFFSET + int.from_bytes(self.data[start + 8 : start + 10], "big")
+        return int.from_bytes(self.data[at : at + 8], "big")
+
+    def number(self, first_offset: int) -> None:
+        """Write consecutive offsets into the frames."""
+        if not len(self):
+            return
+        topic_length = int.from_bytes(self.data[8:10], "big")
+        offsets = np.arange(len(self), dtype=np.uint64) + np.uint64(first_offset)
+        view = window(self.data, 8)
+        view[self.start[:-1] + (_BEFORE_OFFSET + topic_length)] = offsets.astype(">u8").view("V8")
+
+
+def frames_in(data: bytes) -> RecordFrames:
+    """Find the complete frames at the start of ``data``, which was read from a segment."""
+    return RecordFrames(np.frombuffer(data, np.uint8), item_starts(data))
+
+
+def window(data: Bytes, width: int) -> NDArray[Any]:
+    """Return a view of ``data`` in which each element consists of ``width`` bytes.
+
+    Element ``n`` begins at position ``n``, so the elements overlap. They have the type ``V``,
+    because NumPy copies such elements in one step. It would copy a structure field by field.
+    """
+    return np.ndarray((len(data) - width + 1,), f"V{width}", data, strides=(1,))
+
+
+def item_starts(data: bytes, position: int = 0, most: int = sys.maxsize) -> Int64s:
+    """Return the start of each item, and the end of the last item.
+
+    Each item begins with a length field of 4 bytes. The function stops at the end of ``data`` or
+    before an incomplete item. ``most`` is the maximum number of items.
+    """
+    left = len(data) - position
+    if left >= 4 and most:
+        step = 4 + _SIZE.unpack_from(data, position)[0]
+        if left % step == 0 and left // step <= most:
+            sizes: NDArray[Any] = np.ndarray((left // step,), ">u4", data, position, (step,))
+            if (sizes == step - 4).all():
+                return np.arange(position, len(data) + 1, step)
+    found: list[int] = []
+    size, add, at = _SIZE.unpack_from, found.append, position
+    try:
+        for _ in range(most):
+            add(at)
+            at += 4 + size(data, at)[0]
+    except struct.error:  # fewer than 4 bytes are left
+        at = found.pop()
+    if at > len(data):
+        at = found.pop()
+    add(at)
+    return np.fromiter(found, np.int64, len(found))

@@ -1,0 +1,129 @@
+"""Read the record formats of older and newer builds.
+
+::
+
+    A, unversioned  see ``record_older``; layout B is reported as unversioned
+    CDM3 to CDM6    see ``later_records``
+    CDM7 to CDM9    recognised, but not decoded
+
+The inspector shows these records, but they never change the state of a broker.
+
+Source: docs/spec/segments.md, sections 19 and 20.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal, cast
+
+from cursus.findings import FormatError
+from cursus.formats.record import MAGIC, Record, decode, unsupported
+from cursus.formats.record_fields import FIELDS, FieldReader
+from cursus.formats.segment import later_records
+from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment.later_records import IDS, ExtendedRecord, crc32c
+
+__all__ = ["ForeignRecord", "Generation", "crc32c", "decode_any"]
+
+Generation = Literal[
+    "CDM2", "CDM3", "CDM4", "CDM5", "CDM6", "CDM7", "CDM8", "CDM9", "unversioned", "A"
+]
+
+#: The fields that every unversioned record has.
+_HEAD: Final = tuple(FIELDS)[:7]
+
+
+@dataclass(frozen=True, slots=True)
+class ForeignRecord:
+    """A record in the format of another build.
+
+    ``record`` is ``None`` if the format is recognised but not decoded. ``side_line`` is True for
+    the ``CDM3`` records of one development branch. They end with a checksum instead of an event ID.
+    From ``CDM3`` on, ``extended`` has all fields of the record.
+    """
+
+    generation: Generation
+    record: Record | None
+    event_id: bytes = b""
+    payload_digest: bytes = b""
+    side_line: bool = False
+    extended: ExtendedRecord | None = None
+
+
+def decode_any(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
+    """Decode a record in any known format (docs/spec/segments.md, sections 19 and 20).
+
+    ``topic`` and ``partition`` are from the path of the file. An unversioned record is recognised
+    only if it contains the same topic and partition. Raises :class:`FormatError`. The code is
+    ``record_checksum_mismatch`` for a wrong checksum, ``unsupported_record_format`` for an unknown
+    format, or one of the codes of :func:`decode`. A record in layout A gets the offset 0.
+    """
+    magic = data[:4]
+    reader = _GENERATIONS.get(magic)
+    if reader is not None:
+        return reader(data)
+    if found := record_older.decode(data, topic, partition, (record_older.A,)):
+        return ForeignRecord("A", found[1])
+    return _decode_unversioned(data, topic, partition)
+
+
+def _as_current(data: bytes) -> ForeignRecord:
+    return ForeignRecord("CDM2", decode(data))
+
+
+def _decode_later(data: bytes) -> ForeignRecord:
+    try:
+        found = later_records.decode(data)
+    except FormatError:
+        if data[:4] >= b"CDM5":
+            if later_records.checksum_matches(data):
+                # No byte has changed, so some build wrote a layout that is unknown here.
+                return ForeignRecord(cast(Generation, data[:4].decode()), None)
+            _refuse_changed_magic(data)
+        raise
+    assert isinstance(found, ExtendedRecord)
+    record = Record(*(getattr(found, name) for name in FIELDS))
+    ids = (found.event_id, found.payload_digest)
+    side_line = found.record_format == "CDM3" and not any(ids) and any(data[-4:])
+    return ForeignRecord(cast(Generation, found.record_format), record, *ids, side_line, found)
+
+
+def _name_unknown(data: bytes) -> ForeignRecord:
+    _refuse_changed_magic(data)
+    if any(later_records.checksum_matches(magic + data[4:]) for magic in later_records.LAYOUTS):
+        raise later_records.wrong_checksum(data)  # only the magic has changed
+    return ForeignRecord(cast(Generation, data[:4].decode()), None)
+
+
+def _refuse_changed_magic(data: bytes) -> None:
+    """Raise an error for a ``CDM2`` record with a damaged magic. One bit turns "2" into "6"."""
+    try:
+        decode(MAGIC + data[4:])
+    except FormatError:
+        return
+    raise unsupported(data) from None
+
+
+#: The decoder for each magic (docs/spec/README.md, decision 1).
+_GENERATIONS = {
+    b"CDM2": _as_current,
+    **dict.fromkeys(later_records.LAYOUTS, _decode_later),
+    **dict.fromkeys((b"CDM7", b"CDM8", b"CDM9"), _name_unknown),
+}
+
+
+def _decode_unversioned(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
+    reader = FieldReader(data, 0)
+    try:
+        values = reader.read(_HEAD)
+        # A group exists only if all earlier groups exist. Old builds ignored bytes after the last
+        # group.
+        for tail in record_older.GROUPS:
+            if reader.left >= (2 if tail == ("key",) else 1):
+                values |= reader.read(tail)
+    except FormatError:
+        raise unsupported(data) from None
+    if values["topic"] != topic or values["partition"] != partition:
+        raise unsupported(data)
+    ids = {name: values.pop(name, b"") for name in IDS}
+    return ForeignRecord("unversioned", Record(**values), **ids)

@@ -1,0 +1,125 @@
+"""Keep the ordinary transactions of a batch as narrow columns.
+
+A log can hold millions of finished transactions, and objects would cost kilobytes for each. A
+transaction is *settled* in a batch if its (transactional ID, epoch) has only open records with
+consecutive sequences there, and then one commit marker with its own epoch. Seven numbers describe
+it completely. ``checks/settling.py`` decides later which of them are needed.
+
+Source: docs/spec/journal.md, section 5.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.text_column import Int64s
+from cursus.replay.rows.records import group_transactions
+
+#: A settled transaction has an epoch with at most this number of bits, like every real marker.
+EPOCH_BITS: Final = 31
+#: Its other numbers are below this limit, so that they can be signed.
+NUMBER_LIMIT: Final = 1 << 62
+
+
+class SettledColumns(NamedTuple):
+    """One element for each transaction. ``id`` is an index into a list of transactional IDs."""
+
+    id: Int64s
+    epoch: Int64s
+    first_offset: Int64s
+    records: Int64s
+    first_sequence: Int64s
+    marker_offset: Int64s
+    marker_position: Int64s
+
+
+class Settled(msgspec.Struct, frozen=True, array_like=True):
+    """The settled transactions of a batch, in about twelve bytes each.
+
+    ``lowest`` has the lowest value of each column. ``above`` has the distances from it, in the
+    smallest unsigned type that holds them.
+    """
+
+    size: int = 0
+    ids: tuple[bytes, ...] = ()
+    lowest: tuple[int, ...] = ()
+    above: tuple[bytes, ...] = ()
+
+    @classmethod
+    def of(cls, ids: tuple[bytes, ...], columns: SettledColumns) -> Settled:
+        """Pack columns that are not empty."""
+        lowest = tuple(int(column.min()) for column in columns)
+        distances = (column - low for column, low in zip(columns, lowest, strict=True))
+        above = tuple(it.astype(np.min_scalar_type(int(it.max()))).tobytes() for it in distances)
+        return cls(len(columns.id), ids, lowest, above)
+
+    def __len__(self) -> int:
+        return self.size
+
+    def columns(self) -> SettledColumns:
+        """Unpack the columns."""
+        if not self.size:
+            return SettledColumns._make(np.empty(0, np.int64) for _ in SettledColumns._fields)
+        return SettledColumns._make(
+            np.frombuffer(data, f"u{len(data) // self.size}").astype(np.int64) + low
+            for low, data in zip(self.lowest, self.above, strict=True)
+        )
+
+    def is_valid(self) -> bool:
+        """Could :func:`split` have made this? A stored value may have been changed."""
+        if self.size <= 0:
+            return self == NONE_SETTLED
+        if not (
+            len(self.lowest) == len(self.above) == len(SettledColumns._fields)
+            and all(0 <= low < NUMBER_LIMIT for low in self.lowest)
+            and all(len(data) / self.size in {1, 2, 4, 8} for data in self.above)
+        ):
+            return False
+        columns = self.columns()
+        limits = (len(self.ids), 1 << EPOCH_BITS, *[NUMBER_LIMIT] * 5)
+        pairs = zip(columns, limits, strict=True)
+        return all(int(it.view(np.uint64).max()) < limit for it, limit in pairs)
+
+
+NONE_SETTLED: Final = Settled()
+
+
+def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
+    """Return records that include those of all other transactions, and the settled transactions."""
+    marker, state = columns.transaction_marker, columns.transaction_state
+    if marker.all_empty:
+        return columns, NONE_SETTLED
+    named, marked = columns.transactional_id.present, marker.present
+    chosen = np.flatnonzero(named | marked | state.present)
+    ids, rows, codes, heads = group_transactions(columns, chosen)
+    tails = np.append(heads[1:], len(rows)) - 1
+    sequence, offset, epoch = columns.sequence[rows], columns.offset[rows], columns.epoch[rows]
+
+    follows = np.append(True, sequence[1:] == sequence[:-1] + np.uint64(1))
+    rises = np.append(True, offset[1:] > offset[:-1])
+    follows[heads] = rises[heads] = True
+    fits = (named & ~marked & state.equals(b"open"))[rows] & follows & (sequence < NUMBER_LIMIT)
+    last = rows[tails]
+    fits[tails] = marker.rows(last).equals(b"commit")
+    fits[tails] &= columns.control_coordinator_epoch[last] == epoch[tails]
+    fits &= rises & (offset < NUMBER_LIMIT) & (epoch >> EPOCH_BITS == 0)
+    whole = np.logical_and.reduceat(fits, heads) & (tails > heads)
+    if not whole.any():
+        return columns, NONE_SETTLED
+
+    others = np.sort(rows[~np.repeat(whole, tails - heads + 1)])
+    heads, tails = heads[whole], tails[whole]
+    found = SettledColumns(
+        codes[heads],
+        epoch[heads],
+        offset[heads].astype(np.int64),
+        (tails - heads).astype(np.int64),
+        sequence[heads].astype(np.int64),
+        offset[tails].astype(np.int64),
+        columns.position[rows[tails]],
+    )
+    return columns.rows(others), Settled.of(tuple(ids), found)

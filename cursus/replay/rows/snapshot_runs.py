@@ -1,0 +1,375 @@
+"""Reduce a batch of ``__consumer_offsets`` to runs of snapshots.
+
+A group that commits every few seconds writes thousands of snapshots that differ in a few digits. A
+*run* is a sequence of snapshots in one batch that have the same group, topic, epoch and partitions,
+consecutive revisions, and offsets and times that never go back. If a broker accepts the first
+snapshot of a run, it accepts them all. So the replay needs only the first and the last one. The
+others take about ten bytes each, and are unpacked only to explain a conflict or to fill a database.
+
+Source: docs/spec/consumer-metadata.md, sections 3 and 5.5.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate, chain, groupby, islice, pairwise
+from operator import add, attrgetter, lt, sub
+from typing import Final, cast
+
+import cramjam
+import msgspec
+
+from cursus.findings import FormatError
+from cursus.formats import timestamps
+from cursus.formats.consumer_offsets import fast_decoder as consumer_written
+from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets.fast_decoder import Written
+from cursus.formats.consumer_offsets.keys import SNAPSHOT, OffsetItem, offset_key
+from cursus.formats.segment.columns import RecordColumns
+
+#: Steps with fewer bytes than this are not compressed.
+_COMPRESSED_FROM: Final = 256
+#: No batch has steps with more bytes than this.
+_MAX_STEP_BYTES: Final = 128 << 20
+_ROW: Final = attrgetter("address.row")
+
+
+class Address(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Where a record is: its row in the batch, its frame in the file, and its offset in the log."""
+
+    row: int
+    position: int
+    length: int
+    offset: int
+
+
+class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The snapshots of a run after the first one, as columns.
+
+    ``rows``, ``positions`` and ``offsets`` are differences from the previous snapshot. ``moves``
+    has one such difference for each partition of each snapshot.
+    """
+
+    rows: list[int]
+    positions: list[int]
+    lengths: list[int]
+    offsets: list[int]
+    times: list[str]
+    moves: list[int]
+
+
+class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """``count`` valid snapshots with the right key. The first one has ``revision``.
+
+    ``first`` contains the committed offsets of the first snapshot, in the order of their
+    partitions. ``time`` is its timestamp as written, and ``address`` is its place. ``sparse`` lists
+    the partitions, unless they are 0, 1, 2 and so on. The fields that begin with ``last_`` are set
+    only if there are several snapshots.
+    """
+
+    group: str
+    topic: str
+    epoch: int
+    revision: int
+    address: Address
+    time: str
+    first: list[int]
+    sparse: list[int] | None = None
+    count: int = 1
+    last_offsets: list[int] | None = None
+    last_position: int | None = None
+    last_time: str | None = None
+    packed: bytes = b""
+
+    @property
+    def partitions(self) -> Sequence[int]:
+        """The partitions of each snapshot, in ascending order."""
+        return self.sparse or range(len(self.first))
+
+    @property
+    def last(self) -> list[int]:
+        """The committed offsets of the last snapshot."""
+        return self.last_offsets or self.first
+
+    @property
+    def last_revision(self) -> int:
+        """The revision of the last snapshot."""
+        return self.revision + self.count - 1
+
+    @property
+    def began(self) -> int:
+        """The time of the first snapshot, in nanoseconds since 0001-01-01."""
+        return timestamps.parse(self.time) if self.time else timestamps.ZERO
+
+    @property
+    def ended(self) -> int:
+        """The time of the last snapshot, which is the latest time in the run."""
+        return timestamps.parse(self.last_time) if self.last_time else self.began
+
+    def steps(self) -> Steps:
+        """Unpack the later snapshots. Raises ``ValueError`` if the run has been changed."""
+        return _STEPS.decode(_unpacked(self.packed))
+
+    def singles(self) -> Iterator[Run]:
+        """Each snapshot as a run of its own."""
+        if self.count == 1:
+            yield self
+            return
+        steps, start, width = self.steps(), self.address, len(self.first)
+        addresses = map(
+            Address,
+            accumulate(steps.rows, initial=start.row),
+            accumulate(steps.positions, initial=start.position),
+            [start.length, *steps.lengths],
+            accumulate(steps.offsets, initial=start.offset),
+        )
+        name, offsets = (self.group, self.topic, self.epoch), self.first
+        for at, (address, time) in enumerate(
+            zip(addresses, [self.time, *steps.times], strict=True)
+        ):
+            if at:
+                offsets = list(map(add, offsets, steps.moves[(at - 1) * width : at * width]))
+            yield Run(*name, self.revision + at, address, time, offsets, self.sparse)
+
+    def record(self) -> cm.ConsumerRecord:
+        """The first snapshot, as the decoder of single records returns it."""
+        return cm.ConsumerRecord(
+            SNAPSHOT,
+            self.group,
+            self.epoch,
+            self.topic,
+            revision=self.revision,
+            offsets=tuple(map(OffsetItem, self.partitions, self.first)),
+            timestamp=self.began,
+            timestamp_text=self.time,
+        )
+
+
+class OtherRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A record that is not a valid snapshot with the right key."""
+
+    address: Address
+    key: bytes
+    payload: bytes
+
+
+class ConsumerBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """All records of a batch of ``__consumer_offsets``.
+
+    ``ascending`` is true if each record has a higher offset in the log than the one before it.
+    The runs are encoded, because a scan keeps all batches of a segment until it ends.
+    """
+
+    packed_runs: bytes
+    others: list[OtherRecord]
+    first_offset: int
+    last_offset: int
+    ascending: bool
+
+    def runs(self) -> list[Run]:
+        """Decode the runs. They are sorted by their first snapshots."""
+        return _RUNS.decode(self.packed_runs)
+
+    def in_file_order(self, runs: Iterable[Run]) -> list[Run | OtherRecord]:
+        """The other records, together with each single snapshot of ``runs``."""
+        found: list[Run | OtherRecord] = [single for run in runs for single in run.singles()]
+        found += self.others
+        return sorted(found, key=_ROW)
+
+
+_RUNS: Final = msgspec.msgpack.Decoder(list[Run])
+_STEPS: Final = msgspec.msgpack.Decoder(Steps)
+
+
+def _compressed(data: bytes) -> bytes:
+    """Four bytes with the size of ``data`` if it is compressed, or else with 0; then the data."""
+    if len(data) < _COMPRESSED_FROM:
+        return bytes(4) + data
+    return len(data).to_bytes(4, "big") + bytes(cramjam.zstd.compress(data, 1))
+
+
+def _unpacked(packed: bytes) -> bytes | bytearray:
+    size = int.from_bytes(packed[:4], "big")
+    if not size:
+        return packed[4:]
+    if size > _MAX_STEP_BYTES:
+        raise ValueError("the run is larger than any batch")
+    data = bytearray(size)
+    try:
+        cramjam.zstd.decompress_into(packed[4:], data)
+    except cramjam.DecompressionError as error:
+        raise ValueError(str(error)) from None
+    return data
+
+
+def exactly_encoded(value: object) -> bytes:
+    """Encode a value for keeping. The copy has none of the spare capacity of the encoder."""
+    return bytes(memoryview(msgspec.msgpack.encode(value)))
+
+
+def _differences(values: list[int]) -> list[int]:
+    return list(map(sub, values[1:], values))
+
+
+def _ascend(values: Sequence[int]) -> bool:
+    return all(map(lt, values, islice(values, 1, None)))
+
+
+def _sparse(partitions: list[int]) -> list[int] | None:
+    """``partitions`` must be ascending, and not negative."""
+    return None if partitions[-1] == len(partitions) - 1 else partitions
+
+
+def of_columns(columns: RecordColumns) -> ConsumerBatch:
+    """Reduce a batch of columns."""
+    return reduce(
+        columns.position.tolist(),
+        columns.length.tolist(),
+        columns.offset.tolist(),
+        columns.key.values(),
+        columns.payload.values(),
+    )
+
+
+def reduce(
+    positions: Sequence[int],
+    lengths: Sequence[int],
+    log: Sequence[int],
+    keys: Iterable[bytes],
+    payloads: Sequence[bytes],
+) -> ConsumerBatch:
+    """Reduce a batch. Each argument has one value for each record; ``log`` has their offsets."""
+    by_key: dict[bytes, list[int]] = defaultdict(list)
+    for row, key in enumerate(keys):
+        by_key[key].append(row)
+    batch = _Reducer(positions, lengths, log, payloads, _ascend(log))
+    for key, rows in by_key.items():
+        batch.take(key, rows)
+    for found in (batch.runs, batch.others):
+        found.sort(key=_ROW)
+    first, last = (log[0], log[-1]) if log else (0, 0)
+    return ConsumerBatch(exactly_encoded(batch.runs), batch.others, first, last, batch.ascending)
+
+
+@dataclass(slots=True)
+class _Reducer:
+    """Finds the runs of a batch, with operations on whole lists instead of single records."""
+
+    positions: Sequence[int]
+    lengths: Sequence[int]
+    log: Sequence[int]
+    payloads: Sequence[bytes]
+    ascending: bool
+    runs: list[Run] = field(default_factory=list)
+    others: list[OtherRecord] = field(default_factory=list)
+
+    def take(self, key: bytes, rows: list[int]) -> None:
+        """Add all records with the same key."""
+        documents = consumer_written.read_all([self.payloads[row] for row in rows])
+        # Neighbours have equal shapes if their revisions are consecutive and all else is alike.
+        shapes = [
+            (it.group, it.topic, it.epoch, it.revision - at, len(it.offsets))
+            if it is not None and it.type == SNAPSHOT and it.revision and not it.partition_count
+            else None
+            for at, it in enumerate(documents)
+        ]
+        start = 0
+        for shape, same in groupby(shapes):
+            end = start + len(list(same))
+            if shape is not None and _is_named(key, *shape[:3]) and shape[4]:
+                self._alike(key, rows[start:end], cast("list[Written]", documents[start:end]))
+            else:
+                for row, found in zip(rows[start:end], documents[start:end], strict=True):
+                    self._single(key, row, maybe_snapshot=found is None)
+            start = end
+
+    def _alike(self, key: bytes, rows: list[int], documents: list[Written]) -> None:
+        """Add snapshots of one shape. Usually they are one run."""
+        width = len(documents[0].offsets)
+        items = list(chain.from_iterable([it.offsets for it in documents]))
+        partitions, offsets = [it.partition for it in items], [it.offset for it in items]
+        times = [it.timestamp for it in documents]
+        moves = list(map(sub, offsets[width:], offsets))
+        # Offsets in the log that go back could overflow the differences in the steps.
+        cuts = _cuts(width, partitions, moves, times) if self.ascending else range(1, len(rows))
+        for start, end in pairwise([0, *cuts, len(rows)]):
+            head, first = documents[start], slice(start * width, (start + 1) * width)
+            own = partitions[first]
+            if not _ascend(own):  # the strict reader sorts or refuses them
+                for row in rows[start:end]:
+                    self._single(key, row, maybe_snapshot=True)
+                continue
+            name = (head.group, head.topic, head.epoch, head.revision)
+            run = Run(
+                *name, self._address(rows[start]), head.timestamp, offsets[first], _sparse(own)
+            )
+            if end - start > 1:
+                later = moves[start * width : (end - 1) * width]
+                run = msgspec.structs.replace(
+                    run,
+                    count=end - start,
+                    last_offsets=offsets[(end - 1) * width : end * width],
+                    last_position=self.positions[rows[end - 1]],
+                    last_time=times[end - 1],
+                    packed=self._packed(rows[start:end], times[start + 1 : end], later),
+                )
+            self.runs.append(run)
+
+    def _packed(self, rows: list[int], times: list[str], moves: list[int]) -> bytes:
+        steps = Steps(
+            _differences(rows),
+            _differences([self.positions[row] for row in rows]),
+            [self.lengths[row] for row in rows[1:]],
+            _differences([self.log[row] for row in rows]),
+            times,
+            moves,
+        )
+        return _compressed(msgspec.msgpack.encode(steps))
+
+    def _single(self, key: bytes, row: int, *, maybe_snapshot: bool) -> None:
+        address, payload = self._address(row), self.payloads[row]
+        if maybe_snapshot and (run := _oddly_spelled(address, key, payload)) is not None:
+            self.runs.append(run)
+        else:
+            self.others.append(OtherRecord(address, key, payload))
+
+    def _address(self, row: int) -> Address:
+        return Address(row, self.positions[row], self.lengths[row], self.log[row])
+
+
+def _is_named(key: bytes, group: str, topic: str, epoch: int) -> bool:
+    """Does a snapshot have a group, a topic and an epoch, and is its key right?"""
+    return bool(group and topic and epoch) and key == offset_key(group, topic).encode()
+
+
+def _cuts(width: int, partitions: list[int], moves: list[int], times: list[str]) -> list[int]:
+    """The snapshots that begin a run: their partitions differ, or an offset or time goes back."""
+    if len(times) == 1:
+        return []
+    # Without the "Z", times sort like texts, whatever their precision.
+    clocks = [time[:-1] for time in times]
+    if min(moves) >= 0 and partitions[width:] == partitions[:-width] and clocks == sorted(clocks):
+        return []
+    return [
+        at
+        for at, place in enumerate(range(0, len(moves), width), 1)
+        if clocks[at] < clocks[at - 1]
+        or min(moves[place : place + width]) < 0
+        or partitions[place : place + width] != partitions[place + width : place + 2 * width]
+    ]
+
+
+def _oddly_spelled(address: Address, key: bytes, payload: bytes) -> Run | None:
+    """A run of one snapshot, if the strict reader finds a valid snapshot with the right key."""
+    try:
+        record = cm.decode(payload)
+    except FormatError:
+        return None
+    if record.type != SNAPSHOT or key != record.key().encode():
+        return None
+    offsets = [item.offset for item in record.offsets]
+    sparse = _sparse([item.partition for item in record.offsets])
+    name = (record.group, record.topic, record.epoch)
+    return Run(*name, record.revision, address, record.timestamp_text, offsets, sparse)

@@ -1,0 +1,63 @@
+"""Check that a file of positions was written for the logs that a broker has now.
+
+Each recovery numbers the records anew. So the offsets of another recovery point at other records,
+and a group that is moved too far can never go back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from cursus.client import Client, Consumer, Record
+from cursus.formats.recovery.positions import LastRecord
+from cursus.restore.records import row_of
+from cursus.restore.source import digest_of
+
+
+@dataclass
+class Match:
+    """``differences`` are signs of another recovery. ``unchecked`` names partitions."""
+
+    differences: list[str] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)
+
+
+async def match(client: Client, topics: Iterable[str], expected: Iterable[LastRecord]) -> Match:
+    """Look for the ``expected`` records of these topics. Raises a ``CursusError``."""
+    found, logs = Match(), {topic: await client.offsets(topic) for topic in topics}
+    for last in (item for item in expected if item.topic in logs):
+        name = f"{last.topic} partition {last.partition}"
+        log = logs[last.topic][last.partition : last.partition + 1]
+        if (end := log[0].latest if log else 0) <= last.offset:
+            found.differences.append(
+                f"{name} ends at offset {end}, but the file expects a record at {last.offset}"
+            )
+            continue
+        record = await _record_at(client, last) if log[0].earliest <= last.offset else None
+        if record is None and await _may_be_removed(client, last):
+            found.unchecked.append(name)
+        elif record is None or digest_of(row_of(record)) != last.sha256:
+            found.differences.append(f"{name} has another record at offset {last.offset}")
+    return found
+
+
+async def _record_at(client: Client, last: LastRecord) -> Record | None:
+    reader = Consumer(
+        client,
+        last.topic,
+        partitions=[last.partition],
+        start=last.offset,
+        until="end",
+        committed_only=False,
+    )
+    async with reader:
+        page = await reader.get_many()
+    return page[0] if page and page[0].offset == last.offset else None
+
+
+async def _may_be_removed(client: Client, last: LastRecord) -> bool:
+    """Otherwise an offset without a record is a transaction marker, which no restore writes."""
+    if (await client.offsets(last.topic))[last.partition].earliest > last.offset:
+        return True
+    return "compact" in (await client.describe(last.topic)).definition.policy.cleanup_policy

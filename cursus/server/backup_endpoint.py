@@ -1,0 +1,180 @@
+"""Give cuts to ``cursus backup`` (``cursus.backup.channel``).
+
+Each command is served by its own thread, so a slow or stopped command delays nothing. The event
+loop only chooses the moment of the cut.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import tempfile
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from threading import Thread
+from typing import BinaryIO, Final
+
+from cursus import layout
+from cursus.backup import channel
+from cursus.backup.channel import Ask, Begun, Intact, Listed, OpenFile, Refused
+from cursus.backup.copy_files import log_bytes
+from cursus.broker.storage import Storage
+from cursus.console.display import safe_text
+from cursus.storage.disk.cut import Cut, CutLostError
+from cursus.storage.disk.durable import FILE_MODE
+from cursus.storage.errors import StoreError, reason
+
+log = logging.getLogger(__name__)
+
+#: Number of backups that can run at the same time.
+_AT_ONCE: Final = 2
+#: Seconds to wait for running changes of topics and for running writes.
+_CUT_SECONDS: Final = 60.0
+
+
+class CutService:
+    """The broker's end of the channel, from construction until :meth:`close`.
+
+    If the channel cannot be opened, the broker logs a warning and runs without it.
+    """
+
+    def __init__(self, storage: Storage, loop: asyncio.AbstractEventLoop) -> None:
+        self._storage = storage
+        self._loop = loop
+        self._connections: set[socket.socket] = set()
+        self._port: socket.socket | None = None
+        try:
+            self._port = _listen(storage.log_dir)
+        except OSError as error:
+            log.warning("`cursus backup` will work only after this broker stops: %s", reason(error))
+        self._accepting = loop.create_task(self._accept())
+
+    async def close(self) -> None:
+        """Close the channel. Running backups fail."""
+        self._accepting.cancel()
+        await asyncio.wait([self._accepting])
+        if self._port is not None:
+            self._port.close()
+        for connection in list(self._connections):
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+    async def _accept(self) -> None:
+        while self._port is not None:
+            try:
+                self._admit((await self._loop.sock_accept(self._port))[0])
+            except OSError:  # for example, no descriptor is free
+                await asyncio.sleep(1)
+            await asyncio.sleep(0)  # `sock_accept` does not yield if a connection is waiting
+
+    def _admit(self, connection: socket.socket) -> None:
+        if channel.peer_account(connection) not in {0, os.geteuid()}:
+            why = "only its own account or root may make a backup"
+        elif len(self._connections) >= _AT_ONCE:
+            why = f"{_AT_ONCE} backups are running already; try again when one has ended"
+        else:
+            self._connections.add(connection)
+            try:
+                Thread(target=self._serve, args=(connection,), name="backup", daemon=True).start()
+                return
+            except RuntimeError:
+                self._connections.discard(connection)
+                why = "it cannot start another thread"
+        with connection:
+            _refuse(connection, why)
+
+    def _serve(self, connection: socket.socket) -> None:
+        storage = self._storage
+        # A log has a share of four descriptors, but needs the fourth only during a job.
+        descriptors = storage.open_logs.limit // _AT_ONCE
+        cut = Cut(storage.machine.files, storage.log_dir, descriptors, opener=OpenFile.at)
+        try:
+            connection.settimeout(channel.PATIENCE_SECONDS)
+            asyncio.run_coroutine_threadsafe(storage.cut(cut), self._loop).result(_CUT_SECONDS)
+            log.info("a backup has begun")
+            _hand_out(cut, connection, storage)
+        except ConnectionError:
+            pass  # the command has finished or was killed
+        except CutLostError as error:
+            log.warning("a backup must begin again: %s", safe_text(str(error)))
+            _refuse(connection, str(error), again=True)
+        except TimeoutError:
+            log.warning("a backup was given up, because the disk or the command did not respond")
+            _refuse(connection, "it has waited too long for its disk or for this command")
+        except OSError as error:
+            _refuse(connection, f"{error.filename or 'the channel'}: {reason(error)}")
+        except Exception as error:
+            if isinstance(error, CancelledError) or self._accepting.cancelling():
+                _refuse(connection, "it is shutting down")
+            elif isinstance(error, StoreError):
+                _refuse(connection, str(error))
+            else:
+                log.exception("a backup has failed with an unexpected error")
+                _refuse(connection, f"it had an unexpected error, which is in its log: {error!r}")
+        finally:
+            cut.close()
+            self._connections.discard(connection)
+            connection.close()
+
+
+def _listen(log_dir: str) -> socket.socket:
+    port = channel.new_socket()
+    try:
+        port.bind(channel.address(os.stat(os.path.join(log_dir, layout.LOG_DIR_LOCK))))
+        port.listen()
+        port.setblocking(False)
+    except OSError:
+        port.close()
+        raise
+    return port
+
+
+def _refuse(connection: socket.socket, why: str, *, again: bool = False) -> None:
+    with suppress(OSError):
+        connection.setblocking(False)
+        channel.send(connection, Refused(os.fsencode(why), again))
+
+
+def _hand_out(cut: Cut, connection: socket.socket, storage: Storage) -> None:
+    """Answer the command until it closes the connection."""
+    listing = cut.listing()
+    others = {path: status for path, status in listing.items() if status.type != "file"}
+    size = sum(status.size for status in listing.values() if status.type == "file")
+    channel.send(connection, Begun(size, len(others), storage.space.reserve()))
+    for path, status in others.items():
+        channel.send(connection, Listed(os.fsencode(path), status))
+    while True:
+        ask, sent = channel.receive(connection)
+        if sent is not None:
+            sent.close()
+        if not isinstance(ask, Ask):
+            return
+        cut.copied([os.fsdecode(path) for path in ask.copied])
+        found = cut.take() if ask.take else None
+        if found is None:
+            channel.send(connection, Intact())
+            continue
+        listed = Listed(os.fsencode(found.path), found.status, log_bytes(found.path, listing))
+        content = found.content
+        with _as_file(content, storage.log_dir) if isinstance(content, bytes) else content as file:
+            assert isinstance(file, OpenFile)
+            channel.send(connection, listed, file)
+
+
+def _as_file(content: bytes, log_dir: str) -> OpenFile:
+    with _nameless_file(log_dir) as file:
+        file.write(content)
+        file.flush()
+        return OpenFile(os.dup(file.fileno()))
+
+
+def _nameless_file(log_dir: str) -> BinaryIO:
+    """Some builds of Python lack ``memfd_create``, and a sandbox can forbid any of these places."""
+    with suppress(AttributeError, OSError):
+        return open(os.memfd_create("cut"), "w+b")
+    for folder in ("/dev/shm", None):
+        with suppress(OSError):
+            return tempfile.TemporaryFile(dir=folder)
+    return open(os.open(log_dir, os.O_TMPFILE | os.O_RDWR, FILE_MODE), "w+b")

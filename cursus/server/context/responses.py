@@ -1,0 +1,113 @@
+"""The possible results of a command handler.
+
+A handler checks its request and returns one of these results immediately::
+
+    bytes            the answer
+    ErrorReply       a refusal; the handler can also raise :class:`RefusalError`
+    NO_ANSWER        no answer, for a PUBLISH with acks 0
+    AfterDisk        an answer that is sent when the added records are on disk
+    Streaming        a stream that takes over the connection
+    a coroutine      an answer that takes more time; it can also return ``TwoFrames``
+
+Frequent commands therefore need neither a task nor a coroutine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, Final, Literal, Protocol, TypeAlias
+
+import msgspec
+
+from cursus.storage.disk.write_queue import Told
+from cursus.wire.error_reply import ErrorReply, refusal
+from cursus.wire.frame import Payload
+
+
+class RefusalError(Exception):
+    """Raised to refuse a request. ``reply`` is sent to the client."""
+
+    def __init__(self, reply: ErrorReply) -> None:
+        super().__init__(reply.code)
+        self.reply = reply
+
+
+def refuse(code: str, /, **fields: object) -> RefusalError:
+    """Create the exception for an error code from ``cursus.wire.error_codes``."""
+    return RefusalError(refusal(code, "", **fields))
+
+
+class _NoAnswer(Enum):
+    NO_ANSWER = auto()
+
+
+NO_ANSWER: Final = _NoAnswer.NO_ANSWER
+
+
+#: The final answer to a client.
+Answer: TypeAlias = Payload | ErrorReply | Literal[_NoAnswer.NO_ANSWER]
+
+
+class TwoFrames(msgspec.Struct, frozen=True):
+    """The answer to READ_STREAM: a description, and then a batch."""
+
+    head: bytes
+    batch: Payload
+
+
+class Pending(Protocol):
+    """Records or a transaction state that may not be on disk yet."""
+
+    def when_durable(self, told: Told) -> None:
+        """Call ``told(None)`` when the data is on disk, or ``told(error)`` after a failure."""
+
+
+class AfterDisk(msgspec.Struct, frozen=True):
+    """An answer that is sent when the added records are on disk.
+
+    ``failed`` creates the error reply if the records cannot be written. ``acks`` is the mode
+    under which the result of a PUBLISH is counted.
+    """
+
+    accepted: Pending
+    answer: Answer
+    failed: Callable[[BaseException], ErrorReply]
+    acks: str = ""
+
+
+class Outlet(Protocol):
+    """The connection to which a stream writes."""
+
+    async def send(self, payload: Payload, seconds: float) -> None:
+        """Send a frame and wait until the client has received it.
+
+        Raises ``ConnectionError`` if the client has disconnected or does not read in time.
+        """
+
+    async def end(self, control: bytes, seconds: float) -> None:
+        """Send the last frame of the stream and close the connection."""
+
+
+@dataclass(frozen=True, slots=True)
+class Streaming:
+    """Turns the connection into a stream. ``run`` sends records until the stream ends.
+
+    The connection calls ``release`` at the end, even if the client has left before ``run`` began.
+    """
+
+    run: Callable[[Outlet], Coroutine[Any, Any, None]]
+    release: Callable[[], None]
+
+
+Outcome: TypeAlias = Answer | AfterDisk | Coroutine[Any, Any, Answer | TwoFrames | AfterDisk]
+
+
+def ok(**fields: object) -> bytes:
+    """Format the answer to a successful command: ``OK name=value …``."""
+    parts = ["OK"]
+    for name, value in fields.items():
+        shown = str(value).lower() if isinstance(value, bool) else value
+        parts.append(f"{name}={shown}")
+    return " ".join(parts).encode("utf-8", "surrogateescape")

@@ -1,0 +1,131 @@
+"""The objects that command handlers use: the storage, and the state of the server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from random import Random
+from typing import Literal, Protocol, TypeVar
+
+from cursus.broker.coordinator.group_membership import Membership
+from cursus.broker.storage import Storage
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.server.context.admission import ResponseBudget
+from cursus.server.context.auth import Access, Security, may_use
+from cursus.server.context.counters import Tally
+from cursus.server.context.responses import refuse
+from cursus.server.context.session import Session
+from cursus.server.context.warnings import GroupWarnings, RequestWarnings
+from cursus.settings.table import Config
+from cursus.storage.disk.executor import Door, through
+from cursus.storage.errors import StoreError
+from cursus.storage.log.partition_log import PartitionLog
+
+T = TypeVar("T")
+
+
+class OpenStream(Protocol):
+    """The part of a stream that other modules use."""
+
+    def stop(self, reason: str) -> None: ...
+
+
+class Services:
+    """The objects that all command handlers share.
+
+    ``door`` runs functions that would block the event loop. ``random`` is used to create member
+    names.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        storage: Storage,
+        loop: asyncio.AbstractEventLoop,
+        door: Door,
+        random: Random,
+    ) -> None:
+        self.config = config
+        self.storage = storage
+        self.loop = loop
+        self._door = door
+        self.security = Security(config)
+        self.responses = ResponseBudget(config.max_inflight_response_bytes)
+        #: Host and port that clients use to connect to this broker.
+        self.address = config.advertised_address
+        self.tally = Tally()
+        self.warnings = GroupWarnings(storage, loop.time)
+        self.request_warnings = RequestWarnings(loop.time)
+        machine = storage.machine
+        session_ns = config.consumer_session_timeout_ms * 1_000_000
+        self.members = Membership(
+            storage.groups, machine.ticks_ns, machine.moment, random, session_ns
+        )
+        storage.lifecycle.members = self.members.count
+        #: Round-robin counters by topic name. They select the partition for the next record.
+        self.turns: Counter[str] = Counter()
+        #: Round-robin counters by pattern, partition and group. They select the topic that a
+        #: CONSUME reads first.
+        self.pattern_turns: dict[tuple[str, int, str], int] = {}
+        #: Open streams by topic, partition and group.
+        self.streams: dict[tuple[str, int, str], OpenStream] = {}
+        self._ending: dict[str, Literal["delete", "truncate"]] = {}
+
+    async def beside(self, job: Callable[[], T]) -> T:
+        """Run a function in a thread, so that it does not block the event loop."""
+        found: T = await through(self._door, self.loop, job)
+        return found
+
+    # -- topics ----------------------------------------------------------------------------
+
+    def exists(self, topic: str) -> bool:
+        """Does a topic have a definition, even if it cannot be used now?"""
+        return topic in self.storage.topics.definitions
+
+    def refuse_if_ending(self, topic: str) -> None:
+        """Refuse a command if its topic is being deleted or truncated."""
+        try:
+            self.storage.topics.refuse_if_marked(topic)
+        except StoreError as error:
+            if error.code == "storage_closed":
+                raise
+            operation = self._ending.get(topic, "truncate")
+            raise refuse("topic_lifecycle_pending", topic=topic, operation=operation) from error
+
+    def definition(self, topic: str) -> TopicDefinition:
+        """Return the definition of a topic, or refuse the command with ``topic_not_found``."""
+        found = self.storage.topics.definitions.get(topic)
+        if found is None:
+            raise refuse("topic_not_found", topic=topic)
+        return found
+
+    def readable(self, topic: str, session: Session) -> TopicDefinition:
+        """Return the definition of a topic.
+
+        Refuse the command if the sender may not read the topic.
+        """
+        found = self.definition(topic)
+        require_access(found, session, "read")
+        return found
+
+    def logs(self, definition: TopicDefinition) -> Iterator[PartitionLog]:
+        """The logs of a topic, by partition."""
+        for partition in range(definition.partitions):
+            yield self.storage.topics.partition(definition.name, partition).log
+
+    @contextmanager
+    def ending(self, topic: str, operation: Literal["delete", "truncate"]) -> Iterator[None]:
+        """Record which operation makes a topic unavailable. Refusals mention this operation."""
+        self._ending[topic] = operation
+        try:
+            yield
+        finally:
+            self._ending.pop(topic, None)
+
+
+def require_access(definition: TopicDefinition, session: Session, access: Access) -> None:
+    """Refuse a principal that may not read or write a topic."""
+    if not may_use(definition, session.principal, access):
+        raise refuse("NOT_AUTHORIZED_FOR_TOPIC", operation=access, topic=definition.name)

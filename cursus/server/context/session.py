@@ -1,0 +1,47 @@
+"""The state that all requests of a connection share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from weakref import ref
+
+from cursus.broker.partition.partition import Partition
+
+
+class CursorKey(NamedTuple):
+    """Identifies a read position. Two members on one connection have separate positions.
+
+    ``partition`` refers to the object, because a name can belong to a new log after the topic is
+    deleted or truncated.
+    """
+
+    group: str
+    member: str
+    partition: ref[Partition]
+
+
+@dataclass(slots=True, eq=False)
+class Session:
+    """The state of a connection.
+
+    ``principal`` is empty before a login. ``cursors`` contains the next offset to read for each
+    consumer on the connection.
+
+    ``gone`` is true if the client has closed its side and no longer waits for new records.
+    ``on_gone`` is called at that moment.
+    """
+
+    peer: str
+    principal: str = ""
+    authenticated: bool = False
+    cursors: dict[CursorKey, int] = field(default_factory=dict)
+    gone: bool = False
+    on_gone: Callable[[], None] | None = None
+
+    def left(self) -> None:
+        """Record that the client has closed its side."""
+        self.gone = True
+        if self.on_gone is not None:
+            self.on_gone()

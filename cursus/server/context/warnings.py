@@ -1,0 +1,128 @@
+"""Warn about groups that would miss records without noticing it."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+from cursus.broker.storage import Storage
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
+from cursus.server.logs import Rarely
+from cursus.wire.error_reply import ErrorReply
+from cursus.wire.frame import Command
+
+# Warn about requests whose sender does not learn that the broker has left something undone.
+
+log = logging.getLogger(__name__)
+
+#: Fields of later clients, and what their senders must not rely on.
+_IGNORED: Final = {
+    "event_id": "the ID is not stored, and a repeated event is not recognised by it",
+    "aggregate_replay": "the topic gives no guarantee that its aggregates can be replayed",
+}
+
+
+class RequestWarnings:
+    """Logs each kind of problem at most once a minute, whatever names the clients send."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._rarely = Rarely(clock)
+        #: The number of dropped requests since startup, by error code.
+        self._dropped: Counter[str] = Counter()
+
+    def report_dropped(self, peer: str, topic: str, reply: ErrorReply) -> None:
+        """Warn about a refused PUBLISH with acks 0, whose sender reads no answer."""
+        self._dropped[reply.code] += 1
+        if self._rarely.is_due(reply.code):
+            reason = reply.fields.get("reason")
+            log.warning(
+                "dropped records for topic %s from %s, which uses acks=0 and is not told: %s "
+                "(%d of these requests since startup)",
+                safe_text(topic, 250),
+                peer,
+                safe_text(f"{reply.code}: {reason}" if reason else reply.code, 300),
+                self._dropped[reply.code],
+            )
+
+    def check_fields(self, peer: str, command: Command, fields: Mapping[str, str]) -> None:
+        """Warn if a request asks for a feature of later releases."""
+        for name in _IGNORED:
+            if name not in fields or fields[name].lower() in {"", "false"}:
+                continue
+            if self._rarely.is_due(name):
+                log.warning(
+                    "ignored %s in %s for topic %s from %s, because only later releases of the "
+                    "original broker have this field; %s",
+                    name,
+                    command.name,
+                    safe_text(fields.get("topic", ""), 250),
+                    peer,
+                    _IGNORED[name],
+                )
+
+
+#: Maximum number of warnings about offsets at startup.
+_MOST_AT_STARTUP = 10
+
+
+class GroupWarnings:
+    """Logs each problem of a group at most once in ten minutes."""
+
+    def __init__(self, storage: Storage, clock: Callable[[], float]) -> None:
+        self._storage = storage
+        self._rarely = Rarely(clock, 600)
+
+    def check_offset(self, group: str, topic: str, partition: int, offset: int) -> None:
+        """Warn if a committed offset is beyond the end of its log."""
+        end = self._end(topic, partition)
+        if end is not None and offset > end and self._rarely.is_due((group, topic, partition)):
+            log.warning(
+                "group %s has committed offset %d for topic %s, partition %d, but the log ends at "
+                "%d; the group will skip the next %s",
+                safe_text(group),
+                offset,
+                topic,
+                partition,
+                end,
+                counted(offset - end, "record"),
+            )
+
+    def check_all_offsets(self) -> None:
+        """Warn about the offsets that were restored at startup."""
+        beyond = list(self._beyond())
+        for found in beyond[:_MOST_AT_STARTUP]:
+            self.check_offset(*found)
+        if len(beyond) > _MOST_AT_STARTUP:
+            log.warning("%d committed offsets in all are beyond the end of their log", len(beyond))
+
+    def _beyond(self) -> Iterator[tuple[str, str, int, int]]:
+        for name, group in self._storage.groups.states.items():
+            for topic, offsets in group.offsets.items():
+                for partition, offset in offsets.items():
+                    end = self._end(topic, partition)
+                    if end is not None and offset > end:
+                        yield name, topic, partition, offset
+
+    def _end(self, topic: str, partition: int) -> int | None:
+        topics = self._storage.topics
+        definition = topics.definitions.get(topic)
+        if definition is None or partition >= definition.partitions:
+            return None
+        return topics.offsets((topic, partition))[2]
+
+    def grown(self, topic: str, partitions: int) -> None:
+        """Warn about the groups that do not get the new partitions of a topic."""
+        groups = self._storage.groups
+        states = (groups.get(name) for name in sorted(groups.may_refer(topic)))
+        names = [state.name for state in states if state and state.partition_count < partitions]
+        if names:
+            log.warning(
+                "topic %s now has %d partitions, but a group keeps its number of partitions, so "
+                "these groups do not read the new ones: %s",
+                topic,
+                partitions,
+                safe_text(", ".join(names), 500),
+            )

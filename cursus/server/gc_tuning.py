@@ -1,0 +1,77 @@
+"""Settings of the Python interpreter and the C library for a broker process."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+import sys
+import time
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any, Final
+
+from cursus.evidence.gc_tuning import collect_rarely, keep_freed_memory, return_freed_memory
+from cursus.system import raise_descriptor_limit
+
+#: Seconds after which a waiting thread demands the interpreter lock. This wait starts again after
+#: each system call of the event loop. It must therefore be shorter than one request, or a busy loop
+#: delays the threads that write to the disk.
+_SWITCH_SECONDS: Final = 0.00002
+#: An option of malloc.h. With several arenas, each thread would keep freed memory for itself.
+_M_ARENA_MAX: Final = -8
+#: Seconds for which freed memory is kept for the next requests.
+_TRIM_SECONDS: Final = 10
+#: Share of the time that our own full collections may take. They stop all clients.
+_COLLECTING_SHARE: Final = 1e-4
+#: The default arguments of :func:`gc.set_threshold`.
+_THRESHOLDS: Final = 700, 10, 10
+#: Number of descriptors that the broker asks for, if the hard limit permits it.
+_DESCRIPTORS: Final = 1 << 16
+
+
+def run(main: Coroutine[Any, Any, None], *, in_bulk: bool = False) -> None:
+    """Run a broker until it stops. ``in_bulk`` says that only its throughput matters."""
+    if not in_bulk:
+        sys.setswitchinterval(_SWITCH_SECONDS)
+    _prepare()
+    with asyncio.Runner() as runner:
+        runner.get_loop().call_later(_TRIM_SECONDS, _trim_heap)
+        runner.run(main)
+
+
+def _collect() -> None:
+    """Free the reference cycles of closed connections and deleted topics.
+
+    Python would leave them for minutes, and new objects would take ever new places in the heap.
+    """
+    began = time.thread_time()
+    gc.collect()
+    pause = max(_TRIM_SECONDS, (time.thread_time() - began) / _COLLECTING_SHARE)
+    asyncio.get_running_loop().call_later(pause, _collect)
+
+
+def _trim_heap() -> None:
+    """Large buffers move through the heap, so without this, ever more free pages stay resident."""
+    return_freed_memory()
+    asyncio.get_running_loop().call_later(_TRIM_SECONDS, _trim_heap)
+
+
+def _prepare() -> None:
+    collect_rarely()
+    # Many systems set the soft limit to 1,024 only for programs that use ``select``.
+    raise_descriptor_limit(_DESCRIPTORS)
+    keep_freed_memory(total=128 << 20, largest=32 << 20)
+    with suppress(AttributeError, OSError):  # only glibc has ``mallopt``
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+
+
+def opened() -> None:
+    """Exclude all objects that exist after startup from garbage collection.
+
+    Most of them exist until the broker stops. From now on, collect as often as Python does: a
+    closed connection is a reference cycle with large buffers, and would otherwise stay for days.
+    """
+    gc.freeze()
+    gc.set_threshold(*_THRESHOLDS)
+    asyncio.get_running_loop().call_later(_TRIM_SECONDS, _collect)

@@ -1,0 +1,367 @@
+"""``/metrics``: all counters, and the current state of the storage.
+
+Gauges are read for each request, so the labels of deleted topics and groups disappear. The page
+can be large, so it is sent in pieces (``cursus.server.monitoring.metric_rows``).
+
+Source: docs/spec/broker.md, section 5; docs/spec/README.md, decision 51.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Final, get_args
+
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.process_collector import ProcessCollector
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response, StreamingResponse
+from starlette.routing import Route
+
+from cursus.broker.runtime import Runtime
+from cursus.broker.storage import Storage
+from cursus.broker.upkeep import Upkeep, Work
+from cursus.server.context.counters import BUCKETS, Durations, Tally
+from cursus.server.monitoring.disk_usage import DiskUsage, Usage
+from cursus.server.monitoring.metric_rows import rows_of
+from cursus.server.monitoring.readiness import Phase, Readiness
+from cursus.server.network.connections import Clients
+from cursus.wire.frame import Command
+
+#: Every metric of the broker with its meaning.
+METRICS: Final[Mapping[str, str]] = {
+    "cursus_broker_ready": "1 when /ready answers 200.",
+    "cursus_topic_metadata_restored_topics": "Topics that the last start restored.",
+    "cursus_topic_metadata_manifest_load_failure": "1 when the last start refused the manifest "
+    "or the topics.",
+    "cursus_topic_metadata_orphan_topics": "Directories of topics that the manifest does not name.",
+    "cursus_topic_metadata_durability_warning": "1 when the manifest may not survive a power cut.",
+    "cursus_topic_metadata_durability_warnings": "Number of such warnings since startup.",
+    "cursus_consumer_metadata_recovery_ready": "1 when groups and offsets are restored.",
+    "cursus_consumer_metadata_restored_groups": "Groups that the last start restored.",
+    "cursus_consumer_metadata_restored_offsets": "Committed offsets that the last start restored.",
+    "cursus_consumer_metadata_replayed_records": "Records of the internal topic that were read.",
+    "cursus_consumer_metadata_orphan_records": "Records that a newer one has replaced.",
+    "cursus_consumer_metadata_corrupt_records": "Malformed records; startup stops at the first.",
+    "cursus_transaction_recovery_ready": "1 when the transaction journal is restored.",
+    "cursus_broker_topics": "Topics, including the internal one.",
+    "cursus_broker_partitions": "Partitions of all topics.",
+    "cursus_partition_log_start_offset": "First offset that is kept.",
+    "cursus_partition_log_end_offset": "Offset of the next record.",
+    "cursus_partition_high_watermark": "Offset up to which consumers can read.",
+    "cursus_consumer_group_members": "Members of a group.",
+    "cursus_consumer_group_generation": "Generation of a group. Each rebalance increases it.",
+    "cursus_consumer_group_assigned_partitions": "Partitions that are assigned to a member.",
+    "cursus_consumer_group_unread_partitions": "Partitions that were added to the topic after the "
+    "group was registered. The group does not read them.",
+    "cursus_consumer_group_observation_failures": "Scrapes that did not find the topic of a group.",
+    "cursus_consumer_group_coordinator_up": "Always 1, because this broker coordinates all groups.",
+    "cursus_consumer_group_last_activity_timestamp_seconds": "Unix time of the last registration, "
+    "rebalance or heartbeat, or 0 if there was none since startup.",
+    "cursus_consumer_group_last_rebalance_timestamp_seconds": "Unix time of the last rebalance, or "
+    "0 if there was none since startup.",
+    "cursus_consumer_group_state": "1 for the current state of a group, which is stable or empty.",
+    "cursus_consumer_group_committed_offset": "Committed offset, or 0 if there is none.",
+    "cursus_consumer_group_lag": "Offsets that are still in the log after the committed offset.",
+    "cursus_consumer_group_record_lag": "The lag without transaction markers, which no consumer "
+    "receives.",
+    "cursus_consumer_group_offset_out_of_range": "1 when the committed offset is not in the log.",
+    "cursus_transactions": "Transactional ids by state.",
+    "cursus_transactions_expired": "Expired transactional ids whose epoch is still kept.",
+    "cursus_transactions_timed_out": "Transactions that the broker aborted after their time-out.",
+    "cursus_transaction_oldest_active_seconds": "Age of the oldest open or committing transaction.",
+    "cursus_transaction_retained_bytes": "Size of the last state of all transactional ids.",
+    "cursus_streams_active": "Streams that are open.",
+    "cursus_storage_handlers": "Partitions whose files are open.",
+    "cursus_storage_segments": "Segments of all partitions, including the active ones.",
+    "cursus_storage_bytes": "Size of the logs and indexes of partitions with records. An index "
+    "counts with its full size, although it occupies less space.",
+    "cursus_storage_pending_writes": "Records that are waiting for the disk.",
+    "cursus_storage_active_readers": "Reads of logs that are in progress.",
+    "cursus_storage_stat_failures": "Files whose size this scrape could not read.",
+    "cursus_storage_unwritable_partitions": "Partitions that refuse writes, because a write has "
+    "failed or their files cannot be opened.",
+    "cursus_storage_maintenance_failures": "Maintenance tasks whose last run failed, by kind.",
+    "cursus_broker_log_compaction_runs": "Compaction passes over partitions with closed segments.",
+    "cursus_storage_filesystem_refused_writes": "Writes that were refused for lack of free space.",
+    "cursus_storage_filesystem_total_bytes": "Size of the disk with the log directory.",
+    "cursus_storage_filesystem_free_bytes": "Free bytes of the disk with the log directory.",
+    "cursus_storage_filesystem_headroom_ready": "1 while there is enough free space for writes.",
+    "cursus_distribution_enabled": "Always 0, because this broker is not part of a cluster.",
+    "cursus_broker_client_connections": "Connections since startup.",
+    "cursus_broker_client_connections_active": "Connections that are open.",
+    "cursus_broker_client_connections_limit": "Connections that can be open at the same time.",
+    "cursus_broker_slow_client_disconnects": "Clients that were disconnected, because their slow "
+    "request or answer occupied memory that others needed.",
+    "cursus_broker_commands": "Commands that were answered.",
+    "cursus_broker_command_errors": "Commands that were refused, by the code of the error.",
+    "cursus_broker_command_duration_seconds": "Time from a request to its answer.",
+    "cursus_broker_publish_acknowledgements": "Answers to PUBLISH, by acks.",
+    "cursus_broker_client_response_write_failures": "Answers that could not be sent.",
+    "cursus_broker_requests_inflight": "Large requests that have arrived and are being decoded.",
+    "cursus_broker_request_bytes_inflight": "Memory for requests, in bytes.",
+    "cursus_broker_request_admission_waiters": "Connections whose request is delayed by a limit.",
+    "cursus_broker_request_admission_rejections": "Requests that exceed the limit on their own "
+    "(bytes), or whose client left while they were delayed (context).",
+    "broker_messages_processed": "Records that were accepted.",
+    "broker_message_latency_seconds": "Time from a PUBLISH to its answer.",
+    "broker_seqnum_gap": "Requests that were refused, because they skipped a sequence number.",
+    "broker_seqnum_duplicate": "Repeated records that were not added again.",
+    "cursus_wire_protocol_failures": "Connections that broke the protocol.",
+    "cursus_wire_decompression_rejections": "Payloads that could not be decompressed.",
+    "process_cpu_seconds": "Processor time of the broker.",
+    "process_resident_memory_bytes": "Memory of the broker.",
+    "process_open_fds": "Open file descriptors.",
+    "process_max_fds": "Limit of open file descriptors.",
+    "process_start_time_seconds": "Unix time at which the broker was started.",
+}
+_STATES: Final = ("open", "committing", "committed", "aborted")
+
+
+def _gauge(name: str, labels: Iterable[str] = ()) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, METRICS[name], labels=list(labels))
+
+
+def _counter(name: str, labels: Iterable[str] = ()) -> CounterMetricFamily:
+    return CounterMetricFamily(name, METRICS[name], labels=list(labels))
+
+
+def _number(name: str, value: float) -> GaugeMetricFamily:
+    found = _gauge(name)
+    found.add_metric([], value)
+    return found
+
+
+def _total(name: str, value: float) -> CounterMetricFamily:
+    found = _counter(name)
+    found.add_metric([], value)
+    return found
+
+
+def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> Iterator[Metric]:
+    """Yield the metrics whose number does not depend on the number of partitions and groups."""
+    yield _number("cursus_broker_ready", readiness.ready)
+    yield from _recovery(readiness, runtime)
+    yield _number("cursus_distribution_enabled", 0)
+    if runtime.storage is not None:
+        yield from _storage(runtime.storage)
+    if runtime.upkeep is not None:
+        yield from _upkeep(runtime.upkeep)
+    if clients is not None:
+        yield _number("cursus_streams_active", len(clients.services.streams))
+        yield from _traffic(clients.tally, clients)
+        yield from _sequences(clients.tally, clients.services.storage)
+
+
+def _recovery(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
+    plan, found = runtime.plan, readiness.diagnostics
+    failed_at = found.step if found is not None else 0
+    topics = failed_at in {1, 2}
+    restored = 0 if topics else len(plan.manifest.definitions or ())
+    yield _number("cursus_topic_metadata_restored_topics", restored)
+    yield _number("cursus_topic_metadata_manifest_load_failure", topics)
+    readable = plan.manifest.definitions is not None
+    orphans = len(plan.topics.undeclared) if readable else 0
+    yield _number("cursus_topic_metadata_orphan_topics", orphans)
+    if topics:
+        return
+    status = plan.consumers.status
+    phase = status.phase if failed_at == 3 or not failed_at else "ready"
+    ready = _gauge("cursus_consumer_metadata_recovery_ready", ["phase"])
+    ready.add_metric([phase], failed_at != 3 and status.ready)
+    yield ready
+    for name in (
+        "restored_groups",
+        "restored_offsets",
+        "replayed_records",
+        "orphan_records",
+        "corrupt_records",
+    ):
+        yield _number(f"cursus_consumer_metadata_{name}", getattr(status, name))
+    yield _number("cursus_transaction_recovery_ready", readiness.phase is Phase.SERVING)
+
+
+def _storage(storage: Storage) -> Iterator[Metric]:
+    definitions, manifest = storage.topics.definitions, storage.lifecycle.manifest
+    yield _number("cursus_broker_topics", len(definitions))
+    yield _number("cursus_broker_partitions", sum(d.partitions for d in definitions.values()))
+    warning = manifest.durability_warning is not None
+    yield _number("cursus_topic_metadata_durability_warning", warning)
+    yield _total("cursus_topic_metadata_durability_warnings", manifest.durability_warnings)
+    yield _number("cursus_storage_handlers", len(storage.open_logs.holding))
+    with suppress(OSError):  # the next metric reports that the free space cannot be read
+        files, log_dir = storage.machine.files, storage.log_dir
+        yield _number("cursus_storage_filesystem_free_bytes", files.free_bytes(log_dir))
+        yield _number("cursus_storage_filesystem_total_bytes", files.total_bytes(log_dir))
+    yield _number("cursus_storage_filesystem_headroom_ready", storage.space.shortage() is None)
+    yield _total("cursus_storage_filesystem_refused_writes", storage.space.refusals)
+    yield from _transactions(storage)
+
+
+def _usage(usage: Usage) -> Iterator[Metric]:
+    for name, value in asdict(usage).items():
+        yield _number(f"cursus_storage_{name}", value)
+
+
+def _upkeep(upkeep: Upkeep) -> Iterator[Metric]:
+    failing = Counter[str](failure.work for failure in upkeep.failures.values())
+    failures = _gauge("cursus_storage_maintenance_failures", ["work"])
+    for work in get_args(Work):
+        failures.add_metric([work], failing[work])
+    yield failures
+    runs = _counter("cursus_broker_log_compaction_runs", ["result", "reason"])
+    runs.add_metric(["completed", "none"], upkeep.counts["compaction", "rewritten"])
+    runs.add_metric(["error", "none"], upkeep.counts["compaction", "failed"])
+    for (work, outcome), count in sorted(upkeep.counts.items()):
+        if work == "compaction" and outcome not in {"rewritten", "failed"}:
+            runs.add_metric(["skipped", outcome], count)
+    yield runs
+
+
+def _transactions(storage: Storage) -> Iterator[Metric]:
+    journal, now = storage.transactions.journal, storage.machine.moment()
+    transactions = _gauge("cursus_transactions", ["state"])
+    states = [s.state for s in journal.states.values() if not s.expired]
+    for state in _STATES:
+        transactions.add_metric([state], states.count(state))
+    yield transactions
+    yield _number("cursus_transactions_expired", len(journal.states) - len(states))
+    yield _total("cursus_transactions_timed_out", storage.coordinator.timed_out)
+    oldest = min([now, *(state.created_at for state in journal.unfinished())])
+    yield _number("cursus_transaction_oldest_active_seconds", (now - oldest) / 1e9)
+    yield _number("cursus_transaction_retained_bytes", journal.live_bytes)
+
+
+def _traffic(tally: Tally, clients: Clients) -> Iterator[Metric]:
+    yield _total("cursus_broker_client_connections", tally.connections)
+    yield _number("cursus_broker_client_connections_active", len(clients))
+    limit = clients.services.config.max_client_connections
+    yield _number("cursus_broker_client_connections_limit", limit)
+    yield _by_label("cursus_broker_slow_client_disconnects", "during", tally.too_slow)
+    commands = _counter("cursus_broker_commands", ["command", "result"])
+    errors = _counter("cursus_broker_command_errors", ["command", "code"])
+    for (command, code), count in sorted(tally.commands.items()):
+        if code:
+            errors.add_metric([command.name, code], count)
+    for command, found in sorted(tally.durations.items()):
+        good = tally.commands[command, ""]
+        commands.add_metric([command.name, "ok"], good)
+        commands.add_metric([command.name, "error"], sum(found.counts) - good)
+    yield from (commands, errors)
+    by_command = [([command.name], found) for command, found in sorted(tally.durations.items())]
+    yield _histogram("cursus_broker_command_duration_seconds", ["command"], by_command)
+    published = tally.durations.get(Command.PUBLISH, Durations())
+    yield _histogram("broker_message_latency_seconds", [], [([], published)])
+    yield _by_label("cursus_broker_client_response_write_failures", "reason", tally.write_failures)
+    yield _by_label("cursus_wire_protocol_failures", "reason", tally.protocol_failures)
+    rejected = tally.protocol_failures["decompression_rejected"]
+    yield _by_label("cursus_wire_decompression_rejections", "reason", {"invalid_payload": rejected})
+    acknowledged = _counter("cursus_broker_publish_acknowledgements", ["ack_mode", "result"])
+    for values, count in sorted(tally.acknowledged.items()):
+        acknowledged.add_metric(list(values), count)
+    yield acknowledged
+    yield _total("broker_messages_processed", tally.records)
+    admission = clients.admission
+    yield _number("cursus_broker_requests_inflight", admission.requests)
+    yield _number("cursus_broker_request_bytes_inflight", admission.bytes + admission.arriving)
+    yield _number("cursus_broker_request_admission_waiters", admission.waiting)
+    rejections = {"bytes": admission.rejected, "context": admission.abandoned}
+    yield _by_label("cursus_broker_request_admission_rejections", "reason", rejections)
+
+
+def _sequences(tally: Tally, storage: Storage) -> Iterator[Metric]:
+    tally.keep_topics(storage.topics.definitions)
+    gaps = _counter("broker_seqnum_gap", ["topic", "partition", "producer_id"])
+    for (topic, partition, producer), count in tally.gaps.items():
+        gaps.add_metric([topic, str(partition), producer], count)
+    duplicates = _counter("broker_seqnum_duplicate", ["topic", "partition"])
+    for (topic, partition), count in tally.duplicates.items():
+        duplicates.add_metric([topic, str(partition)], count)
+    yield from (gaps, duplicates)
+
+
+def _histogram(
+    name: str, labels: Sequence[str], series: Iterable[tuple[list[str], Durations]]
+) -> HistogramMetricFamily:
+    histogram = HistogramMetricFamily(name, METRICS[name], labels=labels)
+    for values, found in series:
+        seen, buckets = 0, []
+        for end, count in zip((*map(str, BUCKETS), "+Inf"), found.counts, strict=True):
+            seen += count
+            buckets.append((end, float(seen)))
+        histogram.add_metric(values, buckets, found.sum)
+    return histogram
+
+
+def _by_label(name: str, label: str, counts: Mapping[str, int]) -> CounterMetricFamily:
+    found = _counter(name, [label])
+    for value, count in sorted(counts.items()):
+        found.add_metric([value], count)
+    return found
+
+
+class _Collected:
+    """Passes the metrics to the encoder, which calls :meth:`collect`."""
+
+    def __init__(self, metrics: Iterable[Metric]) -> None:
+        self._metrics = metrics
+
+    def collect(self) -> Iterable[Metric]:
+        """Return the metrics."""
+        return self._metrics
+
+
+class _Page:
+    """The metrics of a broker, and what one scrape keeps for the next one."""
+
+    def __init__(
+        self, readiness: Readiness, runtime: Runtime, clients: Callable[[], Clients | None]
+    ) -> None:
+        self._readiness = readiness
+        self._runtime = runtime
+        self._clients = clients
+        self._usage = DiskUsage(runtime.storage) if runtime.storage is not None else None
+        self._process = ProcessCollector(registry=None)
+        self._without_topic: dict[tuple[str, str], int] = {}
+
+    async def respond(self, request: Request) -> Response:
+        """Answer a scrape."""
+        encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        storage, rows = self._runtime.storage, None
+        found = [metric for metric in self._process.collect() if metric.name in METRICS]
+        if storage is not None and self._usage is not None:
+            found += _usage(await self._usage.measure())
+            rows = await rows_of(storage, self._readiness.services)
+            found.append(self._observation_failures(rows.without_topic))
+        found += collect(self._readiness, self._runtime, self._clients())
+
+        async def pieces() -> AsyncIterator[bytes]:
+            if rows is not None:
+                async for piece in rows.text(METRICS):
+                    yield piece
+            yield encode(_Collected(found))  # last, because OpenMetrics has a line at the end
+
+        return StreamingResponse(pieces(), headers={"Content-Type": content_type})
+
+    def _observation_failures(self, groups: Iterable[tuple[str, str]]) -> Metric:
+        self._without_topic = {key: self._without_topic.get(key, 0) + 1 for key in groups}
+        found = _counter("cursus_consumer_group_observation_failures", ["topic", "group", "reason"])
+        for key, count in self._without_topic.items():
+            found.add_metric([*key, "topic_lookup"], count)
+        return found
+
+
+def application(
+    readiness: Readiness, runtime: Runtime, clients: Callable[[], Clients | None]
+) -> Starlette:
+    """Create the application with the metrics page. Every other path returns 404."""
+    return Starlette(routes=[Route("/metrics", _Page(readiness, runtime, clients).respond)])

@@ -1,0 +1,115 @@
+"""The phase of a broker and its problems, as shown by ``/ready`` and the metrics.
+
+Source: docs/spec/broker.md, sections 2.4, 4 and 9.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from enum import Enum
+from typing import Final
+
+from cursus.broker.runtime import Diagnostics
+from cursus.replay.plan import Plan
+from cursus.server.context.services import Services
+from cursus.server.monitoring.health import OK
+
+
+class Phase(Enum):
+    """The phases from startup to shutdown."""
+
+    STARTING = "starting"
+    DIAGNOSTICS = "diagnostics"
+    SERVING = "serving"
+    STOPPING = "stopping"
+
+
+_STARTING: Final = "broker initialization is in progress"
+#: Checks that ``/ready`` shows if a startup step fails. The last one contains the reason.
+_UP_TO: Final = {
+    1: ("storage", "topic_metadata"),
+    2: ("storage", "topic_metadata"),
+    3: ("storage", "topic_metadata", "consumer_metadata"),
+    4: ("storage", "topic_metadata", "consumer_metadata", "transaction_journal"),
+    5: ("storage", "topic_metadata", "consumer_metadata", "transaction_journal", "checkpoints"),
+}
+
+
+class Readiness:
+    """The state of one broker."""
+
+    def __init__(self) -> None:
+        self.phase = Phase.STARTING
+        self.diagnostics: Diagnostics | None = None
+        self.plan: Plan | None = None
+        self.services: Services | None = None
+        #: Returns the reason why clients cannot be accepted, or ``None``.
+        self.accepting: Callable[[], str | None] = lambda: None
+
+    @property
+    def ready(self) -> bool:
+        """Would ``/ready`` answer 200?"""
+        return all(result == OK for result in self.checks().values())
+
+    def checks(self) -> dict[str, str]:
+        """Return the result of every check by name: ``ok``, or the problem."""
+        if self.phase is Phase.STOPPING:
+            return {"broker": "starting"}
+        if self.phase is Phase.DIAGNOSTICS:
+            assert self.diagnostics is not None
+            return diagnostic_checks(self.diagnostics)
+        if self.phase is Phase.STARTING or self.services is None:
+            return {"broker_startup": _STARTING}
+        accepting = self.accepting()
+        return {
+            "broker_startup": OK if accepting is None else accepting,
+            "storage": _joined(_storage_problems(self.services)),
+            "topic_metadata": _joined(_manifest_problems(self.services)),
+            "consumer_metadata": OK,
+            "transaction_journal": self.services.storage.transactions.journal.problem or OK,
+        }
+
+
+def diagnostic_checks(found: Diagnostics) -> dict[str, str]:
+    """Return the check results for a broker that did not start.
+
+    The result of the failed check contains the step, code and cause of the failure.
+    """
+    *good, failed = _UP_TO[found.step]
+    text = describe_refusal(found)
+    if failed == "topic_metadata":
+        text = f"manifest load failure: {text}"
+    return {**dict.fromkeys(good, OK), failed: text}
+
+
+def describe_refusal(found: Diagnostics) -> str:
+    """Return the step, code, place and cause of the failure, in one line."""
+    where = f" at {found.path}" if found.path else ""
+    if found.position is not None:
+        where += f", byte {found.position}"
+    return f"step {found.step} {found.step_name}: {found.code}{where}: {found.reason}"
+
+
+def _joined(problems: Iterator[str]) -> str:
+    return "\n".join(problems) or OK
+
+
+def _storage_problems(services: Services) -> Iterator[str]:
+    for partition in services.storage.topics.used:
+        cause = partition.log.failure
+        if cause is not None:
+            topic, number = partition.key
+            yield (
+                f"storage handler {topic}_{number} is not writable: "
+                f"disk handler write unavailable until restart: {cause}"
+            )
+        elif (stalled := partition.log.stalled) is not None:
+            yield stalled
+    if (shortage := services.storage.space.shortage()) is not None:
+        yield shortage
+
+
+def _manifest_problems(services: Services) -> Iterator[str]:
+    manifest = services.storage.lifecycle.manifest
+    if manifest.durability_warning is not None:
+        yield f"metadata durability warning: {manifest.durability_warning}"

@@ -1,0 +1,559 @@
+"""One client connection. It turns bytes into requests and sends the answers in the same order.
+
+::
+
+    receive -> header -> payload -> admission -> request -> outcome -> answer
+
+The connection handles one request at a time. Commands that add records or snapshots are the
+exception: while one is waiting for the disk, the connection can handle the next one. A client can
+therefore send many of them without waiting. If the client does not read its answers, the connection
+stops reading requests. :meth:`Connection.look` runs at intervals and closes connections that exceed
+a time limit.
+
+Source: docs/spec/wire-v2.md, sections 1 and 2.2; docs/spec/README.md, decisions 69, 76, 87.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Coroutine
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
+
+import numpy as np
+
+from cursus.server.commands.dispatch import DISCOVERY, answer_refusal, failure, handle, has_acks_0
+from cursus.server.context.admission import Pace
+from cursus.server.context.responses import NO_ANSWER, AfterDisk, Answer, Streaming, TwoFrames
+from cursus.server.context.session import Session
+from cursus.server.network.connections import Clients
+from cursus.server.network.large_request import Arrival
+from cursus.wire.compression import Compression
+from cursus.wire.connection import (
+    Announced,
+    Negotiated,
+    Request,
+    ServerConnection,
+    ServerEvent,
+    State,
+    Violation,
+)
+from cursus.wire.error_reply import ErrorReply, refusal
+from cursus.wire.frame import Command, Payload
+from cursus.wire.frame_receiver import AHEAD_BYTES
+
+#: Maximum number of requests on one connection whose records are not on disk yet.
+MOST_WAITING: Final = 64
+#: Seconds after which a connection is closed if a frame is still incomplete.
+FRAME_SECONDS: Final = 60.0
+#: Commands that change nothing if they are cancelled.
+_WITHOUT_EFFECT: Final = frozenset({Command.CONSUME, Command.PUBLISH})
+#: Commands that can be handled while earlier requests wait for the disk.
+_PIPELINED: Final = frozenset({Command.PUBLISH, Command.TXN_PUBLISH, Command.APPEND_STREAM})
+#: Answers of this size in bytes or more are compressed in a thread, and sent without joining their
+#: parts.
+_LARGE: Final = 1 << 16
+
+
+class Frame(NamedTuple):
+    """An answer that is ready to be sent."""
+
+    pieces: tuple[bytes, bytes | memoryview]
+
+
+class _Slot:
+    """A request that has not been answered yet.
+
+    ``size`` is the number of bytes that were admitted for it.
+    """
+
+    __slots__ = ("answer", "on_disk", "request", "size", "started", "task", "timed_out")
+
+    def __init__(self, request: Request, started: float, size: int) -> None:
+        self.request = request
+        self.started = started
+        self.size = size
+        self.answer: Answer | Frame | None = None
+        self.on_disk = False
+        self.task: asyncio.Task[Any] | None = None
+        self.timed_out = False
+
+
+class Connection(asyncio.BufferedProtocol):
+    """A client connection. It is also the :class:`Outlet` through which a stream sends records."""
+
+    def __init__(self, clients: Clients) -> None:
+        self._clients = clients
+        self._loop = clients.loop
+        self._wire = ServerConnection()
+        self._received = self._wire.receiver
+        self.session = Session("")
+        self._transport: asyncio.Transport | None = None
+        self._slots: deque[_Slot] = deque()
+        #: A large request that has not reached its handler, and a small one that has to wait.
+        self._arrival: Arrival | None = None
+        self._held: Request | None = None
+        #: True if the buffer for the payload of ``_arrival`` is allocated.
+        self._began = False
+        #: All bytes that were received, and all bytes that were passed to the transport.
+        self._bytes_in = self._bytes_out = 0
+        self._pace_in, self._pace_out = Pace(), Pace()
+        self._active = self._seen_idle = self._loop.time()
+        self._reading = True
+        self._ended_input = self._closing = self._advancing = self._decoding = False
+        self._blocked_since: float | None = None
+        self._unsent = 0
+        self._drained: asyncio.Future[None] | None = None
+        self._stream: asyncio.Task[None] | None = None
+
+    # -- callbacks of the transport --------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Called when the client has connected."""
+        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        transport.set_write_buffer_limits(high=0)
+        peer = transport.get_extra_info("peername")
+        self.session.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "?"
+        self._clients.joined(self)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the buffer for the next bytes."""
+        buffer, arrival = self._received.get_buffer(), self._arrival
+        if arrival is not None and not arrival.fits:
+            return buffer[:1]  # a transport needs a buffer; the connection then pauses
+        return buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Called when the transport has received bytes."""
+        self._received.buffer_updated(nbytes)
+        self._bytes_in += nbytes
+        self._advance()
+
+    def eof_received(self) -> bool:
+        """Called when the client has closed its side.
+
+        The client may still be waiting for answers.
+        """
+        self._ended_input = True
+        if self._stream is not None:
+            return False
+        self.session.left()
+        self._advance()
+        return self._transport is not None
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Called when the client has disconnected.
+
+        Records that the broker has already accepted are still written.
+        """
+        self._transport = None
+        self._closing = True
+        self.session.left()
+        if exc is not None and self._unsent:
+            self._clients.tally.write_failures["error"] += 1
+        self._give_back_unsent()
+        if self._arrival is not None and not self._decoding:
+            self._arrival.abandon()
+            self._arrival = None
+        for slot in self._slots:
+            if slot.task is not None and not slot.on_disk and not has_acks_0(slot.request):
+                slot.task.cancel()
+        if self._stream is not None:
+            self._stream.cancel()
+        if self._drained is not None and not self._drained.done():
+            self._drained.set_exception(ConnectionResetError("the client is gone"))
+        self._clients.left(self)
+
+    def pause_writing(self) -> None:
+        """Called when the transport cannot send everything immediately."""
+        self._blocked_since = self._loop.time()
+
+    def resume_writing(self) -> None:
+        """Called when the transport has sent everything."""
+        self._blocked_since = None
+        self._give_back_unsent()
+        if self._drained is not None and not self._drained.done():
+            self._drained.set_result(None)
+        self._loop.call_soon(self._advance)  # a transport must not be closed inside this callback
+
+    def _give_back_unsent(self) -> None:
+        unsent, self._unsent = self._unsent, 0
+        if unsent:
+            self._clients.services.responses.give_back(unsent)
+
+    # -- requests --------------------------------------------------------------------------
+
+    def _advance(self) -> None:
+        """Handle as many of the received requests as possible."""
+        if self._advancing or self._decoding or self._stream is not None:
+            return
+        self._advancing = True
+        try:
+            while not self._closing and self._blocked_since is None and self._next():
+                pass
+            if self._arrival is not None and not self._closing and self._blocked_since is not None:
+                self._while_blocked(self._arrival)
+        finally:
+            self._advancing = False
+        if self._closing or self._ended_input:
+            self._close_if_done()
+        if self._reading != self._received.has_room or self._arrival is not None:
+            self._read_on()
+
+    def _next(self) -> bool:
+        """Handle the next event. Return False if the connection has to wait first."""
+        if self._held is not None:
+            held, self._held = self._held, None
+            return self._take(held)
+        if not self._received.in_frame and not self._ended_input:
+            return False
+        if self._arrival is not None and not self._receive(self._arrival):
+            return False
+        if self._wire.takes_long:
+            self._decoding = True
+            self._loop.create_task(self._decode())
+            return False
+        return self._take(self._wire.next_event())
+
+    async def _decode(self) -> None:
+        """Decompress a request in a thread. The connection reads nothing during this time."""
+        event = await self._clients.services.beside(self._wire.next_event)
+        self._decoding = False
+        self._take(event)
+        if self._transport is None and self._arrival is not None:
+            self._arrival.abandon()
+            self._arrival = None
+        self._advance()
+
+    def _take(self, event: ServerEvent | None) -> bool:
+        """Handle an event. Return False if there is none, or if it has to wait."""
+        if event is None:
+            return False
+        if isinstance(event, Request):
+            if self._slots and not self._may_follow(event.command):
+                self._held = event
+                return False
+            self._begin(event)
+        elif isinstance(event, Announced):
+            self._announce(Arrival(self._clients.admission, event.header, self._go_on))
+        elif isinstance(event, Negotiated):
+            self._write((event.reply, b""))
+            self._active = self._loop.time()
+        elif isinstance(event, Violation):
+            self._clients.violated(self.session.peer, event.error)
+            self._closing = True  # the client gets no answer
+        return True
+
+    def _announce(self, arrival: Arrival) -> None:
+        if arrival.size > self._clients.admission.most_bytes:
+            self._clients.admission.rejected += 1
+            self._closing = True
+        else:
+            self._arrival, self._began = arrival, False
+
+    def _receive(self, arrival: Arrival) -> bool:
+        """Count what has arrived of a large request. Can the next event be taken now?"""
+        if arrival.admitted:
+            return True
+        if self._slots and not self._may_follow(arrival.header.command):
+            return False
+        length = arrival.header.encoded_length
+        if length > AHEAD_BYTES and not self._began:
+            self._began = arrival.count(0)
+            if not self._began:
+                return False
+            self._received.payload()  # allocates the buffer; its pages use no memory until filled
+        received = self._payload_bytes(length)
+        return arrival.count(received) and received == length and arrival.enter()
+
+    def _payload_bytes(self, length: int) -> int:
+        """Return how many bytes have arrived of a payload with this length."""
+        room = len(self._received.get_buffer())
+        return length - room if length > AHEAD_BYTES else min(AHEAD_BYTES - room, length)
+
+    def _while_blocked(self, arrival: Arrival) -> None:
+        """Keep the limits exact, although the client does not read its answers."""
+        if arrival.admitted:
+            self._next()  # it must not keep its place among the admitted requests
+        elif self._began:
+            arrival.count(self._payload_bytes(arrival.header.encoded_length))
+
+    def _go_on(self) -> None:
+        self._loop.call_soon(self._advance)
+
+    def _may_follow(self, command: Command) -> bool:
+        """Can a command be handled while earlier requests wait for the disk?"""
+        last = self._slots[-1]
+        # A snapshot is checked against durable events, so it follows only other snapshots.
+        alike = (
+            {Command.SAVE_SNAPSHOT} if last.request.command == Command.SAVE_SNAPSHOT else _PIPELINED
+        )
+        return command in alike and last.on_disk and len(self._slots) < MOST_WAITING
+
+    def _begin(self, request: Request) -> None:
+        arrival, self._arrival = self._arrival, None
+        slot = _Slot(request, self._loop.time(), arrival.size if arrival is not None else 0)
+        outcome = handle(self._clients.services, self.session, request)
+        if arrival is not None:
+            self._clients.admission.judged()
+        if isinstance(outcome, AfterDisk):
+            self._slots.append(slot)
+            self._wait_for_disk(slot, outcome)
+        elif isinstance(outcome, Streaming):
+            self._begin_stream(slot, outcome)
+        elif isinstance(outcome, Coroutine):
+            self._slots.append(slot)
+            slot.task = self._loop.create_task(self._compressed(request, outcome))
+            # Close the coroutine, because the task may be cancelled before it starts.
+            slot.task.add_done_callback(lambda _: outcome.close())
+            slot.task.add_done_callback(partial(self._task_done, slot))
+        else:
+            slot.answer = outcome
+            if self._slots:
+                self._slots.append(slot)
+            else:
+                self._finish(slot)
+
+    async def _compressed(
+        self, request: Request, outcome: Coroutine[Any, Any, Answer | TwoFrames | AfterDisk]
+    ) -> Answer | AfterDisk | Frame:
+        """Wait for the answer of a handler. A thread compresses large answers."""
+        answer = await outcome
+        if isinstance(answer, bytes | np.ndarray):
+            self._count_until_sent(len(answer))
+            return await self._frame(request, answer)
+        if isinstance(answer, TwoFrames):
+            self._count_until_sent(len(answer.head) + len(answer.batch))
+            head = await self._frame(request, answer.head)
+            header, batch = (await self._frame(request, answer.batch)).pieces
+            return Frame((b"".join((*head.pieces, header)), batch))
+        return answer
+
+    def _count_until_sent(self, size: int) -> None:
+        """Count an answer from the moment at which its handler returns its reservation."""
+        if self._transport is not None:
+            self._clients.services.responses.add(size)
+            self._unsent += size
+
+    async def _frame(self, request: Request, answer: Payload) -> Frame:
+        encode = partial(self._wire.reply, request, answer)
+        if self._wire.compression == Compression.NONE or len(answer) < _LARGE:
+            return Frame(encode())
+        return Frame(await self._clients.services.beside(encode))
+
+    def _wait_for_disk(self, slot: _Slot, outcome: AfterDisk) -> None:
+        slot.on_disk = True
+
+        def durable(error: BaseException | None) -> None:
+            slot.answer = outcome.answer if error is None else outcome.failed(error)
+            if outcome.acks:
+                result = "success" if error is None else "failure"
+                self._clients.tally.acknowledged[outcome.acks, result] += 1
+            self._flush()
+
+        outcome.accepted.when_durable(durable)
+
+    def _task_done(self, slot: _Slot, task: asyncio.Task[Any]) -> None:
+        if task.cancelled():
+            code = "request_timeout" if slot.timed_out else "request_cancelled"
+            known = slot.request.command in _WITHOUT_EFFECT
+            slot.answer = refusal(code, outcome="not_accepted" if known else "unknown")
+        elif (error := task.exception()) is not None:
+            slot.answer = failure(error, slot.request.command)
+        else:
+            outcome = task.result()
+            if isinstance(outcome, AfterDisk):
+                self._wait_for_disk(slot, outcome)
+                self._advance()
+                return
+            slot.answer = outcome
+        self._flush()
+
+    # -- answers ---------------------------------------------------------------------------
+
+    def _flush(self) -> None:
+        """Send the answers that are ready, in order."""
+        slots = self._slots
+        while slots and slots[0].answer is not None:
+            self._finish(slots.popleft())
+        waits = self._received.in_frame or self._held is not None or not self._reading
+        if waits or self._closing or self._ended_input:
+            self._advance()
+
+    def _finish(self, slot: _Slot) -> None:
+        answer, request = slot.answer, slot.request
+        assert answer is not None
+        now = self._active = self._loop.time()
+        code = ""
+        if isinstance(answer, ErrorReply):
+            code = answer.code
+            answer = answer_refusal(self._clients.services, self.session, request, answer)
+        self._clients.tally.command(request.command, code, now - slot.started)
+        if slot.size:
+            self._clients.admission.release(slot.size)
+        if isinstance(answer, Frame):
+            self._write(answer.pieces)
+        elif answer is not NO_ANSWER and self._transport is not None:
+            self._write(self._wire.reply(request, answer))
+        if request.command in DISCOVERY:
+            self._closing = True
+
+    def _write(self, pieces: tuple[bytes, bytes | memoryview]) -> None:
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        if len(pieces[1]) < _LARGE:
+            transport.write(b"".join(pieces))
+        else:
+            transport.write(pieces[0])
+            transport.write(pieces[1])
+        self._bytes_out += len(pieces[0]) + len(pieces[1])
+        if self._unsent or self._blocked_since is not None:
+            counted, self._unsent = self._unsent, transport.get_write_buffer_size()
+            self._clients.services.responses.give_back(counted - self._unsent)
+
+    # -- streams ---------------------------------------------------------------------------
+
+    def _begin_stream(self, slot: _Slot, streaming: Streaming) -> None:
+        self._clients.tally.command(Command.STREAM, "", self._loop.time() - slot.started)
+        self._clients.admission.release(slot.size)
+        self._request = Request(slot.request.request_id, Command.STREAM, b"")  # frees the payload
+        self._wire.begin_stream()
+        self._stream = self._loop.create_task(streaming.run(self))
+        self._stream.add_done_callback(partial(self._stream_done, streaming))
+        self._read_on()
+
+    def _stream_done(self, streaming: Streaming, task: asyncio.Task[None]) -> None:
+        streaming.release()
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, ConnectionError):
+            failure(error, Command.STREAM)
+        self.close()
+
+    async def send(self, payload: Payload, seconds: float) -> None:
+        """Send a frame of the stream and wait until the client has received it."""
+        self._count_until_sent(len(payload))
+        self._write((await self._frame(self._request, payload)).pieces)
+        del payload  # the transport has its own copy of the unsent part
+        await self._sent(seconds)
+
+    async def end(self, control: bytes, seconds: float) -> None:
+        """Send the last frame of the stream and close the connection."""
+        self._write(self._wire.end_stream(self._request, control))
+        await self._sent(seconds)
+        self.close()
+
+    async def _sent(self, seconds: float) -> None:
+        if self._transport is None:
+            raise ConnectionResetError("the client is gone")
+        if self._blocked_since is None:
+            return
+        self._drained = self._loop.create_future()
+        try:
+            await asyncio.wait_for(self._drained, seconds)
+        except TimeoutError:
+            self._clients.tally.write_failures["timeout"] += 1
+            self.abort()
+            raise ConnectionAbortedError("the client does not read") from None
+        finally:
+            self._drained = None
+
+    # -- the end ---------------------------------------------------------------------------
+
+    def _close_if_done(self) -> None:
+        """Close the connection if no answer is outstanding."""
+        if self._slots or self._decoding or self._stream is not None or self._transport is None:
+            return
+        waits = self._blocked_since is not None or (self._arrival and self._arrival.waits)
+        if self._closing or (self._ended_input and not waits):
+            self.close()
+
+    def close(self) -> None:
+        """Close the connection after everything has been sent."""
+        self._closing = True
+        if self._transport is not None:
+            self._transport.close()
+
+    def abort(self) -> None:
+        """Close the connection immediately."""
+        self._closing = True
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _read_on(self) -> None:
+        """Pause or resume reading, depending on the room in the buffer."""
+        if self._transport is None or self._ended_input:
+            return
+        paused = self._decoding or (self._arrival is not None and self._arrival.paused)
+        room = not paused and self._received.has_room
+        if room and not self._reading and not self._closing:
+            self._reading = True
+            self._transport.resume_reading()
+        elif self._reading and not room:
+            self._reading = False
+            self._transport.pause_reading()
+
+    def say_goodbye(self) -> None:
+        """Answer the requests in progress, then disconnect, because the broker is shutting down."""
+        self.session.left()  # a CONSUME that is waiting for new records returns immediately
+        if self._stream is None:
+            self._closing = True
+            self._close_if_done()
+
+    @property
+    def busy(self) -> bool:
+        """Is a request still unanswered?"""
+        return bool(self._slots)
+
+    def look(self, now: float) -> None:
+        """Close the connection if it exceeds a time limit."""
+        if self._is_too_slow(now):
+            self.abort()
+            return
+        times = self._clients.times
+        if self._blocked_since is not None:
+            if now - self._blocked_since > times.request and self._stream is None:
+                self._clients.tally.write_failures["timeout"] += 1
+                self.abort()
+            return
+        if self._stream is not None:
+            return
+        if self._slots:
+            self._look_at_requests(now)
+            return
+        if self._wire.state is State.NEGOTIATING:
+            deadline = self._active + min(times.idle, times.request)
+        elif self._received.in_frame:
+            deadline = max(self._active, self._seen_idle) + FRAME_SECONDS
+        else:
+            self._seen_idle = now
+            deadline = self._active + times.idle
+        if now > deadline:
+            self.close()
+
+    def _is_too_slow(self, now: float) -> bool:
+        """Does the client delay others, because it occupies memory that they are waiting for?"""
+        clients, arrival, transport = self._clients, self._arrival, self._transport
+        arriving = unsent = 0
+        if clients.admission.paused and arrival is not None and not arrival.waits:
+            arriving = arrival.occupied
+        if clients.services.responses.waiting and transport is not None:
+            unsent = transport.get_write_buffer_size()
+        if self._pace_in.is_slow(now, arriving, self._bytes_in):
+            clients.too_slow(self.session.peer, "request")
+        elif self._pace_out.is_slow(now, unsent, self._bytes_out - unsent):
+            clients.too_slow(self.session.peer, "answer")
+        else:
+            return False
+        return True
+
+    def _look_at_requests(self, now: float) -> None:
+        times, first = self._clients.times, self._slots[0]
+        age = now - first.started
+        if first.request.command == Command.PUBLISH and times.publish and age > times.publish:
+            # The client would mistake a late answer for the answer to its next request.
+            self.abort()
+        elif first.task is not None and age > times.request and not first.timed_out:
+            first.timed_out = True
+            first.task.cancel()

@@ -1,0 +1,166 @@
+"""Connect an open storage engine to the network."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from random import SystemRandom
+from typing import Final, Self
+
+from cursus.broker.settings import Settings
+from cursus.broker.storage import Storage
+from cursus.console.display import safe_text
+from cursus.console.terminal import counted
+from cursus.findings import FormatError
+from cursus.server.context.services import Services
+from cursus.server.network import listener
+from cursus.server.network.connection import Connection
+from cursus.server.network.connections import Clients
+from cursus.settings.table import SETTINGS, Config, StaticGroup
+from cursus.storage.disk import descriptors
+from cursus.storage.disk.executor import ThreadDoor
+from cursus.storage.errors import StoreError
+
+log = logging.getLogger(__name__)
+
+#: Number of threads that decode large batches and encode large answers. This work would otherwise
+#: block the event loop. More threads would only compete for the processor.
+_CODERS: Final = 1
+
+
+class StaticGroupError(Exception):
+    """A configured group does not match the existing topics."""
+
+
+class Serving:
+    """The network side of an open storage engine.
+
+    :meth:`open` binds the port, and :meth:`accept` starts to accept clients.
+    """
+
+    def __init__(self, services: Services, port: socket.socket, coders: ThreadDoor) -> None:
+        self.services = services
+        self.clients = Clients(services)
+        self._port = port
+        self.port: int = port.getsockname()[1]
+        self._coders = coders
+        self._listener: listener.Listener | None = None
+
+    @classmethod
+    async def open(cls, config: Config, storage: Storage, loop: asyncio.AbstractEventLoop) -> Self:
+        """Register the configured groups and bind the port. Raises ``OSError``."""
+        coders = ThreadDoor(loop, _CODERS)
+        try:
+            services = Services(config, storage, loop, coders, SystemRandom())
+            _warn_of_deleting_topics(config, storage)
+            services.warnings.check_all_offsets()
+            await register_static_groups(services)
+            return cls(services, listener.bind(config.broker_port, config.host), coders)
+        except BaseException:
+            coders.close()
+            raise
+
+    def accept(self, security: Callable[[], ssl.SSLContext | None] = lambda: None) -> None:
+        """Start to accept clients. ``security`` returns the TLS context for the next client."""
+        self._listener = listener.Listener(
+            self._port,
+            partial(Connection, self.clients),
+            self.services.config.max_client_connections,
+            security,
+        )
+        self.clients.on_left = self._listener.left
+
+    @property
+    def failure(self) -> str | None:
+        """The reason why no client can be accepted now, or ``None``."""
+        return self._listener.failure if self._listener is not None else None
+
+    async def close(self) -> None:
+        """Close the port, and notify all clients of the shutdown."""
+        if self._listener is not None:
+            await self._listener.close()
+        else:
+            self._port.close()
+        await self.clients.close()
+
+    def release(self) -> None:
+        """Stop the threads. Call this method after closing the storage."""
+        self._coders.close()
+
+
+def storage_settings(config: Config) -> Settings:
+    """The settings that the storage needs."""
+    values = {key: getattr(config, key) for key in SETTINGS}
+    values["min_free_bytes"] = config.storage_min_free_bytes
+    values["min_free_percent"] = config.storage_min_free_percent
+    found = Settings.from_settings(values)
+    defaults = {"replication_factor": config.default_replication_factor, **found.topic_defaults}
+    logs = descriptors.shares(descriptors.limit(), config.max_client_connections).logs
+    return Settings(found.log, found.startup, defaults, found.upkeep, logs)
+
+
+def within_descriptors(config: Config) -> Config:
+    """Lower the number of connections, with a warning, if the process has too few descriptors."""
+    limit, wanted = descriptors.limit(), config.max_client_connections
+    clients = descriptors.shares(limit, wanted).clients
+    if clients == wanted:
+        return config
+    log.warning(
+        "the limit of %d open files permits only %d client connections; for "
+        "max_client_connections=%d, raise it to at least %d (LimitNOFILE or ulimit -n)",
+        limit,
+        clients,
+        wanted,
+        descriptors.needed_for(wanted),
+    )
+    # Streams must leave connections for heartbeats and commits.
+    streams = min(config.max_stream_connections, max(clients - 16, 1))
+    return replace(config, max_client_connections=clients, max_stream_connections=streams)
+
+
+def _warn_of_deleting_topics(config: Config, storage: Storage) -> None:
+    """Warn if the configuration says not to delete, but existing topics have their own policy."""
+    names = sorted(
+        name
+        for name, topic in storage.topics.definitions.items()
+        if "delete" in topic.policy.cleanup_policy and not topic.event_sourcing
+    )
+    if names and "delete" not in config.log_cleanup_policy:
+        log.warning(
+            "log_cleanup_policy applies only to new topics; retention still applies to %s: %s",
+            counted(len(names), "topic"),
+            safe_text(", ".join(names), 200),
+        )
+
+
+async def register_static_groups(services: Services) -> None:
+    """Register the configured groups. Skip a group that does not match its topic, with a warning.
+
+    Only a running broker can create the missing topic, so such a group must not prevent startup.
+    Source: docs/spec/README.md, decision 90.
+    """
+    for group in services.config.static_consumer_groups:
+        for topic in group.topics:
+            try:
+                await _register(services.storage, group, topic)
+            except StaticGroupError as error:
+                text = f"the static group {group.name} is skipped for topic {topic}: {error}"
+                log.warning("%s", safe_text(text))
+
+
+async def _register(storage: Storage, group: StaticGroup, topic: str) -> None:
+    definition = storage.topics.definitions.get(topic)
+    if definition is None:
+        raise StaticGroupError(f"there is no topic {topic}")
+    count = definition.partitions
+    if (wanted := group.partitions.get(topic, count)) != count:
+        raise StaticGroupError(f"its partition count is {count}, the configuration says {wanted}")
+    try:
+        await storage.lifecycle.register_group(group.name, topic)
+    except (StoreError, FormatError) as error:
+        raise StaticGroupError(error.message) from error

@@ -1,0 +1,165 @@
+"""An event loop that runs only while its caller waits for a result.
+
+The storage engine needs an event loop, but scripts, command-line tools and most tests have none.
+This loop runs on the caller's thread during each call. It has no sockets and no other threads. Its
+only system call is a sleep, when it has nothing to do except wait for a timer. With
+``inline_door``, a request costs a few microseconds more than its file operations.
+
+Simulations supply a clock that jumps to the next timer (``tests/campaigns/simulation``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from asyncio import events
+from collections.abc import Callable, Coroutine, Sequence
+from threading import get_ident
+from typing import Any, TypeVar
+
+from cursus.storage.blocking_lock import Turns
+from cursus.storage.errors import StoreError
+
+T = TypeVar("T")
+
+
+class _Idle:
+    """A selector without sockets."""
+
+    def __init__(self, pause: Callable[[float], None]) -> None:
+        self._pause = pause
+
+    def select(self, timeout: float | None) -> Sequence[Any]:
+        """Wait until the next timer is due. ``timeout`` is ``None`` if there is no timer."""
+        if timeout is None:
+            raise RuntimeError("nothing is left to do, and the answer is not there")
+        if timeout > 0:
+            self._pause(timeout)
+        return ()
+
+    def close(self) -> None:
+        """Do nothing."""
+
+
+def _ignore_destroyed_tasks(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Newer Pythons do not list the tasks from before a fork, so they cannot be silenced singly."""
+    if "exception" in context or "task" not in context:
+        loop.default_exception_handler(context)
+
+
+class CallersLoop(asyncio.BaseEventLoop):
+    """An event loop that runs only during :meth:`run`.
+
+    ``clock`` returns the time in seconds, and ``pause`` waits for a number of seconds. Any thread
+    can run the loop, and ``turns`` lets them do so one after another.
+    """
+
+    def __init__(
+        self,
+        clock: Callable[[], float] = time.monotonic,
+        pause: Callable[[float], None] = time.sleep,
+    ) -> None:
+        super().__init__()
+        self._clock = clock
+        self.turns = Turns()
+        # ``BaseEventLoop`` expects its subclasses to set the selector.
+        self._selector = _Idle(pause)
+
+    def time(self) -> float:
+        """Return the time of ``clock`` in seconds."""
+        return self._clock()
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` and return its result. Raises ``storage_closed`` if the loop is closed."""
+        begun = False
+
+        def in_turn() -> T:
+            nonlocal begun
+            self.require_free()
+            begun = True
+            return self.run_until_complete(work)
+
+        try:
+            return self.turns.write(in_turn)
+        finally:
+            if not begun:
+                work.close()
+
+    def read(self, begin: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run the coroutine from ``begin``, which only reads.
+
+        After a fork, the loop can have writes that belong to another process. So it runs only if
+        the read has to wait for something.
+        """
+        turns = self.turns
+        if turns.forked and not (turns.is_last_writer and self._has_work()):
+            work = begin()
+            try:
+                work.send(None)
+            except StopIteration as done:
+                result: T = done.value
+                return result
+            work.close()
+        return turns.write(lambda: self.run(begin()))
+
+    def require_free(self) -> None:
+        """Raise an error if the loop is closed, or if the calling thread already runs a loop."""
+        if self.is_closed():
+            raise StoreError("storage_closed")
+        if events._get_running_loop() is not None:
+            raise StoreError(
+                "storage_not_owned",
+                "a blocking call cannot be made while another loop is running in this thread; "
+                "use asyncio.to_thread(), or Runtime instead of BlockingRuntime",
+            )
+
+    def discard_work(self) -> None:
+        """Forget all callbacks and timers, because they belong to another process."""
+        for task in asyncio.all_tasks(self):
+            work = task.get_coro()
+            if inspect.iscoroutine(work) and inspect.getcoroutinestate(work) == "CORO_CREATED":
+                work.close()  # or Python warns that it was never awaited
+        self.set_exception_handler(_ignore_destroyed_tasks)
+        self._ready.clear()  # type: ignore[attr-defined]
+        self._scheduled.clear()  # type: ignore[attr-defined]
+        self._thread_id: int | None = None
+        # The fork can have copied the loop while another thread ran a task.
+        if (running := asyncio.current_task(self)) is not None:
+            asyncio.tasks._leave_task(self, running)
+
+    def close(self) -> None:
+        """Close the loop, and leave the engine to the other processes that have a copy."""
+        super().close()
+        self.turns.end()
+
+    def _has_work(self) -> bool:
+        return bool(self._ready or self._scheduled)  # type: ignore[attr-defined]
+
+    def wait(self, begin: Callable[[Callable[[BaseException | None], None]], T]) -> T:
+        """Call ``begin`` with a callback, run until the callback is called, and return the result.
+
+        Raises the error that the callback gets. Unlike :meth:`run`, this creates no task, so a
+        single request takes half the time. The caller must have the turn.
+        """
+        self.require_free()
+        self._check_running()  # type: ignore[attr-defined]
+        told: list[BaseException | None] = []
+        events._set_running_loop(self)
+        self._thread_id = get_ident()
+        try:
+            result = begin(told.append)
+            while not told:
+                self._run_once()  # type: ignore[attr-defined]
+        finally:
+            self._thread_id = None
+            events._set_running_loop(None)
+        if told[0] is not None:
+            raise told[0]
+        return result
+
+    def _process_events(self, event_list: Sequence[Any]) -> None:
+        """Do nothing, because there are no events."""
+
+    def _write_to_self(self) -> None:
+        """Do nothing, because no other thread wakes this loop."""

@@ -1,0 +1,402 @@
+"""A cut: the files of a running broker as they were at one moment, for a backup.
+
+The moment lies between two file jobs of every log. Jobs that began earlier belong to the cut, and
+all later jobs do not. A job depends only on jobs that have ended, so the files of a cut agree, and
+they contain everything that was acknowledged.
+
+No job waits for a cut. Instead, a later job first saves what it is about to change::
+
+    create                     the fact that the name did not exist
+    append, chmod, utime       the size, the mode and the time
+    rename, unlink             the content of a small file, or else an open descriptor
+    truncate below the size    the content
+
+An offset index is the only file that is overwritten. Its later entries point beyond the size of the
+log in the cut, so the reader can remove them.
+
+Nothing is written to the log directory. If a cut would need more descriptors or memory than it may
+have, it is *lost*: it releases everything, the job continues, and the backup needs a new cut.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+from threading import Lock, local
+from typing import Any, Final, Literal, Self
+
+from cursus import layout
+from cursus.layout import FileClass, FileKind
+from cursus.storage.disk.durable import FileStatus, FileSystem, ReadableFile, WritableFile
+from cursus.storage.disk.executor import Done, Door, Job
+from cursus.storage.errors import reason
+
+#: A replaced file of at most this size is kept in memory. Checkpoints are replaced four times a
+#: second, and there can be more of them than descriptors.
+_SMALL: Final = 64 << 10
+_MEMORY: Final = 64 << 20
+
+Change = Literal["status", "name"] | int
+Opener = Callable[[str], ReadableFile]
+
+
+class CutLostError(Exception):
+    """The cut could not keep its files. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class CutFile:
+    """A file of a cut. Only the first ``status.size`` bytes of ``content`` belong to the cut."""
+
+    path: str
+    status: FileStatus
+    content: ReadableFile | bytes
+
+
+class Cut:
+    """The files of ``log_dir`` at one moment. Any thread may call any method.
+
+    ``descriptors`` is how many removed files the cut may keep open. If ``running`` is true, the cut
+    omits temporary files, which belong to unfinished work. Paths are relative to ``log_dir``.
+    """
+
+    def __init__(
+        self,
+        files: FileSystem,
+        log_dir: str,
+        descriptors: int,
+        *,
+        running: bool = True,
+        opener: Opener | None = None,
+    ) -> None:
+        self._files = files
+        self._root = os.path.join(log_dir, "")
+        self._open = opener or files.open_read
+        self._running = running
+        self._descriptors = self._free_descriptors = descriptors
+        self._free_memory = _MEMORY
+        self._lock = Lock()
+        #: The status of each path at the moment of the cut, or ``None`` if it did not exist.
+        self._statuses: dict[str, FileStatus | None] = {}
+        self._kept: dict[str, ReadableFile | bytes] = {}
+        self._waiting: dict[str, None] = {}
+        #: For each file that was handed out: is it safe from later changes?
+        self._taken: dict[str, bool] = {}
+        #: Directories of deleted topics that could not be removed.
+        self.leftover: Collection[str] = ()
+        #: Why the cut has ended, or ``None``.
+        self.ended: str | None = None
+
+    @property
+    def crowded(self) -> bool:
+        """Has the cut used half of its descriptors?"""
+        return self.ended is None and 2 * self._free_descriptors < self._descriptors
+
+    def close(self) -> None:
+        """Release everything. You can call this twice."""
+        with self._lock:
+            self._end("the cut is closed")
+
+    def _end(self, why: str) -> None:
+        self.ended = self.ended or why
+        while self._kept:
+            content = self._kept.popitem()[1]
+            if not isinstance(content, bytes):
+                content.close()
+
+    # -- for the broker --------------------------------------------------------------------
+
+    def before(self, whole_path: str, change: Change) -> None:
+        """Save what a change would destroy. A number is the new size. This never raises."""
+        path = whole_path.removeprefix(self._root)
+        with self._lock:
+            if self.ended is not None or self._taken.get(path):
+                return
+            try:
+                status = self._note(path)
+                if status is None or status.type != "file" or path in self._kept:
+                    return
+                if change == "name" and path in self._taken:
+                    self._taken[path] = True  # the reader has it open, and no job can reach it now
+                elif change == "name":
+                    self._keep(path, status.size, in_place=False)
+                elif isinstance(change, int) and change < status.size:
+                    self._keep(path, status.size, in_place=True)
+            except OSError as error:
+                self._end(f"the broker could not keep {path}: {reason(error)}")
+
+    def _note(self, path: str) -> FileStatus | None:
+        if path not in self._statuses:
+            wanted = self._is_wanted(path)
+            status = self._files.status(self._root + path) if wanted else None
+            # Such a file vanishes when the broker closes it. A topic can have the same name.
+            passing = self._running and os.path.basename(path).startswith(layout.DELETED_WHILE_OPEN)
+            self._statuses[path] = None if passing and status and status.type == "file" else status
+        return self._statuses[path]
+
+    def _is_wanted(self, path: str) -> bool:
+        parts = tuple(path.split("/"))
+        kind = layout.classify(parts, directory=False).kind
+        if kind is FileKind.CHECKSUM_LIST or parts[0] in self.leftover:
+            return False
+        what = layout.file_class(kind)
+        # The temporary lifecycle marker is the intent of a truncation, which startup continues.
+        if what is FileClass.TEMPORARY and kind is not FileKind.LIFECYCLE_EPOCH_TEMP:
+            return not self._running
+        return what is not FileClass.LOCK
+
+    def _keep(self, path: str, size: int, *, in_place: bool) -> None:
+        if (in_place or size <= _SMALL) and size <= self._free_memory and path not in self._taken:
+            with self._open(self._root + path) as file:
+                self._kept[path] = content = file.pread(size, 0)
+            self._free_memory -= len(content)
+        elif in_place:
+            self._end(f"the broker shortened {path}")
+        elif self._free_descriptors:
+            self._kept[path] = self._open(self._root + path)
+            self._free_descriptors -= 1
+        else:
+            self._end(
+                f"the broker removed more than the {self._descriptors} files that it can keep "
+                "open; raise its limit of open files"
+            )
+
+    # -- for the reader --------------------------------------------------------------------
+
+    def listing(self) -> dict[str, FileStatus]:
+        """List all files, directories and other entries. Call this once, before :meth:`take`.
+
+        Raises ``OSError`` and :class:`CutLostError`.
+        """
+        directories = [""]
+        while directories:
+            directories += self._walk(directories.pop())
+        with self._lock:
+            self._require_whole()
+            found = {path: item for path, item in self._statuses.items() if item is not None}
+        parents = {os.path.dirname(path) for path in found}
+        found = {p: found[p] for p in sorted(found) if p in parents or not _is_litter(p)}
+        self._waiting = {path: None for path in reversed(found) if found[path].type == "file"}
+        return found
+
+    def _walk(self, directory: str) -> list[str]:
+        """Note the entries of a directory, and return those that are directories.
+
+        If the walk misses an entry, a job has noted it and then removed it.
+        """
+        try:
+            names = self._files.list_directory(self._root + directory)
+        except (FileNotFoundError, PermissionError) as error:
+            if isinstance(error, PermissionError) and not _is_litter(directory):
+                raise
+            names = []
+        if _is_litter(directory) and not any(map(layout.persisted_partition, names)):
+            return []  # lost+found or the snapshots of a file system, and not a topic of that name
+        below = []
+        for path in (os.path.join(directory, name) for name in names):
+            with self._lock:
+                status = self._note(path)
+            if status is not None and status.type == "directory":
+                below.append(path)
+        return below
+
+    def take(self) -> CutFile | None:
+        """Hand out the next file, or ``None`` after the last one. The caller closes the file.
+
+        Kept files come first, because they use the broker's resources. Raises ``OSError`` and
+        :class:`CutLostError`.
+        """
+        with self._lock:
+            self._require_whole()
+            if not self._waiting:
+                return None
+            content: ReadableFile | bytes
+            kept = bool(self._kept)
+            if kept:
+                path, content = self._kept.popitem()
+                del self._waiting[path]
+                if isinstance(content, bytes):
+                    self._free_memory += len(content)
+                else:
+                    self._free_descriptors += 1
+            else:
+                path = self._waiting.popitem()[0]
+                content = self._open(self._root + path)
+            # Memory and removed files cannot change, so later changes of the name do not matter.
+            self._taken[path] = kept
+            status = self._statuses[path]
+            assert status is not None
+            return CutFile(path, status, content)
+
+    def copied(self, paths: Collection[str]) -> None:
+        """Confirm that these files were intact until now. Raises :class:`CutLostError`."""
+        with self._lock:
+            self._require_whole()
+            self._taken.update((path, True) for path in paths if path in self._taken)
+
+    def _require_whole(self) -> None:
+        if self.ended is not None:
+            raise CutLostError(self.ended)
+
+
+def _is_litter(path: str) -> bool:
+    return layout.is_litter(path, directory=True)
+
+
+class _Job(local):
+    """The cuts that were open when the job of this thread began."""
+
+    cuts: tuple[Cut, ...] = ()
+
+    def run(self, cuts: tuple[Cut, ...], job: Job) -> Any:
+        self.cuts = cuts
+        try:
+            return job()
+        finally:
+            self.cuts = ()
+
+
+class Cuts:
+    """The open cuts of a broker. The engine uses :attr:`files` and :meth:`door` for all jobs."""
+
+    def __init__(self, files: FileSystem, door: Door) -> None:
+        self._door = door
+        self._job = _Job()
+        self._open: tuple[Cut, ...] = ()
+        self.files: FileSystem = _WatchedFiles(files, self._job)
+
+    def begin(self, cut: Cut) -> None:
+        """Make now the moment of ``cut``. It can be listed when the running jobs have ended."""
+        self._open = (*self._open, cut)
+
+    @property
+    def crowded(self) -> bool:
+        """Should the removal of old segments wait, so that no cut is lost?"""
+        return any(cut.crowded for cut in self._open)
+
+    def door(self, job: Job, done: Done) -> None:
+        """Run a job that belongs to none of the open cuts."""
+        if self._open:
+            self._open = tuple(cut for cut in self._open if cut.ended is None)
+            job = partial(self._job.run, self._open, job)
+        self._door(job, done)
+
+
+class _WatchedFiles:
+    """A file system that announces each change to the cuts of the running job."""
+
+    def __init__(self, files: FileSystem, job: _Job) -> None:
+        self._files = files
+        self._job = job
+
+    def before(self, path: str, change: Change) -> None:
+        for cut in self._job.cuts:
+            cut.before(path, change)
+
+    def create(self, path: str) -> WritableFile:
+        self.before(path, "status")
+        return _WatchedFile(self._files.create(path), self)
+
+    def open(self, path: str) -> WritableFile:
+        return _WatchedFile(self._files.open(path), self)
+
+    def replace_file(self, path: str, temporary: str, content: bytes) -> None:
+        self.before(temporary, "name")
+        self.before(path, "name")
+        self._files.replace_file(path, temporary, content)
+
+    def rename(self, path: str, target: str) -> None:
+        self.before(path, "name")
+        self.before(target, "name")
+        self._files.rename(path, target)
+
+    def unlink(self, path: str) -> None:
+        self.before(path, "name")
+        self._files.unlink(path)
+
+    def make_directory(self, path: str) -> None:
+        self.before(path, "status")
+        self._files.make_directory(path)
+
+    def remove_directory(self, path: str) -> None:
+        self.before(path, "status")
+        self._files.remove_directory(path)
+
+    def change_mode(self, path: str, mode: int) -> None:
+        self.before(path, "status")
+        self._files.change_mode(path, mode)
+
+    def set_modified(self, path: str, mtime_ns: int) -> None:
+        self.before(path, "status")
+        self._files.set_modified(path, mtime_ns)
+
+    def sync_directory(self, path: str) -> None:
+        self._files.sync_directory(path)
+
+    def open_read(self, path: str) -> ReadableFile:
+        return self._files.open_read(path)
+
+    def list_directory(self, path: str) -> list[str]:
+        return self._files.list_directory(path)
+
+    def status(self, path: str) -> FileStatus | None:
+        return self._files.status(path)
+
+    def free_bytes(self, path: str) -> int:
+        return self._files.free_bytes(path)
+
+    def total_bytes(self, path: str) -> int:
+        return self._files.total_bytes(path)
+
+
+class _WatchedFile:
+    """An open file of :class:`_WatchedFiles`."""
+
+    __slots__ = ("_file", "_files", "path")
+
+    def __init__(self, file: WritableFile, files: _WatchedFiles) -> None:
+        self.path = file.path
+        self._file = file
+        self._files = files
+
+    @property
+    def size(self) -> int:
+        return self._file.size
+
+    @size.setter
+    def size(self, size: int) -> None:
+        self._file.size = size
+
+    @property
+    def durable(self) -> int:
+        return self._file.durable
+
+    @durable.setter
+    def durable(self, size: int) -> None:
+        self._file.durable = size
+
+    def append(self, data: bytes | memoryview) -> int:
+        self._files.before(self.path, "status")
+        return self._file.append(data)
+
+    def overwrite(self, position: int, data: bytes) -> None:
+        self._files.before(self.path, "status")
+        self._file.overwrite(position, data)
+
+    def truncate(self, size: int) -> None:
+        self._files.before(self.path, size)
+        self._file.truncate(size)
+
+    def fsync(self) -> None:
+        self._file.fsync()
+
+    def close(self) -> None:
+        self._file.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.close()

@@ -1,0 +1,1 @@
+"""To do: say what this package does."""

@@ -1,0 +1,414 @@
+"""Compaction: remove records from closed segments if their key has a newer value.
+
+    survey    read every closed segment once, and find the superseded records and their size
+    rewrite   copy each segment that has superseded records to a new file, without these records
+    replace   rename the marker, then the log, then the index to their final names
+    tidy      remove the segments that have become empty, and outdated markers
+
+The remaining records keep their offsets, so a rewritten log has gaps. A marker with the exact size
+of the log permits these gaps. It is durable before the new log replaces the old one. An empty
+payload is an ordinary value here, not a tombstone. The latest record of each producer also remains,
+because it contains the producer's last sequence, until the broker has forgotten the producer.
+
+Source: docs/spec/segments.md, section 13; docs/spec/README.md, decisions 93 and 97.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Final
+
+from cursus import layout
+from cursus.formats.record import Record
+from cursus.formats.segment import compaction_marker, offset_index
+from cursus.layout import FileKind
+from cursus.storage.disk.durable import FILE_MODE, FileSystem, WritableFile
+from cursus.storage.log.read import Extent, segment_frames
+from cursus.storage.log.segment_files import IndexSizes, PartitionPaths
+from cursus.storage.log.segment_reader import Frame
+from cursus.storage.log_settings import LogSettings, dirty_ratio
+
+#: The remaining records are written in pieces of about this size, in bytes.
+_PIECE: Final = 1 << 20
+
+#: Returns the frames of the closed segment with this base offset.
+Read = Callable[[int], Iterable[Frame]]
+#: The IDs of the producers that the broker knows, or ``None`` if it has forgotten none.
+Known = frozenset[bytes] | None
+
+
+@dataclass(frozen=True, slots=True)
+class CompactionResult:
+    """The result of a compaction pass. The byte counts include only frames in closed segments.
+
+    ``skipped_reason`` is empty if segments were compacted. Otherwise it is ``policy_disabled``,
+    ``active_readers``, ``no_closed_segments``, ``checkpoint_not_written``,
+    ``no_superseded_records`` or ``dirty_ratio``. ``warning`` names a directory that could not be
+    synced after a rename. A crash could then restore the old segment.
+
+    After a pass that had too little to do, ``removable_bytes`` is the size of the superseded
+    records. ``held_bytes`` has the size of those that stay only as the last record of a known
+    producer, by the producer's ID in hexadecimal.
+    """
+
+    skipped_reason: str = ""
+    segments_scanned: int = 0
+    records_scanned: int = 0
+    segments_rewritten: int = 0
+    records_removed: int = 0
+    bytes_before: int = 0
+    bytes_after: int = 0
+    warning: str | None = None
+    removable_bytes: int = field(default=0, compare=False, repr=False)
+    held_bytes: Mapping[str, int] = field(default_factory=dict, compare=False, repr=False)
+
+
+def repeat_skip(
+    last: CompactionResult, settings: LogSettings, known: Known
+) -> CompactionResult | None:
+    """Return the result of another pass over the segments that ``last`` has skipped.
+
+    The result is ``None`` if so many producers were forgotten since that there may be work.
+    """
+    held = last.held_bytes.items() if known is not None else ()
+    released = sum(size for name, size in held if bytes.fromhex(name) not in (known or ()))
+    reason = _reason_to_skip(last.removable_bytes + released, last.bytes_before, settings)
+    return replace(last, skipped_reason=reason) if reason else None
+
+
+def _reason_to_skip(removable: int, size: int, settings: LogSettings) -> str:
+    if not removable:
+        return "no_superseded_records"
+    clean = removable / size < dirty_ratio(settings.log_min_cleanable_dirty_ratio)
+    return "dirty_ratio" if clean else ""
+
+
+@dataclass(slots=True)
+class _Latest:
+    """The latest record of a producer.
+
+    ``key`` is ``None`` unless this is an ordinary record with a key.
+    """
+
+    offset: int
+    base: int
+    size: int
+    key: bytes | None
+
+
+@dataclass(slots=True)
+class Survey:
+    """The result of reading the closed segments.
+
+    ``size`` is the size of all frames, and ``removable`` contains the number of superseded bytes in
+    each segment. ``held`` has the superseded bytes that stay for each known producer.
+    """
+
+    known: Known = None
+    records: int = 0
+    size: int = 0
+    removable: dict[int, int] = field(default_factory=dict)
+    held: dict[bytes, int] = field(default_factory=dict)
+    _keys: dict[bytes, tuple[int, int, int]] = field(default_factory=dict)
+    _producers: dict[bytes, _Latest] = field(default_factory=dict)
+
+    def add(self, base: int, frame: Frame) -> None:
+        """Add the next record. Records must be added in the order of the log."""
+        record, size = frame.record, len(frame.data)
+        self.records += 1
+        self.size += size
+        key = record.key if is_ordinary_keyed(record) else None
+        if key is not None:
+            before = self._keys.get(key)
+            if before is None or record.offset > before[0]:
+                self._supersede(before)
+                self._keys[key] = (record.offset, base, size)
+            else:  # if segments overlap, the record with the higher offset is newer
+                self._supersede((record.offset, base, size))
+        if record.producer_id and (self.known is None or record.producer_id in self.known):
+            latest = self._producers.get(record.producer_id)
+            if latest is None or record.offset > latest.offset:
+                self._producers[record.producer_id] = _Latest(record.offset, base, size, key)
+
+    def _supersede(self, place: tuple[int, int, int] | None) -> None:
+        if place is not None:
+            self.removable[place[1]] = self.removable.get(place[1], 0) + place[2]
+
+    def finish(self) -> None:
+        """Mark superseded records as removable, except the latest one of each known producer."""
+        for name, latest in self._producers.items():
+            if latest.key is not None and self._keys[latest.key][0] != latest.offset:
+                self.removable[latest.base] -= latest.size
+                self.held[name] = latest.size
+        self.removable = {base: size for base, size in self.removable.items() if size}
+
+    def is_removable(self, record: Record) -> bool:
+        """Return True if compaction can remove the record.
+
+        The log must contain a newer value for the record's key. If the broker knows the record's
+        producer, the log must also contain a newer record from the same producer.
+        """
+        if not is_ordinary_keyed(record) or self._keys[record.key][0] == record.offset:
+            return False
+        latest = self._producers.get(record.producer_id)
+        return latest is None or latest.offset != record.offset
+
+
+def is_ordinary_keyed(record: Record) -> bool:
+    """Return True if the record has a key and is an ordinary record.
+
+    Records of transactions and control records are not ordinary.
+    """
+    return bool(record.key) and not (
+        record.transactional_id
+        or record.transaction_state
+        or record.transaction_marker
+        or record.control_type
+        or record.control_version
+        or record.control_coordinator_epoch
+        or record.control_key
+        or record.control_value
+    )
+
+
+def survey(bases: Sequence[int], read: Read, known: Known = None) -> Survey:
+    """Read all closed segments once, in ascending order. Raises ``ReadError`` and ``OSError``."""
+    found = Survey(known)
+    for base in bases:
+        for frame in read(base):
+            found.add(base, frame)
+    found.finish()
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class Rewritten:
+    """A complete and durable copy of a segment under temporary names."""
+
+    base: int
+    size: int
+    removed: int
+    mode: int
+
+
+def _temporaries(paths: PartitionPaths, base: int, size: int) -> tuple[str, str, str]:
+    return (
+        layout.compacting(paths.log(base)),
+        layout.compacting(paths.index(base)),
+        layout.compacting(paths.marker(base, size)),
+    )
+
+
+def rewrite(
+    fs: FileSystem,
+    paths: PartitionPaths,
+    base: int,
+    frames: Iterable[Frame],
+    found: Survey,
+    sizes: IndexSizes,
+) -> Rewritten:
+    """Copy the remaining records of a segment to a new file (steps 1 to 4 of the specification)."""
+    status = fs.status(paths.log(base))
+    if status is None:
+        raise FileNotFoundError(paths.log(base))
+    remove_temporaries(fs, paths, base)
+    log_path, index_path, _ = _temporaries(paths, base, 0)
+    with fs.create(log_path) as log, fs.create(index_path) as index:
+        removed = _copy(log, index, frames, found, sizes)
+        log.fsync()
+        index.fsync()
+        size = log.size
+    fs.set_modified(log_path, status.mtime_ns)
+    with fs.create(_temporaries(paths, base, size)[2]) as marker:
+        marker.append(compaction_marker.encode())
+        marker.fsync()
+    return Rewritten(base, size, removed, status.mode)
+
+
+def _copy(
+    log: WritableFile,
+    index: WritableFile,
+    frames: Iterable[Frame],
+    found: Survey,
+    sizes: IndexSizes,
+) -> int:
+    """Write the remaining records and their index entries. Return the number of removed records."""
+    removed = position = last = 0
+    piece: list[bytes] = []
+    waiting = 0
+    entries: list[tuple[int, int]] = []
+    for frame in frames:
+        if found.is_removable(frame.record):
+            removed += 1
+            continue
+        if position - last >= sizes.step:
+            entries.append((frame.record.offset, position))
+            last = position
+        piece.append(frame.data)
+        position += len(frame.data)
+        waiting += len(frame.data)
+        if waiting >= _PIECE:
+            log.append(b"".join(piece))
+            piece, waiting = [], 0
+    if piece:
+        log.append(b"".join(piece))
+    if entries:
+        index.append(offset_index.encode(entries))
+    return removed
+
+
+#: Called regularly while records are copied. Returns True if the copying must stop.
+Stopped = Callable[[], bool]
+
+
+class CompactionStoppedError(Exception):
+    """The compaction stopped because its partition is closing."""
+
+
+def compact_copies(
+    fs: FileSystem,
+    paths: PartitionPaths,
+    extent: Extent,
+    settings: LogSettings,
+    stopped: Stopped = lambda: False,
+    known: Known = None,
+) -> tuple[CompactionResult, list[Rewritten]]:
+    """Copy each closed segment of ``extent`` that has superseded records to a new file.
+
+    Returns the copies, and the result to report after the copies have replaced the segments. Raises
+    ``ReadError`` if a closed segment is damaged, ``OSError`` if a file cannot be read or written,
+    and :class:`CompactionStoppedError`. After an error, no copy remains.
+    """
+    missing = {base for base in extent.bases[:-1] if fs.status(paths.log(base)) is None}
+    closed = [base for base in extent.bases[:-1] if base not in missing]
+
+    def read(base: int) -> Iterable[Frame]:
+        for frame in segment_frames(fs, paths, extent, base, base):
+            if stopped():
+                raise CompactionStoppedError
+            yield frame
+
+    found = survey(closed, read, known)
+    for before, base in pairwise(extent.bases):
+        if base in missing:  # a marker before a deleted segment would make its loss look intended
+            found.removable.pop(before, None)
+    same = CompactionResult(
+        segments_scanned=len(closed),
+        records_scanned=found.records,
+        bytes_before=found.size,
+        bytes_after=found.size,
+    )
+    superseded = sum(found.removable.values())
+    if reason := _reason_to_skip(superseded, found.size, settings):
+        held = {name.hex(): size for name, size in found.held.items()}
+        return replace(same, skipped_reason=reason, removable_bytes=superseded, held_bytes=held), []
+    copies: list[Rewritten] = []
+    sizes = IndexSizes(settings.log_index_size_bytes, settings.log_index_interval_bytes)
+    try:
+        for base in sorted(found.removable):
+            copies.append(rewrite(fs, paths, base, read(base), found, sizes))
+    except BaseException:
+        remove_copies(fs, paths, found.removable)
+        raise
+    for copy in copies:
+        if not copy.removed:  # if segments overlap, there may be nothing to remove after all
+            remove_temporaries(fs, paths, copy.base)
+    copies = [copy for copy in copies if copy.removed]
+    removed = sum(found.removable[copy.base] for copy in copies)
+    result = replace(
+        same,
+        segments_rewritten=len(copies),
+        records_removed=sum(copy.removed for copy in copies),
+        bytes_after=found.size - removed,
+    )
+    return result, copies
+
+
+def remove_copies(fs: FileSystem, paths: PartitionPaths, bases: Iterable[int]) -> None:
+    """Remove the files of an unfinished compaction.
+
+    If this fails, the broker removes them at its next startup.
+    """
+    with suppress(OSError):
+        for base in bases:
+            remove_temporaries(fs, paths, base)
+
+
+def replace_segment(
+    fs: FileSystem, paths: PartitionPaths, new: Rewritten, replaced: Callable[[], None]
+) -> str | None:
+    """Replace a segment with its copy (steps 6 to 9 of the specification).
+
+    ``replaced`` is called when the new log has replaced the old one. Returns a warning if the
+    directory could not be synced at the end.
+    """
+    log, index = paths.log(new.base), paths.index(new.base)
+    new_log, new_index, new_marker = _temporaries(paths, new.base, new.size)
+    fs.rename(new_marker, paths.marker(new.base, new.size))
+    fs.sync_directory(paths.directory)
+    for path in (log, index):
+        if fs.status(path) is not None:
+            fs.change_mode(path, FILE_MODE)
+    fs.rename(new_log, log)
+    replaced()
+    fs.rename(new_index, index)
+    for path in (log, index):
+        fs.change_mode(path, new.mode)
+    try:
+        fs.sync_directory(paths.directory)
+    except OSError as error:
+        return f"{log}: compacted, but its directory could not be synced: {error}"
+    return None
+
+
+def remove_remains(
+    fs: FileSystem, paths: PartitionPaths, extent: Extent, removed: Callable[[int], None]
+) -> None:
+    """Remove emptied segments and outdated markers, which would otherwise grow with every roll.
+
+    An empty segment goes only after a compacted one, whose marker then explains its offsets. So the
+    first segment stays, and shows that the log has not lost its beginning. ``removed`` is called
+    with the base offset of each removed segment. Raises ``OSError``.
+    """
+    # After a failed sync, a crash could restore a log that needs its outdated marker.
+    fs.sync_directory(paths.directory)
+    sizes = {base: it.size for base in extent.gaps if (it := fs.status(paths.log(base)))}
+    emptied = [
+        base for before, base in pairwise(extent.bases) if before in sizes and sizes.get(base) == 0
+    ]
+    # Each step is durable before the next, because an index needs its log, and a log its marker.
+    _remove_files(fs, paths, [paths.index(base) for base in emptied])
+    for base in emptied:
+        fs.unlink(paths.log(base))
+        removed(base)
+        del sizes[base]
+    if emptied:
+        fs.sync_directory(paths.directory)
+    compacted = {*sizes, *emptied}
+    outdated = []
+    for name in fs.list_directory(paths.directory):
+        file = layout.classify((paths.topic, name), directory=False)
+        ours = file.kind is FileKind.COMPACTION_MARKER and file.partition == paths.partition
+        if ours and file.base in compacted and sizes.get(file.base or 0) != file.number:
+            outdated.append(paths.file(name))
+    _remove_files(fs, paths, outdated)
+
+
+def _remove_files(fs: FileSystem, paths: PartitionPaths, files: Sequence[str]) -> None:
+    present = [path for path in files if (it := fs.status(path)) and it.type == "file"]
+    for path in present:
+        fs.unlink(path)
+    if present:
+        fs.sync_directory(paths.directory)
+
+
+def remove_temporaries(fs: FileSystem, paths: PartitionPaths, base: int) -> None:
+    """Remove the files of an unfinished compaction of this segment."""
+    log = layout.segment_log(paths.partition, base)
+    index = layout.compacting(layout.segment_index(paths.partition, base))
+    for name in fs.list_directory(paths.directory):
+        if name == index or (name.startswith(log) and name.endswith(layout.compacting(""))):
+            fs.unlink(paths.file(name))

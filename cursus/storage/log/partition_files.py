@@ -1,0 +1,403 @@
+"""The files of one partition. Methods are synchronous and run one at a time.
+
+The queue of the log (:mod:`cursus.storage.log.partition_log`) owns this object. It calls one method
+after another, on any thread, so no locks are necessary, and no file is closed or replaced during a
+write. Between two jobs, the event loop reads an immutable :class:`Extent`.
+
+The first job that needs the files opens them, and :meth:`PartitionFiles.rest` closes them again,
+because a broker can have more partitions than file descriptors. If a file cannot be opened or
+created, no data is in doubt. The job then raises :class:`OpenFailedError` and can be run again.
+
+Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
+"""
+
+from __future__ import annotations
+
+import errno
+from bisect import bisect_right
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+
+from cursus import layout
+from cursus.formats.timestamps import UnixClock
+from cursus.replay.changes.storage_state import LogState
+from cursus.replay.retention_rules import Segment, count_expired
+from cursus.storage.disk.durable import FileSystem, discard
+from cursus.storage.disk.locks import HeldLock, StorageLockedError, TakeLock
+from cursus.storage.disk.open_logs import OpenLogs
+from cursus.storage.errors import OpenFailedError, RefusedError, WriteRefusedError, reason
+from cursus.storage.log.compaction import (
+    Rewritten,
+    remove_remains,
+    remove_temporaries,
+    replace_segment,
+)
+from cursus.storage.log.read import Extent, end_before
+from cursus.storage.log.retention import RetentionResult, read_segment, read_segments, retain
+from cursus.storage.log.segment_files import (
+    ActiveSegment,
+    Frames,
+    IndexSizes,
+    PartitionPaths,
+    create_segment,
+    open_segment,
+)
+from cursus.storage.log.truncation import drop_tail, make_writable
+from cursus.storage.log_settings import LogSettings
+
+#: Errors that come only from opening a file, and never from a write or an fsync.
+_NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
+#: Errors of opening or creating a file whose cause an operator can remove.
+_NOT_NOW: Final = _NO_DESCRIPTOR | {errno.EACCES, errno.ENOMEM, errno.ENOSPC, errno.EDQUOT}
+
+
+def index_sizes(settings: LogSettings) -> IndexSizes:
+    """Return the size of an index file and the interval between its entries."""
+    return IndexSizes(settings.log_index_size_bytes, settings.log_index_interval_bytes)
+
+
+def take_lock(take: TakeLock, log_dir: str, topic: str, partition: int) -> HeldLock:
+    """Take the lock of a partition.
+
+    Raises :class:`RefusedError` with the code ``storage_locked``.
+    """
+    try:
+        return take(log_dir, topic, partition)
+    except StorageLockedError as error:
+        raise RefusedError("storage_locked", str(error), path=error.path) from None
+
+
+class PartitionFiles:
+    """The files of one partition. Every method raises ``OSError`` if the disk fails.
+
+    ``found`` is the state of the log after startup, or ``None`` for a new log. ``lock`` is the
+    function that locks the partition, or ``None`` if no other process can use these files.
+    ``settings`` can be replaced at any time.
+    """
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        paths: PartitionPaths,
+        settings: LogSettings,
+        clock: UnixClock,
+        lock: TakeLock | None,
+        found: LogState | None,
+        open_logs: OpenLogs,
+    ) -> None:
+        self.settings = settings
+        self.fs = fs
+        self.paths = paths
+        self._clock = clock
+        self._take_lock = lock
+        self._open_logs = open_logs
+        self.sizes = index_sizes(settings)
+        self._internal = paths.topic == layout.INTERNAL_TOPIC
+        #: ``_new`` is true if startup found no log. ``_settled`` is true if the log has been synced
+        #: since startup.
+        self._new, self._settled = found is None, False
+        self._active: ActiveSegment | None = None
+        self._held: HeldLock | None = None
+        self._broken = False
+        #: True if a new segment may exist in part. It must be completed before the next write.
+        self._rolling = False
+        found = found or LogState(paths.topic, paths.partition)
+        self._bases, self._gaps = found.bases, found.gaps
+        self._next, self._size = found.next_offset, found.size
+        #: When the active segment began, or ``None`` until it is first opened. A file system may
+        #: not know this time, so it is kept while the files are closed.
+        self._began_ns: int | None = None
+
+    # -- opening and closing ---------------------------------------------------------------
+
+    @property
+    def is_open(self) -> bool:
+        """Are the files open?"""
+        return self._active is not None
+
+    def extent(self) -> Extent:
+        """Return the current files of the log."""
+        if self._active is not None:
+            self._size = self._active.log.size
+        return Extent(self._bases, self._gaps, self._size)
+
+    def began_ns(self) -> int:
+        """Return the time from which the age of the active segment is measured.
+
+        This method does not open any files, and can run beside a job.
+        """
+        known = self._began_ns
+        if known is not None and self._active is not None:
+            return known
+        shown = self._segment(self._bases[-1]).began_ns
+        return shown if known is None else min(known, shown)
+
+    def first_kept(self) -> int:
+        """Return the log start that retention would leave now. This can run beside a job."""
+        bases = self._bases
+        segments = read_segments(self.fs, self.paths, bases, self._clock())
+        return bases[count_expired(self.settings, self.paths.topic, segments, self._clock())]
+
+    def _segment(self, base: int) -> Segment:
+        return read_segment(self.fs, self.paths.log(base), self._clock())
+
+    def open(self) -> None:
+        """Take the lock and open the active segment, unless it is already open.
+
+        After a :class:`RefusedError`, every file is unchanged.
+        """
+        if self._active is None:
+            self._open()
+        if self._rolling:
+            with self._whole():
+                self._roll(self._next)
+
+    def _open(self) -> None:
+        try:
+            with self._retryable(_NOT_NOW):
+                if self._new and self.fs.status(self.paths.directory) is None:
+                    self.fs.make_directory(self.paths.directory)
+                if self._take_lock is not None:
+                    paths = self.paths
+                    self._held = take_lock(
+                        self._take_lock, paths.log_dir, paths.topic, paths.partition
+                    )
+                self._active = self._opened()
+            if not self._settled:
+                with self._retryable(_NO_DESCRIPTOR):
+                    self._settle(self._active)
+        except BaseException:
+            active, self._active = self._active, None
+            if active is not None:
+                active.close()
+            self._release()
+            raise
+        self._open_logs.holding.add(self)
+
+    @contextmanager
+    def _retryable(self, numbers: Collection[int]) -> Iterator[None]:
+        """Turn an ``OSError`` with one of these numbers into :class:`OpenFailedError`."""
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in numbers:
+                raise
+            topic, partition = self.paths.topic, self.paths.partition
+            text = f"cannot open the files of topic {topic}, partition {partition}: {reason(error)}"
+            raise OpenFailedError("partition_open_failed", text, path=topic) from error
+
+    def _opened(self) -> ActiveSegment:
+        base = self._bases[-1]
+        status = self.fs.status(self.paths.log(base))
+        if status is None and self._new:
+            self._began_ns = self._clock()
+            return create_segment(self.fs, self.paths, base, self.sizes)
+        if status is None or status.size != self._size:
+            raise RefusedError(
+                "file_changed_while_reading",
+                "the active log is not the one that was judged, or that was closed",
+                path=layout.topic_file(
+                    self.paths.topic, layout.segment_log(self.paths.partition, base)
+                ),
+            )
+        make_writable(self.fs, self.paths.log(base))
+        make_writable(self.fs, self.paths.index(base))
+        return self._reopened(base)
+
+    def _settle(self, active: ActiveSegment) -> None:
+        """Sync the active log.
+
+        If the previous process was killed, its last writes may not be on disk. A power loss could
+        then remove records that consumers have already read.
+        """
+        active.log.fsync()
+        self.fs.sync_directory(self.paths.directory)
+        self.fs.sync_directory(self.paths.log_dir)
+        self._settled = True
+
+    def _reopened(self, base: int) -> ActiveSegment:
+        self._began_ns = self.began_ns()
+        return open_segment(self.fs, self.paths, base, self.sizes)
+
+    def _release(self) -> None:
+        self._open_logs.holding.discard(self)
+        held, self._held = self._held, None
+        if held is not None:
+            held.close()
+
+    def rest(self) -> None:
+        """Sync everything and close the files. The next job opens them again."""
+        active = self._active
+        if active is None:
+            self._release()
+            return
+        try:
+            if not self._broken:
+                with self._whole():
+                    self.extent()
+                    active.sync_index()
+        finally:
+            self._active = None
+            active.close()
+            self._release()
+
+    close = rest
+
+    def forsake(self) -> None:
+        """Close the files without a write or a sync, because another process owns them."""
+        self._broken = True
+        self.rest()
+
+    # -- writing ---------------------------------------------------------------------------
+
+    def write(self, units: Sequence[Frames]) -> None:
+        """Write frames and sync them. If frames do not fit, begin a new segment first."""
+        self.open()
+        if not units:  # opening the files has already synced the existing records
+            return
+        with self._whole():
+            assert self._active is not None
+            limit = self.settings.log_segment_bytes
+            for unit in units:
+                if unit.first < self._next:
+                    continue  # an earlier attempt has synced it, and then failed to roll
+                if self._active.is_full_for(unit, limit):
+                    self._roll(unit.first)
+                self._active.add(unit)
+                self._next = unit.first + unit.count
+            self._active.sync_log()
+            # If the clock was set back, the age counts from now instead of from the future.
+            self._began_ns = min(self.began_ns(), self._clock())
+            if self._internal:
+                self._active.sync_index()
+        if self._open_logs.crowded:
+            self.rest()
+
+    def roll(self) -> None:
+        """Begin a new segment, unless the active one is empty."""
+        self.open()
+        with self._whole():
+            assert self._active is not None
+            if not self._active.is_empty and self._next <= layout.MAX_OFFSET:
+                self._roll(self._next)
+
+    def _roll(self, base: int) -> None:
+        """Begin a new segment, after syncing the old one.
+
+        The new file names are synced before the first record is written.
+        """
+        old = self._active
+        assert old is not None
+        old.sync_log()
+        old.index.fsync()
+        if self._rolling:
+            discard(self.fs, self.paths.log(base))
+        self._rolling = True
+        with self._retryable(_NOT_NOW):
+            new = create_segment(self.fs, self.paths, base, self.sizes)
+        try:
+            with self._retryable(_NO_DESCRIPTOR):
+                self.fs.sync_directory(self.paths.directory)
+        except BaseException:
+            new.close()
+            raise
+        self._active, self._rolling, self._began_ns = new, False, self._clock()
+        self._bases = (*self._bases, base)
+        old.close()
+
+    # -- maintenance -----------------------------------------------------------------------
+
+    def list_missing(self) -> list[str]:
+        """Return the paths of the logs that another program has removed."""
+        return [path for path in map(self.paths.log, self._bases) if self.fs.status(path) is None]
+
+    def retain(self, below: int) -> RetentionResult:
+        """Run one retention pass.
+
+        Only segments whose base offset is lower than ``below`` can be removed.
+        """
+        self.open()
+        return retain(
+            self.fs,
+            self.paths,
+            self._bases,
+            self.settings,
+            self._clock(),
+            self._dropped,
+            below=below,
+        )
+
+    def replace(self, new: Rewritten) -> str | None:
+        """Replace a closed segment with its compacted copy. Return a warning, or ``None``."""
+        self.open()
+        if new.base not in self._bases[:-1]:  # retention has removed the segment
+            remove_temporaries(self.fs, self.paths, new.base)
+            return None
+        return replace_segment(self.fs, self.paths, new, partial(self._holes, new.base))
+
+    def remove_remains(self) -> None:
+        """Remove the segments that compaction has emptied, and its outdated markers."""
+        self.open()
+        remove_remains(self.fs, self.paths, self.extent(), self._dropped)
+
+    def _holes(self, base: int) -> None:
+        self._gaps |= {base}
+
+    def truncate(self, offset: int) -> None:
+        """Remove every record from ``offset`` onwards.
+
+        ``offset`` must be between the log start and the log end. Raises :class:`WriteRefusedError`
+        with the code ``truncate_compacted_segment`` if one of the affected segments was compacted.
+        In this case, nothing has changed.
+        """
+        self.open()
+        at = bisect_right(self._bases, offset) - 1
+        target, above = self._bases[at], self._bases[at + 1 :]
+        for base in (target, *above):
+            if base in self._gaps:
+                name = layout.segment_log(self.paths.partition, base)
+                raise WriteRefusedError(
+                    "truncate_compacted_segment",
+                    f"the segment at base {base} is compacted",
+                    path=layout.topic_file(self.paths.topic, name),
+                )
+        active = self._active
+        assert active is not None
+        size = end_before(self.fs, self.paths, self.extent(), target, offset)
+        with self._whole():
+            active.sync_log()
+            active.index.fsync()
+            self._active = None
+            active.close()
+            try:
+                drop_tail(self.fs, self.paths, list(above), target, size, self._dropped)
+                self._active = self._reopened(target)
+                self.fs.sync_directory(self.paths.directory)
+            finally:  # the remaining segments can still be read after an error
+                status = self.fs.status(self.paths.log(self._bases[-1]))
+                self._size = status.size if status is not None else 0
+            self._next = offset
+
+    def _dropped(self, base: int) -> None:
+        self._bases = tuple(held for held in self._bases if held != base)
+        self._gaps -= {base}
+
+    def _whole(self) -> _Whole:
+        return _Whole(self)
+
+
+class _Whole:
+    """Marks the state of the files as unknown if the ``with`` block raises an exception."""
+
+    __slots__ = ("_files",)
+
+    def __init__(self, files: PartitionFiles) -> None:
+        self._files = files
+
+    def __enter__(self) -> None:
+        self._files._broken = True
+
+    def __exit__(self, kind: object, *_rest: object) -> None:
+        self._files._broken = kind is not None

@@ -1,0 +1,597 @@
+"""The log of one partition, on the event loop.
+
+    add            encode and collect records, without a system call
+    when_durable   call a function after the fsync, in the order of offsets
+    read           read durable records in a thread
+    alone          roll, truncate, apply retention, replace a compacted segment, close
+
+A log has three offsets, in this order: ``log_start <= hwm <= next``. All records below ``hwm`` are
+on disk, so a consumer never gets a record that a crash could remove. ``next`` is the offset that
+the next added record will get.
+
+After a failed write or fsync, the log accepts no writes until it is opened again.
+
+Source: docs/spec/segments.md, sections 6 to 9, 11 to 13, 15 and 16.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from cursus import layout
+from cursus.console.terminal import counted
+from cursus.formats.record import FrameEncoder, Record
+from cursus.formats.segment.frames import RecordFrames
+from cursus.formats.segment.offset_index import ENTRY_BYTES
+from cursus.formats.timestamps import UnixClock
+from cursus.replay.changes.storage_state import LogState
+from cursus.replay.retention_rules import has_to_close
+from cursus.storage.disk.durable import FileSystem
+from cursus.storage.disk.executor import Door, Job, inline_door, through
+from cursus.storage.disk.free_space import FreeSpaceGuard
+from cursus.storage.disk.locks import TakeLock
+from cursus.storage.disk.log_once import Episode
+from cursus.storage.disk.open_logs import OpenLogs
+from cursus.storage.disk.write_queue import LogQueue, Told
+from cursus.storage.errors import (
+    ReadError,
+    RefusedError,
+    StoreError,
+    UnwritableError,
+    WriteFailedError,
+    WriteRefusedError,
+)
+from cursus.storage.log.compaction import (
+    CompactionResult,
+    CompactionStoppedError,
+    Known,
+    Rewritten,
+    Stopped,
+    remove_copies,
+    repeat_skip,
+)
+from cursus.storage.log.partition_files import PartitionFiles
+from cursus.storage.log.read import Extent, out_of_range, read
+from cursus.storage.log.retention import RetentionResult
+from cursus.storage.log.segment_files import Frames, PartitionPaths
+from cursus.storage.log.segment_reader import Frame
+from cursus.storage.log_settings import COMPACT, LogSettings
+
+_logger = logging.getLogger(__name__)
+Result = TypeVar("Result")
+_EVERYTHING = 1 << 30
+_PAGE = 1 << 20
+
+
+class Compactor(Protocol):
+    """Copies closed segments without their superseded records (``compaction``)."""
+
+    def __call__(
+        self,
+        fs: FileSystem,
+        paths: PartitionPaths,
+        extent: Extent,
+        settings: LogSettings,
+        stopped: Stopped,
+        known: Known,
+    ) -> tuple[CompactionResult, Sequence[Rewritten]]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """Objects that all logs of a broker share. Without ``space``, each log has its own guard."""
+
+    loop: asyncio.AbstractEventLoop
+    door: Door
+    fs: FileSystem
+    log_dir: str
+    clock: UnixClock
+    lock: TakeLock | None
+    compact: Compactor
+    open_logs: OpenLogs
+    space: FreeSpaceGuard | None = None
+
+
+class PartitionLog:
+    """The log of one partition. ``found`` is its state after startup, or ``None`` if it is new.
+
+    The log calls ``on_durable`` with each new high watermark, before it notifies the callers that
+    are waiting.
+    """
+
+    def __init__(
+        self,
+        around: Surroundings,
+        topic: str,
+        partition: int,
+        settings: LogSettings,
+        found: LogState | None = None,
+        on_durable: Callable[[int], None] | None = None,
+    ) -> None:
+        self.topic = topic
+        self.partition = partition
+        self._around = around
+        self._settings = settings
+        paths = PartitionPaths(around.log_dir, topic, partition)
+        self._files = PartitionFiles(
+            around.fs, paths, settings, around.clock, around.lock, found, around.open_logs
+        )
+        self.extent = self._files.extent()
+        self._encoder = FrameEncoder(topic.encode("utf-8", "surrogateescape"), partition)
+        self._told = on_durable
+        self._readers = 0
+        #: A future that is done when the last read ends, or ``None`` if no caller needs it.
+        self._last_read: asyncio.Future[None] | None = None
+        self._copying: asyncio.Future[None] | None = None
+        self._ending = False
+        #: The input and the result of the last compaction pass that had nothing to do.
+        self._surveyed: tuple[Extent, LogSettings, CompactionResult] | None = None
+        #: The value of ``compacted`` when the remains of compaction were last removed.
+        self._tidied: int | None = None
+        #: Called before retention or compaction removes records, which are all below the offset
+        #: that it gets. If it returns False, they stay.
+        self.before_removal: Callable[[int], Awaitable[bool]] | None = None
+        #: Number of segments that compaction has replaced.
+        self.compacted = 0
+        self._stall, self._failed = Episode(), Episode()
+        #: The paths of the deleted logs that were reported.
+        self._missing: set[str] = set()
+        #: The end and the size of each permitted write that is not on disk yet.
+        self._granted: deque[tuple[int, int]] = deque()
+        self._space = around.space or FreeSpaceGuard(
+            around.fs,
+            around.log_dir,
+            around.clock,
+            settings.min_free_bytes,
+            settings.min_free_percent,
+        )
+        self._queue: LogQueue[Frames] = LogQueue(
+            around.loop,
+            around.door,
+            self._files.write,
+            found.next_offset if found is not None else 0,
+            unavailable=self._unavailable,
+            between=self._look,
+            confirmed=found is None or not found.size,
+            # A script would wait for ever, because nothing else runs that could free a descriptor.
+            retries=around.door is not inline_door,
+        )
+
+    # -- offsets -----------------------------------------------------------------------------
+
+    @property
+    def log_start(self) -> int:
+        """The log start offset, which is the base offset of the first segment."""
+        return self.extent.bases[0]
+
+    @property
+    def next(self) -> int:
+        """The offset of the next record."""
+        return self._queue.next
+
+    @property
+    def hwm(self) -> int:
+        """The high watermark: all records below it are on disk."""
+        return self._queue.durable
+
+    @property
+    def writable(self) -> bool:
+        """False after a failed write or fsync, and after closing."""
+        return self._queue.failure is None and not self._queue.closed
+
+    @property
+    def closed(self) -> bool:
+        """Is the log closed permanently?"""
+        return self._queue.closed
+
+    @property
+    def failure(self) -> BaseException | None:
+        """The error after which the log accepts no more writes, or ``None``."""
+        return self._queue.failure
+
+    @property
+    def stalled(self) -> str | None:
+        """The reason why a write is waiting for its files, or ``None``."""
+        error = self._queue.stalled
+        return error.message if error is not None else None
+
+    @property
+    def readers(self) -> int:
+        """The number of reads in progress."""
+        return self._readers
+
+    @property
+    def idle(self) -> bool:
+        """True if no job is running or waiting, and no read or compaction is in progress."""
+        return self._queue.idle and not self._readers and self._copying is None
+
+    @property
+    def settings(self) -> LogSettings:
+        """The settings of the log. You can replace them while the log is open."""
+        return self._settings
+
+    @settings.setter
+    def settings(self, settings: LogSettings) -> None:
+        self._settings = self._files.settings = settings
+
+    # -- writing -----------------------------------------------------------------------------
+
+    def add(self, records: Sequence[Record], *, batch: bool = True) -> int:
+        """Assign the next offsets to ``records``, and collect the records. Return the new log end.
+
+        With ``batch``, all records are written to the same segment. Raises ``FormatError``,
+        :class:`WriteRefusedError` and :class:`UnwritableError`. If an error is raised, no records
+        were added.
+        """
+        self._queue.refuse_if_unavailable()
+        first, count = self._queue.next, len(records)
+        if not count:
+            return first
+        if first + count > layout.MAX_OFFSET:
+            raise self._past_the_end(count)
+        data = self._encoder.frames(records, first)
+        size = len(data[0]) if count == 1 else sum(map(len, data))
+        return self._gather(Frames(data, first, count, size, batch))
+
+    def add_frames(self, frames: RecordFrames) -> int:
+        """Collect encoded frames, whose offsets begin at ``next``. See :meth:`add`."""
+        self._queue.refuse_if_unavailable()
+        first, count = self._queue.next, len(frames)
+        if first + count > layout.MAX_OFFSET:
+            raise self._past_the_end(count)
+        return self._gather(Frames(frames, first, count, len(frames.data), True))
+
+    def require_room(self, size: int) -> None:
+        """Raise the error that :meth:`add` would raise now for records of ``size`` bytes."""
+        self._queue.refuse_if_unavailable()
+        self._space.require(size)
+
+    @contextmanager
+    def using_reserve(self) -> Iterator[None]:
+        """Let :meth:`add` use the reserved disk space. The block must not contain ``await``."""
+        self._space.may_use_reserve = True
+        try:
+            yield
+        finally:
+            self._space.may_use_reserve = False
+
+    def _gather(self, frames: Frames) -> int:
+        entries = frames.size // self._files.sizes.step + 1 if frames.batch else 1
+        size = frames.size + ENTRY_BYTES * entries
+        self._space.grant(size)
+        self._granted.append((frames.first + frames.count, size))
+        return self._queue.add(frames, frames.count)
+
+    def _past_the_end(self, count: int) -> WriteRefusedError:
+        """Return the error for records that would exceed the maximum log end offset."""
+        text = f"{count} records from offset {self.next} on would pass the last offset"
+        return WriteRefusedError("offset_space_exhausted", text, path=self.topic)
+
+    def when_durable(self, end: int, told: Told) -> None:
+        """Call ``told`` when every record below ``end`` is on disk; see ``LogQueue``."""
+        self._queue.when_durable(end, told)
+
+    async def until_durable(self, end: int) -> None:
+        """Wait until every record below ``end`` is on disk."""
+        await self._queue.until_durable(end)
+
+    def _look(self) -> None:
+        """Update the extent. The queue calls this method between two jobs."""
+        self.extent = self._files.extent()
+        if self._files.is_open:
+            self._around.open_logs.use(self)
+        else:
+            self._around.open_logs.gone(self)
+        queue, granted = self._queue, self._granted
+        while granted and (granted[0][0] <= queue.durable or queue.failure is not None):
+            self._space.written(granted.popleft()[1])
+        if queue.failure or queue.stalled or self._stall.problem:
+            self._report()
+        if self._told is not None:
+            self._told(queue.durable)
+
+    def _report(self) -> None:
+        """Log a stall or a failure, and the end of a stall."""
+        queue, name = self._queue, f"topic {self.topic}, partition {self.partition}"
+        if queue.stalled is not None:
+            self._stall.begin(f"{queue.stalled.message}; the broker keeps trying")
+        elif queue.failure is None:
+            self._stall.end(f"{name}, accepts writes again")
+        else:
+            self._failed.begin(f"{name}, accepts no writes until a restart: {queue.failure}")
+
+    def _report_missing(self, paths: Sequence[str]) -> None:
+        """Log once for each log file that another program has removed."""
+        new = [path for path in paths if path not in self._missing]
+        if new and not (self._ending or self.closed):
+            self._missing.update(new)
+            more = f" and {counted(len(new) - 1, 'later segment')}" * (len(new) > 1)
+            _logger.error(
+                "another program has deleted %s%s, so consumers that need these records fail. "
+                "Stop the broker, and run `inspect-db verdict` with --config, and with "
+                "--fill-from for each backup",
+                new[0],
+                more,
+            )
+
+    # -- reading -----------------------------------------------------------------------------
+
+    async def read(
+        self,
+        offset: int,
+        *,
+        max_records: int = _EVERYTHING,
+        max_bytes: int = _PAGE,
+        end: int | None = None,
+    ) -> list[Record]:
+        """Read records from ``offset`` onwards, below both ``end`` and the high watermark.
+
+        Returns at most ``max_records`` records with at most ``max_bytes`` of frames, but at least
+        one record if there is one. Raises :class:`ReadError` with the code ``offset_out_of_range``
+        and the details ``requested``, ``earliest`` and ``latest``. Also raises :class:`ReadError`
+        if the log is damaged. The error code then says what is wrong.
+        """
+        found = await self.read_frames(
+            offset, max_records=max_records, max_bytes=max_bytes, end=end
+        )
+        return [frame.record for frame in found]
+
+    async def read_frames(
+        self,
+        offset: int,
+        *,
+        max_records: int = _EVERYTHING,
+        max_bytes: int = _PAGE,
+        end: int | None = None,
+    ) -> list[Frame]:
+        """Read records with the bytes of each frame; see :meth:`read`."""
+        job = partial(read, max_records=max_records, max_bytes=max_bytes)
+        return await self.look(job, offset, end)
+
+    async def look(
+        self,
+        job: Callable[[FileSystem, PartitionPaths, Extent, int, int], Result],
+        offset: int,
+        end: int | None = None,
+    ) -> Result:
+        """Run ``job``, which reads from ``offset`` onwards.
+
+        ``job`` reads only below ``end`` and the high watermark. If retention or compaction removes
+        the files during the read, ``job`` runs again. Raises the same errors as :meth:`read`.
+        """
+        if self._queue.closed:
+            raise self._unavailable(None, True)
+        await self.confirm()
+        limit = self.hwm if end is None else min(end, self.hwm)
+        self._readers += 1
+        try:
+            while True:
+                if not self.log_start <= offset <= self.next:
+                    raise out_of_range(offset, self.log_start, self.next)
+                extent = self.extent
+                work = partial(job, self._around.fs, self._files.paths, extent, offset, limit)
+                try:
+                    found: Result = await self.beside(work)
+                    return found
+                except (ReadError, OSError) as error:
+                    await self._queue.between_jobs()
+                    if self._same_closed_segments(extent):
+                        if isinstance(error, FileNotFoundError) and error.filename:
+                            self._report_missing([error.filename])
+                        raise
+                    # The files were replaced or removed during the read, so read again.
+        finally:
+            self._readers -= 1
+            if not self._readers and self._last_read is not None:
+                self._last_read.set_result(None)
+                self._last_read = None
+
+    def _same_closed_segments(self, extent: Extent) -> bool:
+        now = self.extent
+        return now.bases[: len(extent.bases)] == extent.bases and now.gaps == extent.gaps
+
+    async def confirm(self) -> None:
+        """Sync the records that are in the log, before a consumer reads any of them.
+
+        A killed process may have left records unsynced.
+        """
+        if not self._queue.confirmed:
+            await self._queue.until_durable(self.hwm)
+
+    async def beside(self, job: Job) -> Any:
+        """Run a job outside the queue, because it reads only files that never change."""
+        return await through(self._around.door, self._around.loop, job)
+
+    # -- jobs of the queue -------------------------------------------------------------------
+
+    def running_job(self) -> asyncio.Future[None] | None:
+        """Return the end of the running job; see ``LogQueue``."""
+        return self._queue.running_job()
+
+    async def open(self) -> None:
+        """Open the files now instead of at first use. Raises an error if this fails."""
+        await self._queue.alone(self._files.open, lasting=True)
+        self._queue.confirmed = True
+
+    async def rest(self) -> None:
+        """Close the files until they are needed again."""
+        if self.idle and self.writable:
+            await self._queue.alone(self._files.rest, lasting=True)
+
+    async def alone(self, job: Job) -> Any:
+        """Run a job on files of this partition that are not part of the log.
+
+        The job runs after all work that was added earlier.
+        """
+        return await self._queue.alone(job)
+
+    async def roll(self) -> bool:
+        """Close the active segment and begin a new one.
+
+        Return False if the active segment is empty.
+        """
+        before = self.extent.bases[-1]
+        await self._queue.alone(self._files.roll, lasting=True)
+        return self.extent.bases[-1] != before
+
+    async def roll_if_old(self) -> bool:
+        """Begin a new segment if the active one is old enough."""
+        if not (self.extent.active_bytes and self.writable):
+            return False
+        began: int = await self.beside(self._files.began_ns)
+        size, age = self.extent.active_bytes, self._around.clock() - began
+        return has_to_close(self._settings, size, age) and await self.roll()
+
+    async def retain(self, below: int | None = None) -> RetentionResult:
+        """Run one retention pass (``cursus.storage.log.retention``).
+
+        Only segments whose base offset is lower than ``below`` can be removed.
+        """
+        end = layout.MAX_OFFSET if below is None else below
+        if self.before_removal is not None:
+            end = min(end, await self.beside(self._files.first_kept))
+            if not await self.before_removal(end):
+                return RetentionResult(skipped_reason="checkpoint_not_written")
+
+        def job() -> tuple[RetentionResult, list[str]]:
+            result = self._files.retain(end)
+            return result, [] if result.failure else self._files.list_missing()
+
+        done: tuple[RetentionResult, list[str]] = await self._queue.alone(job)
+        self._report_missing(done[1])
+        return done[0]
+
+    @property
+    def is_compacted(self) -> bool:
+        """Does the cleanup policy permit compaction?"""
+        policies = {COMPACT} if self.topic == layout.INTERNAL_TOPIC else self._settings.policies
+        return COMPACT in policies and not self._settings.event_sourcing
+
+    async def compact(self, known: Known = None, below: int | None = None) -> CompactionResult:
+        """Run one compaction pass: copy the closed segments, then replace them one by one.
+
+        The last record of each producer in ``known`` remains. ``below`` is the base offset of a
+        segment, which is left alone like all later ones.
+
+        Raises :class:`ReadError` if a closed segment is damaged, and ``OSError`` if a file cannot
+        be read or written. After an error, each segment is either completely replaced or unchanged.
+        """
+        if not self.is_compacted:
+            return CompactionResult("policy_disabled")
+        if self._copying is not None or self._ending:
+            return CompactionResult("active_readers")
+        bases = tuple(base for base in self.extent.bases if below is None or base <= below)
+        if len(bases) < 2:
+            return CompactionResult("no_closed_segments")
+        extent = replace(self.extent, bases=bases)
+        looked_at = (replace(extent, active_bytes=0), self._settings)
+        last = self._surveyed
+        if last and last[:2] == looked_at and (same := repeat_skip(last[2], last[1], known)):
+            return same
+        self._copying = self._around.loop.create_future()
+        try:
+            result, copies = await self._copies(extent, known)
+        except CompactionStoppedError:
+            return CompactionResult("active_readers")
+        finally:
+            copying, self._copying = self._copying, None
+            copying.set_result(None)
+        self._surveyed = (*looked_at, result) if result.skipped_reason else None
+        for copy in copies:
+            warning = await self._queue.alone(partial(self._files.replace, copy))
+            self.compacted += 1
+            result = replace(result, warning=warning or result.warning)
+        return result
+
+    async def _copies(
+        self, extent: Extent, known: Known
+    ) -> tuple[CompactionResult, Sequence[Rewritten]]:
+        around, paths = self._around, self._files.paths
+        job = partial(
+            around.compact, around.fs, paths, extent, self._settings, lambda: self._ending, known
+        )
+        found: tuple[CompactionResult, Sequence[Rewritten]] = await self.beside(job)
+        changed = [copy.base for copy in found[1]]
+        if changed and self.before_removal is not None:
+            end = extent.bases[extent.bases.index(max(changed)) + 1]
+            if not await self.before_removal(end):
+                await self.beside(partial(remove_copies, around.fs, paths, changed))
+                return CompactionResult("checkpoint_not_written"), ()
+        return found
+
+    async def remove_remains(self) -> None:
+        """Remove the segments that compaction has emptied, and its outdated markers.
+
+        Raises ``OSError``. The next call then tries again.
+        """
+        compacted = self.compacted
+        if self.extent.gaps and self._tidied != compacted and self._copying is None:
+            await self._queue.alone(self._files.remove_remains)
+            self._tidied = compacted
+
+    async def truncate(self, offset: int) -> bool:
+        """Remove every record from ``offset`` onwards. Return False if there is none.
+
+        If the high watermark checkpoint is above ``offset``, the caller must lower the checkpoint
+        first. After a :class:`WriteRefusedError`, nothing has changed.
+        """
+        self._queue.refuse_if_unavailable()
+        if offset > self.next:
+            text = f"offset {offset} is after the log end {self.next}"
+            raise WriteRefusedError("truncate_beyond_log_end", text)
+        if offset == self.next:
+            return False
+        if offset < self.log_start:
+            text = f"offset {offset} is before the log start {self.log_start}"
+            raise WriteRefusedError("truncate_before_log_start", text)
+        if self._readers:
+            raise WriteRefusedError("active_readers")
+        await self._queue.cut(partial(self._files.truncate, offset), offset)
+        return True
+
+    def forsake(self) -> None:
+        """Close the log without a write, because another process owns its files."""
+        self._ending = self._queue.closed = True
+        self._files.forsake()
+
+    def close_if_resting(self) -> bool:
+        """Close the log at once if it has no open files and no work. Return False otherwise."""
+        resting = self.idle and not self._files.is_open
+        if resting:
+            self._ending = self._queue.closed = True
+        return resting
+
+    async def close(self) -> None:
+        """Write everything that was added, then close the files.
+
+        This stops a running compaction first, and waits for reads to end. You can call this twice.
+        """
+        self._ending = True
+        if self._copying is not None:
+            await asyncio.wait([self._copying])
+        try:
+            await self._queue.close(self._files.close)
+        except OSError as error:
+            raise self._unavailable(error, False) from error
+        finally:
+            if self._readers:
+                self._last_read = self._last_read or self._around.loop.create_future()
+                await asyncio.wait([self._last_read])
+
+    def _unavailable(self, cause: BaseException | None, certain: bool) -> StoreError:
+        if isinstance(cause, RefusedError):  # the log was never opened
+            return cause
+        text = f"an earlier operation failed: {cause}" if cause else "the partition is closed"
+        name = layout.segment_log(self.partition, self.extent.bases[-1])
+        path = layout.topic_file(self.topic, name)
+        kind = UnwritableError if certain else WriteFailedError
+        error = kind("partition_write_unavailable", text, path=path)
+        error.__cause__ = cause
+        return error

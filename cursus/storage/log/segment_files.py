@@ -1,0 +1,297 @@
+"""The paths of a partition's files, and its active segment.
+
+Closed segments are only read. The active segment has a log and an index. Frames are appended to the
+log. A record gets an index entry if it begins at least one interval after the record of the last
+entry. The index file is created at its full size. Entries are written one after another, beginning
+at byte 0.
+
+Source: docs/spec/segments.md, sections 2 and 5 to 7.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate, groupby
+from typing import Final
+
+import msgspec
+
+from cursus import layout
+from cursus.formats.segment import offset_index
+from cursus.formats.segment.frames import RecordFrames
+from cursus.storage.disk.durable import FileSystem, WritableFile
+
+#: An index is read in pieces of this size, because most indexes have few entries and many zeros.
+_INDEX_PIECE: Final = 64 << 10
+#: Smaller frames are joined and written together. Larger frames are not joined, because copying
+#: them would block the event loop.
+_LARGE: Final = 64 << 10
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionPaths:
+    """The paths of the files of one partition. ``directory`` is the directory of its topic."""
+
+    log_dir: str
+    topic: str
+    partition: int
+    directory: str = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "directory", os.path.join(self.log_dir, self.topic))
+
+    def file(self, name: str) -> str:
+        """Return the path of a file in the topic directory."""
+        return f"{self.directory}/{name}"
+
+    def log(self, base: int) -> str:
+        """Return the path of a segment's log."""
+        return self.file(layout.segment_log(self.partition, base))
+
+    def index(self, base: int) -> str:
+        """Return the path of a segment's index."""
+        return self.file(layout.segment_index(self.partition, base))
+
+    def marker(self, base: int, size: int) -> str:
+        """Return the path of the compaction marker for a segment whose log has ``size`` bytes."""
+        name = layout.segment_log(self.partition, base)
+        return self.file(layout.compaction_marker(name, size))
+
+
+@dataclass(frozen=True, slots=True)
+class IndexSizes:
+    """The size of an index file, and the number of log bytes between two entries."""
+
+    size: int
+    interval: int
+    #: The number of log bytes between two entries; 4096 if ``interval`` is 0 or less.
+    step: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        step = self.interval if self.interval > 0 else offset_index.DEFAULT_INTERVAL
+        object.__setattr__(self, "step", step)
+
+
+class Frames(msgspec.Struct, frozen=True):
+    """Frames with consecutive offsets, which begin with ``first``.
+
+    ``size`` is their total size in bytes. ``data`` contains one item for each frame, or is a batch
+    that is already encoded. If ``batch`` is true, all frames are written to the same segment.
+    """
+
+    data: Sequence[bytes] | RecordFrames
+    first: int
+    count: int
+    size: int
+    batch: bool
+
+    @property
+    def pieces(self) -> Sequence[bytes | memoryview]:
+        """The bytes to write, in order."""
+        return (self.data.data.data,) if isinstance(self.data, RecordFrames) else self.data
+
+    def starts(self) -> list[int]:
+        """Return the start of each frame, and the end of the last frame.
+
+        These positions are relative to the start of the first frame.
+        """
+        if isinstance(self.data, RecordFrames):
+            found: list[int] = self.data.start.tolist()
+            return found
+        return list(accumulate(map(len, self.data), initial=0))
+
+
+class ActiveSegment:
+    """The active segment of a partition. Every method that writes raises ``OSError``.
+
+    ``end`` is the size of the log, including collected frames. ``index_used`` is the size of the
+    index entries.
+    """
+
+    def __init__(
+        self,
+        base: int,
+        log: WritableFile,
+        index: WritableFile,
+        sizes: IndexSizes,
+        *,
+        index_used: int = 0,
+        last_entry: tuple[int, int] = (0, 0),
+    ) -> None:
+        self.base = base
+        self.log = log
+        self.index = index
+        self.end = log.size
+        self.index_used = index_used
+        self._last_offset, self._last_indexed = last_entry
+        self._sizes = sizes
+        self._gathered: list[bytes | memoryview] = []
+        self._entries: list[tuple[int, int]] = []
+        self._index_dirty = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Is the segment empty?
+
+        A segment with collected frames is not empty, even if the frames are not written yet.
+        """
+        return not self.end
+
+    def is_full_for(self, frames: Frames, limit: int) -> bool:
+        """Do these frames have to go into a new segment? ``limit`` is ``log_segment_bytes``."""
+        if not self.end:
+            return False
+        if self.end + frames.size > limit:
+            return True
+        if frames.batch:
+            entries = frames.size // self._sizes.step + 1
+        elif self.end - self._last_indexed >= self._sizes.step:
+            entries = 1
+        else:
+            return False
+        return self.index_used + offset_index.ENTRY_BYTES * entries > self._sizes.size
+
+    def add(self, frames: Frames) -> None:
+        """Collect frames. :meth:`write_out` writes them."""
+        due = self._last_indexed + self._sizes.step
+        if self.end + frames.size > due:
+            self._add_entries(frames, due - self.end)
+        self._gathered += frames.pieces
+        self.end += frames.size
+
+    def _add_entries(self, frames: Frames, due: int) -> None:
+        """Add the index entries of ``frames``.
+
+        If an entry does not fit, it is omitted, and the next append begins a new segment. An entry
+        is also omitted if its offset is not higher than that of the last entry. After a crash, the
+        last entry can contain the offset of a lost record, and this offset is assigned again.
+        """
+        starts, count, step = frames.starts(), frames.count, self._sizes.step
+        found: list[tuple[int, int]] = []
+        while (at := bisect_left(starts, due, hi=count)) < count:
+            if frames.first + at > self._last_offset:
+                found.append((frames.first + at, self.end + starts[at]))
+            due = starts[at] + step
+        room = (self._sizes.size - self.index_used) // offset_index.ENTRY_BYTES
+        found = found[: max(room, 0)]
+        if found:
+            self._entries += found
+            self.index_used += offset_index.ENTRY_BYTES * len(found)
+            self._last_offset, self._last_indexed = found[-1]
+
+    def write_out(self) -> None:
+        """Write the collected frames, then their index entries."""
+        gathered, self._gathered = self._gathered, []
+        for large, pieces in groupby(gathered, lambda piece: len(piece) >= _LARGE):
+            for data in pieces if large else (b"".join(pieces),):
+                self.log.append(data)
+        if self._entries:
+            data = offset_index.encode(self._entries)
+            if self.index.size < self._sizes.size:
+                self.index.truncate(self._sizes.size)
+            self.index.overwrite(self.index_used - len(data), data)
+            self._entries = []
+            self._index_dirty = True
+
+    def sync_log(self) -> None:
+        """Make all frames durable."""
+        self.write_out()
+        self.log.fsync()
+
+    def sync_index(self) -> None:
+        """Make the index entries durable, if there are new ones."""
+        if self._index_dirty:
+            self._index_dirty = False
+            self.index.fsync()
+
+    def close(self) -> None:
+        """Close both files without an fsync."""
+        try:
+            self.log.close()
+        finally:
+            self.index.close()
+
+
+def create_segment(
+    fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes
+) -> ActiveSegment:
+    """Create an empty segment.
+
+    The caller must sync the directory, so that the names of the new files are durable.
+    """
+    log = fs.create(paths.log(base))
+    try:
+        index = _empty_index(fs, paths.index(base), sizes)
+    except BaseException:
+        log.close()
+        raise
+    return ActiveSegment(base, log, index, sizes)
+
+
+def open_segment(
+    fs: FileSystem, paths: PartitionPaths, base: int, sizes: IndexSizes
+) -> ActiveSegment:
+    """Open the active segment. The index has zeros after its valid entries."""
+    log = fs.open(paths.log(base))
+    try:
+        index, used, last_entry = _open_index(fs, paths.index(base), log.size, sizes)
+    except BaseException:
+        log.close()
+        raise
+    return ActiveSegment(base, log, index, sizes, index_used=used, last_entry=last_entry)
+
+
+def _empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> WritableFile:
+    """Create an index filled with zeros.
+
+    If a crash has left an index without its log, this index is cleared and used.
+    """
+    new = fs.status(path) is None
+    index = fs.create(path) if new else fs.open(path)
+    try:
+        if not new:
+            index.truncate(0)
+        index.truncate(sizes.size)
+    except BaseException:
+        index.close()
+        raise
+    return index
+
+
+def _open_index(
+    fs: FileSystem, path: str, log_bytes: int, sizes: IndexSizes
+) -> tuple[WritableFile, int, tuple[int, int]]:
+    """Open the index. Also return the size of its valid entries, and the last valid entry."""
+    if fs.status(path) is None:
+        return _empty_index(fs, path, sizes), 0, (0, 0)
+    used, last = _valid_entries(fs, path, log_bytes, sizes)
+    return fs.open(path), used, last
+
+
+def _valid_entries(
+    fs: FileSystem, path: str, log_bytes: int, sizes: IndexSizes
+) -> tuple[int, tuple[int, int]]:
+    """Return the size of the valid entries at the start of an index, and the last valid entry.
+
+    Rules 1 to 3 of docs/spec/segments.md, section 5, define the valid entries.
+    """
+    with fs.open_read(path) as file:
+        whole = min(file.size, sizes.size)
+        whole -= whole % offset_index.ENTRY_BYTES
+        pieces, at = [], 0
+        while at < whole:
+            piece = file.pread(min(_INDEX_PIECE, whole - at), at)
+            pieces.append(piece)
+            at += len(piece)
+            if not piece.strip(b"\0"):
+                break  # the entries end at the first zeros, or at the end of a truncated file
+    prefix = offset_index.valid_prefix(b"".join(pieces))
+    positions = prefix.positions
+    count = len(positions)
+    while count and positions[count - 1] >= log_bytes:
+        count -= 1
+    last = (prefix.offsets[count - 1], positions[count - 1]) if count else (0, 0)
+    return count * offset_index.ENTRY_BYTES, last

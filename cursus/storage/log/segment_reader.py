@@ -1,0 +1,199 @@
+"""Read the records of a partition in order, and check each frame.
+
+A read begins at the position from the index, if the record at this position has the expected
+offset. Otherwise it begins at the first byte. Each frame is then checked against the previous one.
+
+The index is searched in its file and never loaded into memory. Each entry is checked against its
+record before use, so a wrong index makes a read slower but does no harm.
+
+Source: docs/spec/segments.md, section 5 (lookup); docs/spec/segments.md, section 11.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from cursus.findings import FormatError
+from cursus.formats.record import MAX_RECORD_BYTES, Record, decode
+from cursus.formats.segment.offset_index import ENTRY_BYTES
+from cursus.storage.disk.durable import ReadableFile
+from cursus.storage.errors import ReadError
+
+#: Number of bytes that a read loads in its first step.
+_FIRST_WINDOW: Final = 16 << 10
+#: Maximum number of bytes that a later step loads, unless a single record is larger.
+_LARGEST_WINDOW: Final = 1 << 20
+_U32 = struct.Struct(">I")
+_ENTRY = struct.Struct(">QQ")
+
+
+@dataclass(frozen=True, slots=True)
+class SegmentView:
+    """A segment for a reader.
+
+    ``size`` is the number of valid bytes of the log. ``gaps`` means that a compaction marker
+    permits gaps between offsets. ``active`` means that an unfinished frame at the end is not
+    damage.
+    """
+
+    base: int
+    size: int
+    gaps: bool
+    active: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    """A frame at byte ``position``. ``data`` begins with its length."""
+
+    position: int
+    data: bytes
+    record: Record
+
+
+@dataclass(frozen=True, slots=True)
+class OpenSegment:
+    """The log and the index of a segment, open for reading.
+
+    Without an index, a read scans the log.
+    """
+
+    base: int
+    path: str
+    log: ReadableFile
+    index: ReadableFile | None
+
+
+def locate(segment: OpenSegment, view: SegmentView, offset: int) -> int:
+    """Return the byte position at which a scan for ``offset`` can begin.
+
+    It is 0 if the index has no usable entry.
+    """
+    if segment.index is None or offset <= view.base:
+        return 0
+    entry = _last_entry(segment.index, offset)
+    if entry is None or entry[1] >= view.size:
+        return 0
+    try:
+        return entry[1] if _offset_at(segment.log, entry[1], view.size) == entry[0] else 0
+    except OSError:
+        return 0
+
+
+def _last_entry(index: ReadableFile, offset: int) -> tuple[int, int] | None:
+    """Return the last entry with an offset up to ``offset``.
+
+    The entries must be in ascending order.
+    """
+    found = None
+    try:
+        low, high = 0, index.size // ENTRY_BYTES
+        while low < high:
+            middle = (low + high) // 2
+            data = index.pread(ENTRY_BYTES, middle * ENTRY_BYTES)
+            if len(data) < ENTRY_BYTES:
+                return None
+            entry = _ENTRY.unpack(data)
+            if entry != (0, 0) and entry[0] <= offset:
+                found = entry
+                low = middle + 1
+            else:
+                high = middle
+    except OSError:
+        return None
+    return found
+
+
+def _offset_at(log: ReadableFile, position: int, size: int) -> int | None:
+    """Return the offset of the record at ``position``, or ``None`` if there is no valid record."""
+    head = log.pread(4, position)
+    if len(head) < 4:
+        return None
+    (length,) = _U32.unpack(head)
+    if not 0 < length <= MAX_RECORD_BYTES or position + 4 + length > size:
+        return None
+    try:
+        return decode(log.pread(length, position + 4)).offset
+    except FormatError:
+        return None
+
+
+def frames(segment: OpenSegment, view: SegmentView, position: int = 0) -> Iterator[Frame]:
+    """Read frames from ``position`` onwards, and check each against the previous one.
+
+    Raises :class:`ReadError`, with a code from docs/spec/segments.md, section 11, if the log is
+    damaged. Raises ``OSError`` if the file cannot be read.
+    """
+    log, path, size = segment.log, segment.path, view.size
+    expected: int | None = view.base if position == 0 else None
+    last = -1
+    buffer, start, window = b"", position, _FIRST_WINDOW
+    while position < size:
+        left = size - position
+        at = position - start
+        if left < 4:
+            if view.active:
+                return
+            raise _error(
+                "torn_record_length", path, position, f"{left} bytes where a length should be"
+            )
+        if at + 4 > len(buffer):
+            buffer, start, at = _read(log, path, position, min(left, window)), position, 0
+            window = min(window * 4, _LARGEST_WINDOW)
+        (length,) = _U32.unpack_from(buffer, at)
+        if not 0 < length <= MAX_RECORD_BYTES:
+            text = f"length {length} is not between 1 and {MAX_RECORD_BYTES}"
+            raise _error("record_length_invalid", path, position, text, found=length)
+        if 4 + length > left:
+            if view.active:
+                return
+            text = f"frame of {length + 4} bytes, but {left} are left in the file"
+            raise _error("torn_record_body", path, position, text)
+        if at + 4 + length > len(buffer):
+            want = min(left, max(4 + length, window))
+            buffer, start, at = _read(log, path, position, want), position, 0
+        data = buffer[at : at + 4 + length]
+        try:
+            record = decode(data, 4)
+        except FormatError as error:
+            raise _error(error.code, path, position, error.message, **error.detail) from None
+        offset = record.offset
+        if offset != expected:
+            _check_offset(path, position, view, offset, expected, last)
+        yield Frame(position, data, record)
+        last = offset
+        expected = offset + 1
+        position += 4 + length
+
+
+def _check_offset(
+    path: str, position: int, view: SegmentView, offset: int, expected: int | None, last: int
+) -> None:
+    gaps = view.gaps and not view.active
+    if last < 0:
+        if expected is not None and (not gaps or offset < expected):
+            text = f"first record has offset {offset}; the name says base {view.base}"
+            code = "segment_first_offset_mismatch"
+            raise _error(code, path, position, text, expected=view.base, found=offset)
+    elif offset <= last or not gaps:
+        text = f"offset {offset} follows offset {last}"
+        code = "record_offset_not_contiguous"
+        raise _error(code, path, position, text, previous=last, expected=last + 1, found=offset)
+
+
+def _read(log: ReadableFile, path: str, position: int, length: int) -> bytes:
+    data = log.pread(length, position)
+    while len(data) < length:
+        more = log.pread(length - len(data), position + len(data))
+        if not more:
+            text = f"the file ends at byte {position + len(data)}, before its size"
+            raise _error("file_changed_while_reading", path, position + len(data), text)
+        data += more
+    return data
+
+
+def _error(code: str, path: str, position: int, message: str, **detail: object) -> ReadError:
+    return ReadError(code, message, path=path, position=position, **detail)

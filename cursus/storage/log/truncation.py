@@ -1,0 +1,60 @@
+"""Truncate a log to an offset.
+
+Segments are removed in descending order, and each removal is durable before the next one. A crash
+therefore leaves a shorter log without a gap. After a crash, the last remaining segment is the
+active one, and an active segment must not have gaps. The truncation is therefore refused if any
+segment that it would remove or shorten was compacted.
+
+Source: docs/spec/segments.md, section 15.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from cursus.storage.disk.durable import FILE_MODE, FileSystem
+from cursus.storage.log.retention import markers_of
+from cursus.storage.log.segment_files import PartitionPaths
+
+
+def drop_tail(
+    fs: FileSystem,
+    paths: PartitionPaths,
+    above: list[int],
+    target: int,
+    size: int,
+    removed: Callable[[int], None],
+) -> None:
+    """Remove the segments listed in ``above``, and truncate the log of ``target`` to ``size``.
+
+    ``above`` is in ascending order. ``removed`` is called with the base offset of each removed
+    segment. The index and the markers of the target are also removed. After an ``OSError``, the log
+    may be shorter, but has no gap.
+    """
+    for base in reversed(above):
+        log, index = paths.log(base), paths.index(base)
+        fs.unlink(log)
+        removed(base)
+        if fs.status(index) is not None:
+            fs.unlink(index)
+        for name in markers_of(fs, paths, base):
+            fs.unlink(paths.file(name))
+        fs.sync_directory(paths.directory)
+    index = paths.index(target)
+    if fs.status(index) is not None:
+        fs.unlink(index)
+    # All markers are outdated, and one of them could match the new size of the log.
+    for name in markers_of(fs, paths, target):
+        fs.unlink(paths.file(name))
+    make_writable(fs, paths.log(target))
+    with fs.open(paths.log(target)) as log_file:
+        log_file.truncate(size)
+        log_file.fsync()
+    fs.sync_directory(paths.directory)
+
+
+def make_writable(fs: FileSystem, path: str) -> None:
+    """Restore the write permission, which a retention pass removes from closed segments."""
+    status = fs.status(path)
+    if status is not None and not status.mode & 0o200:
+        fs.change_mode(path, FILE_MODE)

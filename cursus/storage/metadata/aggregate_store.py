@@ -1,0 +1,353 @@
+"""The aggregate files of one event-sourcing partition. Methods run as jobs in the log's queue.
+
+The index and the keys are derived from the log and are not synced. At the first use after startup,
+both files are emptied and rebuilt from the committed events. Snapshots come from clients and cannot
+be rebuilt, so a snapshot is durable before :meth:`AggregateFiles.save_snapshots` returns.
+
+When most of the snapshot file is superseded, the last record of each key is copied to a new file,
+which is synced and renamed over the old one::
+
+    crash before the rename     the old file remains; the next first use removes the file .tmp
+    crash after the rename      the old or the new file remains; both have the same last records
+    the directory sync fails    a crash could restore the old file, so no snapshot is acknowledged
+                                until another rename is synced
+
+Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 94.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import weakref
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import islice, starmap
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus import layout
+from cursus.formats.fnv1a import fnv1a64
+from cursus.formats.metadata import aggregate_files as af
+from cursus.layout import FileKind
+from cursus.storage.disk.durable import FileSystem, ReadableFile, WritableFile, discard
+from cursus.storage.errors import StoreError, reason
+
+MAX_KEY_BYTES: Final = 65_535
+MAX_PAYLOAD_BYTES: Final = 2**32 - 1
+#: Fewer superseded bytes are not worth the two fsyncs of a rewrite.
+MIN_SUPERSEDED_BYTES: Final = 1 << 20
+_PIECE: Final = 1 << 20
+_CHUNK: Final = _PIECE // af.INDEX_ENTRY_BYTES
+_logger = logging.getLogger(__name__)
+
+#: The key, the aggregate version and the log offset of an event.
+Event = tuple[bytes, int, int]
+#: The key, the aggregate version and the payload of a snapshot.
+Snapshot = tuple[bytes, int, bytes]
+
+
+class IndexColumns(NamedTuple):
+    """Many events: their keys by first event, the hashes, and rows of hash, version and offset."""
+
+    keys: Sequence[bytes]
+    hashes: NDArray[np.uint64]
+    rows: NDArray[np.uint64]
+
+
+class _Generation:
+    """The snapshot file between two rewrites.
+
+    A request can choose a snapshot before a rewrite and read it afterwards. So the replaced file
+    stays open as long as a :class:`Saved` refers to it.
+    """
+
+    def __init__(self) -> None:
+        self.replaced: ReadableFile | None = None
+
+    def keep_open(self, fs: FileSystem, path: str) -> None:
+        if self.replaced is None:
+            self.replaced = fs.open_read(path)
+            weakref.finalize(self, self.replaced.close)
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """A saved snapshot: its version, and the position and length of its payload in the file."""
+
+    version: int
+    position: int
+    length: int
+    generation: _Generation = field(compare=False, repr=False)
+
+
+class AggregateFiles:
+    """Index, keys and snapshots of one partition. Every method can raise :class:`StoreError`.
+
+    The snapshot file is rewritten only if this frees at least ``min_superseded`` bytes.
+    """
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        log_dir: str,
+        topic: str,
+        partition: int,
+        min_superseded: int = MIN_SUPERSEDED_BYTES,
+    ) -> None:
+        self._fs = fs
+        self._topic_directory = os.path.join(log_dir, topic)
+        directory = layout.aggregate_directory(partition)
+        self.directory = os.path.join(self._topic_directory, directory)
+        self.shown = f"{topic}/{directory}"
+        self._partition = partition
+        self._open: dict[FileKind, WritableFile] = {}
+        self._known: set[bytes] = set()
+        self._snapshots_end = 0
+        #: True if the snapshot file exists and its name is durable.
+        self._snapshots_named = False
+        self._generation = _Generation()
+        #: The last snapshot of each key, and the size of their records.
+        self._latest: dict[bytes, Saved] = {}
+        self._live = 0
+        self._min_superseded = min_superseded
+        #: After a failed rewrite, the size of the file at which the next one is tried.
+        self._retry_at = 0
+        self._rename_uncertain = False
+        self._moved = False
+
+    def load(
+        self, events: Iterable[Event], first: IndexColumns | None = None
+    ) -> dict[bytes, Saved]:
+        """Build the index and the keys from all events of the log. Return the latest snapshots.
+
+        ``first`` contains the events before ``events``. This also removes a torn tail of the
+        snapshot file, and rewrites the file if that is due.
+        """
+        try:
+            if self._fs.status(self.directory) is None:
+                self._fs.make_directory(self.directory)
+            self._fs.sync_directory(self._topic_directory)
+            self._known.clear()
+            for kind in (FileKind.AGGREGATE_INDEX, FileKind.AGGREGATE_KEYS):
+                self._empty(kind)
+            if first is not None:
+                self._index_columns(first)
+            waiting = iter(events)
+            while due := list(islice(waiting, _CHUNK)):
+                self._index(due)
+            self._load_snapshots()
+        except OSError as error:
+            raise self._failed("opened", error) from error
+        finally:
+            self.close()
+        self._rewrite_if_due()
+        self._moved = False
+        return dict(self._latest)
+
+    def index(self, events: Sequence[Event]) -> None:
+        """Add durable events to the index. A new key is written before its first entry."""
+        try:
+            self._index(events)
+        except OSError as error:
+            raise self._failed("written", error) from error
+        finally:
+            self.close()
+
+    def _index_columns(self, columns: IndexColumns) -> None:
+        keys, hashes, rows = columns
+        pack = af.KEY_HEAD.pack
+        for at in range(0, len(keys), _CHUNK):
+            pairs = zip(keys[at : at + _CHUNK], hashes[at : at + _CHUNK].tolist(), strict=True)
+            data = b"".join([pack(hashed, len(key)) + key for key, hashed in pairs])
+            self._file(FileKind.AGGREGATE_KEYS).append(data)
+        self._known.update(keys)
+        for at in range(0, len(rows), _CHUNK):
+            part = rows[at : at + _CHUNK]
+            entries = np.zeros((len(part), 4), ">u8")
+            entries[:, :3] = part
+            self._file(FileKind.AGGREGATE_INDEX).append(entries.tobytes())
+
+    def _index(self, events: Sequence[Event]) -> None:
+        hashes = {key: fnv1a64(key) for key in dict.fromkeys(event[0] for event in events)}
+        new = [key for key in hashes if key not in self._known]
+        if new:
+            keys = b"".join(map(af.encode_key, new))
+            self._file(FileKind.AGGREGATE_KEYS).append(keys)
+            self._known.update(new)
+        if events:
+            pack = af.INDEX_ENTRY.pack
+            entries = [pack(hashes[key], version, offset, 0) for key, version, offset in events]
+            self._file(FileKind.AGGREGATE_INDEX).append(b"".join(entries))
+
+    # -- snapshots -------------------------------------------------------------------------
+
+    def save_snapshots(self, snapshots: Sequence[Snapshot]) -> dict[bytes, Saved]:
+        """Save states of aggregates with one fsync. If this fails, the previous ones remain valid.
+
+        Returns the new places, also of other snapshots that a rewrite has moved.
+        """
+        records = list(starmap(af.encode_snapshot, snapshots))
+        kind = FileKind.AGGREGATE_SNAPSHOTS
+        try:
+            if self._rename_uncertain:
+                self._rewrite()
+            file = self._file(kind)
+            if not self._snapshots_named:
+                self._fs.sync_directory(self.directory)
+                self._snapshots_named = True
+            if file.size != self._snapshots_end:
+                file.truncate(self._snapshots_end)
+                file.fsync()
+            file.append(b"".join(records))
+            file.fsync()
+        except OSError as error:
+            raise self._failed("written", error) from error
+        finally:
+            self.close()
+        for (key, version, payload), record in zip(snapshots, records, strict=True):
+            self._snapshots_end += len(record)
+            self._note(key, version, self._snapshots_end - len(payload), len(payload))
+        self._rewrite_if_due()
+        moved, self._moved = self._moved, False
+        return dict(self._latest) if moved else {key: self._latest[key] for key, _, _ in snapshots}
+
+    def read_snapshot(self, saved: Saved) -> bytes:
+        """Return the payload of a snapshot. This may run at the same time as another method."""
+        try:
+            with self._fs.open_read(self._path(FileKind.AGGREGATE_SNAPSHOTS)) as file:
+                # A rewrite sets `replaced` before its rename, so look only after opening the name.
+                source = saved.generation.replaced or file
+                return source.pread(saved.length, saved.position)
+        except OSError as error:
+            raise self._failed("read", error) from error
+
+    def _note(self, key: bytes, version: int, position: int, length: int) -> None:
+        old = self._latest.get(key)
+        self._live += length + (-old.length if old else len(af.encode_snapshot(key, 0, b"")))
+        self._latest[key] = Saved(version, position, length, self._generation)
+
+    def _load_snapshots(self) -> None:
+        path = self._path(FileKind.AGGREGATE_SNAPSHOTS)
+        self._snapshots_named = False
+        self._latest, self._live = {}, 0
+        discard(self._fs, layout.temporary(path))
+        if self._fs.status(path) is None:
+            self._snapshots_end = 0
+            return
+        self._read_snapshots(path)
+        file = self._file(FileKind.AGGREGATE_SNAPSHOTS)
+        if file.size != self._snapshots_end:
+            file.truncate(self._snapshots_end)
+        file.fsync()
+        self._fs.sync_directory(self.directory)
+        self._snapshots_named = True
+
+    def _read_snapshots(self, path: str) -> None:
+        """Find the last snapshot of each key, and the end of the last valid record.
+
+        This does not read payloads, and stops at a record that extends past the end of the file.
+        """
+        with self._fs.open_read(path) as file:
+            size, at = file.size, 0
+            while at + 2 <= size:
+                length = int.from_bytes(file.pread(2, at), "big")
+                fixed = at + 2 + length
+                if fixed + 12 > size:
+                    break
+                head = file.pread(length + 12, at + 2)
+                version = int.from_bytes(head[length : length + 8], "big")
+                payload = int.from_bytes(head[length + 8 :], "big")
+                if fixed + 12 + payload > size:
+                    break
+                self._note(head[:length], version, fixed + 12, payload)
+                at = fixed + 12 + payload
+        self._snapshots_end = at
+
+    def _rewrite_if_due(self) -> None:
+        """Rewrite the file if most of it is superseded. A failure loses nothing."""
+        superseded = self._snapshots_end - self._live
+        if superseded <= self._live or superseded < self._min_superseded:
+            return
+        if self._snapshots_end < self._retry_at:
+            return
+        try:
+            self._rewrite()
+        except OSError as error:
+            self._retry_at = self._snapshots_end + max(self._live, self._min_superseded)
+            _logger.warning(
+                "the old snapshots in %s could not be removed: %s; the broker will try again",
+                self.shown,
+                reason(error),
+            )
+
+    def _rewrite(self) -> None:
+        """Replace the snapshot file with the last record of each key. Raises ``OSError``."""
+        path = self._path(FileKind.AGGREGATE_SNAPSHOTS)
+        temporary, generation = layout.temporary(path), _Generation()
+        discard(self._fs, temporary)
+        try:
+            with self._fs.open_read(path) as old, self._fs.create(temporary) as new:
+                moved = self._copy(old, new, generation)
+                new.fsync()
+            self._generation.keep_open(self._fs, path)
+            self._fs.rename(temporary, path)
+        except OSError:
+            discard(self._fs, temporary)
+            raise
+        self._generation, self._latest, self._moved = generation, moved, True
+        self._snapshots_end, self._retry_at = self._live, 0
+        self._rename_uncertain = True
+        self._fs.sync_directory(self.directory)
+        self._rename_uncertain = False
+
+    def _copy(
+        self, old: ReadableFile, new: WritableFile, generation: _Generation
+    ) -> dict[bytes, Saved]:
+        """Copy the last record of each key in the order of the file. Return their new places."""
+        moved, piece = {}, bytearray()
+        for key, saved in sorted(self._latest.items(), key=lambda item: item[1].position):
+            payload = old.pread(saved.length, saved.position)
+            if len(payload) != saved.length:
+                raise OSError("the snapshot file has become shorter")
+            piece += af.encode_snapshot(key, saved.version, payload)
+            position = new.size + len(piece) - saved.length
+            moved[key] = Saved(saved.version, position, saved.length, generation)
+            if len(piece) >= _PIECE:
+                new.append(bytes(piece))
+                piece.clear()
+        if piece:
+            new.append(bytes(piece))
+        return moved
+
+    # -- files -----------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Close the files after a job, because there can be more partitions than descriptors."""
+        while self._open:
+            self._open.popitem()[1].close()
+
+    def _path(self, kind: FileKind) -> str:
+        return os.path.join(self.directory, layout.aggregate_file(self._partition, kind))
+
+    def _empty(self, kind: FileKind) -> None:
+        file = self._file(kind)
+        if file.size:
+            file.truncate(0)
+        file.fsync()
+
+    def _file(self, kind: FileKind) -> WritableFile:
+        if kind not in self._open:
+            path = self._path(kind)
+            missing = self._fs.status(path) is None
+            self._open[kind] = self._fs.create(path) if missing else self._fs.open(path)
+        return self._open[kind]
+
+    def _failed(self, what: str, error: OSError) -> StoreError:
+        return StoreError(
+            "aggregate_write_failed",
+            f"the aggregate files could not be {what}: {reason(error)}",
+            path=self.shown,
+        )

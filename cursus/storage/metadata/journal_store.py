@@ -1,0 +1,399 @@
+"""The transaction journal while a broker runs: append, compact, expire.
+
+Every new state of a transaction is written as a frame at the end of the file, and synced before
+:meth:`JournalStore.append_all` returns. The last frame of an ID contains its current state. After a
+failed append, the next append first truncates the file after the last valid frame and syncs it.
+Otherwise the remaining bytes could look like damage.
+
+Compaction removes superseded frames. It writes the last frame of each ID to a new file, syncs it,
+renames it over the journal, and syncs the directory::
+
+    crash before the rename     the old journal remains, with an unused file .compact-N
+    crash after the rename      the old or the new journal remains; both have the same states
+    the directory sync fails    a crash could restore the old journal, so the broker acknowledges
+                                nothing until another rename is synced
+
+A finished transaction keeps only the outline of its records in memory, so a compaction copies its
+frame from the old file.
+
+The store writes only payload version 1 (profile A). It is not thread-safe, so the queue of
+``journal_log`` calls one method at a time.
+
+Source: docs/spec/journal.md, sections 1.7, 1.8, 1.9, 2.5 and 4.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from itertools import accumulate
+from types import MappingProxyType
+from typing import Final
+
+from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata.journal import Transaction
+from cursus.formats.metadata.journal_compaction import JournalCopy
+from cursus.formats.timestamps import MomentClock
+from cursus.replay.changes.storage_state import JournalState
+from cursus.replay.checks.journal_scan import import_problem
+from cursus.replay.checks.transactions import (
+    NEVER,
+    UNDER_WAY,
+    expire,
+    expires_at,
+    refers_to,
+    without_topic,
+)
+from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
+from cursus.storage.disk.durable import FileSystem, WritableFile, discard
+from cursus.storage.errors import StoreError, reason
+
+#: If this many superseded frames or bytes exist, the next append compacts the journal first.
+MAX_SUPERSEDED_FRAMES: Final = 256
+MAX_SUPERSEDED_BYTES: Final = 16_777_216
+#: Up to this size of all current states, a compaction is cheap enough whenever it is due.
+SMALL_JOURNAL_BYTES: Final = 1 << 20
+#: Frames that wait together are written in pieces of about this size.
+_PIECE: Final = 4 << 20
+
+
+def compaction_due(frames: int, ids: int, size: int, live_bytes: int) -> bool:
+    """Should the next append compact the journal first?
+
+    ``live_bytes`` is the size of the last frames of all IDs.
+    """
+    return frames - ids >= MAX_SUPERSEDED_FRAMES or size - live_bytes >= MAX_SUPERSEDED_BYTES
+
+
+def compaction_pays(size: int, live_bytes: int) -> bool:
+    """Does a compaction free enough to justify writing all current states again?
+
+    Without this condition, a journal with many IDs would be rewritten every few transactions.
+    """
+    return live_bytes <= SMALL_JOURNAL_BYTES or size - live_bytes >= live_bytes // 2
+
+
+class JournalStore:
+    """The journal of a running broker. Use :meth:`open` to create it."""
+
+    def __init__(
+        self,
+        files: FileSystem,
+        log_dir: str,
+        *,
+        clock: MomentClock,
+        expiration_ms: int = DEFAULT_EXPIRATION_MS,
+    ) -> None:
+        self._files = files
+        self._log_dir = log_dir
+        self._path = os.path.join(log_dir, layout.JOURNAL)
+        self._clock = clock
+        self._expiration_ms = expiration_ms
+        self._states: dict[str, Transaction] = {}
+        self._lengths: dict[str, int] = {}
+        self._positions: dict[str, int] = {}
+        self._live = 0
+        self._frames = 0
+        self._end = 0
+        self._due_at = 0  # no transaction expires before this time
+        self._file: WritableFile | None = None
+        self._name_uncertain = False
+        self._tail_uncertain = False  # the file may end with a frame whose append failed
+        self._changes: dict[str, Transaction | None] = {}
+        #: The error of the last expiry, or ``None``. The next append tries again.
+        self.expiry_warning: str | None = None
+
+    @classmethod
+    def open(
+        cls,
+        files: FileSystem,
+        log_dir: str,
+        state: JournalState,
+        *,
+        clock: MomentClock,
+        expiration_ms: int = DEFAULT_EXPIRATION_MS,
+    ) -> JournalStore:
+        """Open the journal with the state that was read at startup, or create a new journal.
+
+        This truncates the file after the last valid frame. It then syncs the file and its
+        directory, because the previous process may have died before it synced them. Raises
+        :class:`StoreError`.
+        """
+        store = cls(files, log_dir, clock=clock, expiration_ms=expiration_ms)
+        store._states = {name: tj.outlined(item) for name, item in state.transactions.items()}
+        store._lengths, store._positions = dict(state.lengths), dict(state.positions)
+        store._live, store._frames = sum(state.lengths.values()), state.frames
+        store._end = state.size
+        try:
+            if files.status(store._path) is None:
+                store._file = files.create(store._path)
+            else:
+                store._file = files.open(store._path)
+                if store._file.size != store._end:
+                    store._file.truncate(store._end)
+                store._file.fsync()
+            files.sync_directory(log_dir)
+        except OSError as error:
+            raise _unavailable("opened", reason(error)) from error
+        return store
+
+    def close(self) -> None:
+        """Close the file, which is already synced."""
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+    # -- current state ---------------------------------------------------------------
+
+    @property
+    def transactions(self) -> Mapping[str, Transaction]:
+        """The last durable state of every ID, including tombstones. Finished ones are outlines."""
+        return MappingProxyType(self._states)
+
+    @property
+    def frames(self) -> int:
+        """The number of frames in the file."""
+        return self._frames
+
+    @property
+    def size(self) -> int:
+        """The size of all acknowledged frames in bytes."""
+        return self._end
+
+    @property
+    def live_bytes(self) -> int:
+        """The size of the last frame of each ID in bytes."""
+        return self._live
+
+    def frame_bytes(self, transactional_id: str) -> int:
+        """The size of the last frame of an ID in bytes, or 0. Any thread may call this."""
+        return self._lengths.get(transactional_id, 0)
+
+    def blockers(self, topic: str) -> list[str]:
+        """IDs of unfinished transactions that refer to ``topic`` and prevent its deletion."""
+        return [
+            name
+            for name in sorted(self._states, key=layout.name_order)
+            if self._states[name].state in UNDER_WAY
+            and not self._states[name].expired
+            and refers_to(self._states[name], topic)
+        ]
+
+    # -- changes ---------------------------------------------------------------------
+
+    def append_all(self, items: Iterable[tuple[Transaction, bytes]]) -> None:
+        """Store states durably, each in its own frame, with one fsync.
+
+        After a :class:`StoreError`, none of the states is stored.
+        """
+        due = compaction_due(self._frames, len(self._states), self._end, self._live)
+        if self._name_uncertain or (due and compaction_pays(self._end, self._live)):
+            self._rewrite(self._states)
+        try:
+            self._tail_uncertain = True
+            written = self._write(items)
+        except OSError as error:
+            self.close()
+            raise _unavailable("written", reason(error)) from error
+        self._tail_uncertain = False
+        for state, length in written:
+            self._frames += 1
+            self._live += length - self._lengths.get(state.id, 0)
+            self._states[state.id] = self._changes[state.id] = state
+            self._lengths[state.id], self._positions[state.id] = length, self._end
+            self._end += length
+            self._due_at = min(self._due_at, self._expires_at(state))
+        self._expire_quietly()
+
+    def take_changes(self) -> Mapping[str, Transaction | None]:
+        """Return the new state of each ID whose durable state has changed since the last call.
+
+        The state is ``None`` if the ID was removed.
+        """
+        changes, self._changes = self._changes, {}
+        return changes
+
+    def settle(self) -> None:
+        """Make sure that the next startup would find exactly the states in :attr:`transactions`.
+
+        Call this before deleting a topic. After a failed append, the file may still contain a frame
+        that names the topic. Such a frame would prevent the next startup. Raises
+        :class:`StoreError`.
+        """
+        if self._tail_uncertain or self._name_uncertain:
+            self._rewrite(self._states)
+
+    def compact(self) -> None:
+        """Rewrite the journal with the last state of each ID. Raises :class:`StoreError`."""
+        self._rewrite(self._states)
+
+    def whole(self, transactional_id: str) -> Transaction | None:
+        """The last state of an ID with the content of its records. Raises :class:`StoreError`."""
+        state = self._states.get(transactional_id)
+        if state is None or not tj.is_outline(state):
+            return state
+        try:
+            with self._files.open_read(self._path) as file:
+                stored = file.pread(self._lengths[state.id], self._positions[state.id])
+            return tj.decode(tj.copy_frame(state, stored)[4:-4]).transaction
+        except OSError as error:
+            raise _unavailable("read", reason(error)) from error
+        except FormatError as error:
+            raise _unavailable("read", error.message) from error
+
+    def expire(self, now: int | None = None) -> tuple[str, ...]:
+        """Turn expired finished transactions into tombstones, and remove old tombstones.
+
+        ``now`` is in nanoseconds since 0001-01-01T00:00:00Z. The default is the current time.
+        Returns the changed IDs. After a :class:`StoreError`, you can call this again.
+        """
+        moment = self._clock() if now is None else now
+        if moment < self._due_at:
+            return ()
+        states, changed = expire(self._states, moment, self._expiration_ms)
+        if changed:
+            self._rewrite(states)
+        self._due_at = min(map(self._expires_at, states.values()), default=NEVER)
+        if changed and self._live > SMALL_JOURNAL_BYTES:
+            # IDs expire one by one, and each would cause a rewrite of the whole journal.
+            self._due_at = max(self._due_at, moment + self._expiration_ms * 1_000_000 // 100)
+        return changed
+
+    def _expires_at(self, state: Transaction) -> int:
+        return expires_at(state, self._expiration_ms)
+
+    def forget_topic(self, topic: str) -> tuple[str, ...]:
+        """Remove a deleted or truncated topic from finished transactions. Return the changed IDs.
+
+        Raises :class:`StoreError`. The code is ``topic_referenced`` if an unfinished transaction
+        refers to the topic.
+        """
+        blockers = self.blockers(topic)
+        if blockers:
+            raise StoreError(
+                "topic_referenced",
+                f'transaction "{blockers[0]}" is unfinished and refers to topic "{topic}"',
+                path=topic,
+                transactional_id=blockers[0],
+            )
+        states = {name: without_topic(state, topic) for name, state in self._states.items()}
+        changed = [name for name, state in states.items() if state is not self._states[name]]
+        if changed or self._name_uncertain:
+            self._rewrite(states)
+        return tuple(sorted(changed, key=layout.name_order))
+
+    def _expire_quietly(self) -> None:
+        """Expire transactions after a successful append. Store an error instead of raising it."""
+        try:
+            self.expire()
+            self.expiry_warning = None
+        except StoreError as error:
+            self.expiry_warning = str(error)
+
+    # -- the file ----------------------------------------------------------------------
+
+    def _write(self, items: Iterable[tuple[Transaction, bytes]]) -> list[tuple[Transaction, int]]:
+        """Append and sync frames. Return each state to keep, with the length of its frame."""
+        if self._file is None:
+            self._file = self._files.open(self._path)
+        self._cut_back(self._file)
+        written, piece, waiting = [], [], 0
+        for state, frame in items:
+            written.append((tj.outlined(state), len(frame)))
+            piece.append(frame)
+            waiting += len(frame)
+            if waiting >= _PIECE:
+                self._file.append(b"".join(piece))
+                piece, waiting = [], 0
+        if piece:
+            self._file.append(b"".join(piece))
+        self._file.fsync()
+        return written
+
+    def _cut_back(self, file: WritableFile) -> None:
+        if file.size != self._end:
+            file.truncate(self._end)
+            file.fsync()
+
+    def _rewrite(self, states: Mapping[str, Transaction]) -> None:
+        """Replace the journal with one frame for each of ``states``.
+
+        These states become the current states.
+        """
+        lengths: dict[str, int] = {}
+        try:
+            self._replace(states, lengths)
+        except OSError as error:
+            raise _unavailable("compacted", reason(error)) from error
+        # A frame is damaged, or another program wrote it in a shorter form and this store's form
+        # exceeds the limit.
+        except FormatError as error:
+            raise _unavailable("compacted", error.message) from error
+        for name in self._states.keys() | states.keys():
+            if states.get(name) is not self._states.get(name):
+                self._changes[name] = states.get(name)
+        self._states, self._lengths = dict(states), lengths
+        self._positions = dict(zip(lengths, accumulate(lengths.values(), initial=0), strict=False))
+        self._live = self._end = sum(lengths.values())
+        self._frames = len(lengths)
+        self._name_uncertain = True
+        self._tail_uncertain = False
+        self.close()
+        try:
+            self._files.sync_directory(self._log_dir)
+        except OSError as error:
+            raise _unavailable("compacted", reason(error)) from error
+        self._name_uncertain = False
+
+    def _replace(self, states: Mapping[str, Transaction], lengths: dict[str, int]) -> None:
+        temporary, copy = self._unused_name(), JournalCopy(states, self._positions, self._lengths)
+        try:
+            with self._files.open_read(self._path) as old, self._files.create(temporary) as file:
+                for name, frame in copy.frames(old.pread):
+                    file.append(frame)
+                    lengths[name] = len(frame)
+                file.fsync()
+            self._files.rename(temporary, self._path)
+        except (OSError, FormatError):
+            discard(self._files, temporary)
+            raise
+
+    def _unused_name(self) -> str:
+        """Return an unused name. Files from an earlier crash are neither read nor removed."""
+        number = 0
+        while True:
+            path = os.path.join(self._log_dir, layout.journal_compaction(number))
+            if self._files.status(path) is None:
+                return path
+            number += 1
+
+
+def encoded(state: Transaction) -> bytes:
+    """Encode a state as a frame. Raises :class:`FormatError` if startup would refuse the state."""
+    problem = import_problem(state)
+    if problem is not None:
+        raise FormatError(problem[0], f'transaction "{state.id}": {problem[1]}')
+    return tj.encode_frame(state)
+
+
+def refuse_to_take_back(known: Transaction | None, state: Transaction) -> None:
+    """Refuse a state that would revert a decided but unfinished commit."""
+    if known is None or known.state != "committing" or known.expired:
+        return
+    if state.epoch != known.epoch or state.state not in {"committing", "committed"}:
+        raise StoreError(
+            "txn_state_invalid",
+            f'transaction "{state.id}" is committing; it has to be finished first',
+            path=layout.JOURNAL,
+            transactional_id=state.id,
+        )
+
+
+def _unavailable(what: str, why: str) -> StoreError:
+    return StoreError(
+        "journal_write_unavailable",
+        f"the journal could not be {what}: {why}",
+        path=layout.JOURNAL,
+    )

@@ -1,0 +1,423 @@
+"""Topics on disk: the manifest and the directories that it declares.
+
+A topic consists of a directory and an entry in the manifest, and no file system can change both in
+one step. The broker refuses to start if it finds logs of an undeclared topic, or a declared topic
+without logs. The steps are ordered so that a crash between two of them loses no data. After
+"crash:", each line shows what the next startup finds or does::
+
+    create     empty logs, synced          -> manifest      crash: undeclared_persisted_topic
+    grow       empty logs, synced          -> manifest      crash: ..._partition_out_of_range
+    alter                                     manifest      crash: the old or the new definition
+    delete     manifest -> logs, synced    -> the rest      crash: undeclared_persisted_topic
+    truncate   intent   -> manifest -> emptied, synced -> empty logs, synced -> intent renamed
+                                            crash: the next startup continues the truncation
+
+Each "manifest" step renames a complete new file over the old one. The definition changes at the
+moment of this rename.
+
+The intent of a truncation is the file ``.cursus_lifecycle_epoch.tmp`` with the next lifecycle epoch
+of the topic. If the manifest has the same epoch at startup, the broker continues the truncation. At
+the end, it renames the file to the lifecycle marker.
+
+If the rename of the manifest succeeds and the sync of ``log_dir`` fails, the request succeeds with
+a durability warning. The next complete save clears the warning. Nothing is deleted until the
+manifest is durable.
+
+The store is not thread-safe, so the broker calls one method at a time. Properties can be read at
+any time.
+
+Source: docs/spec/manifest.md, sections 2.3, 4.3, 5 and 6; docs/spec/README.md, decisions 33 and 34.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+from typing import Any, Final
+
+from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats.json.canonical import UINT64
+from cursus.formats.metadata import manifest as tm
+from cursus.formats.metadata.manifest import ManifestEncoder, TopicDefinition
+from cursus.storage.disk.durable import FileSystem, discard, write_new
+from cursus.storage.disk.log_once import Episode
+from cursus.storage.errors import StoreError, reason
+from cursus.storage.metadata.topic_directories import TopicDirectories
+
+#: Number of partitions of ``__consumer_offsets`` when the broker creates it.
+INTERNAL_PARTITIONS: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class TopicLimits:
+    """The maximum number of topics and partitions. ``None`` means no limit."""
+
+    max_topics: int | None = None
+    max_partitions_per_topic: int | None = None
+    max_partitions: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TopicChange:
+    """The result of a create request. ``opened`` lists new partitions."""
+
+    definition: TopicDefinition
+    created: bool
+    changed: bool
+    opened: range
+
+
+class ManifestStore:
+    """The registry of topics. Each change is durable before the method returns.
+
+    ``definitions`` is the content of the manifest. ``pending`` lists topics with an unfinished
+    truncation, which clients cannot use. ``defaults`` contains values for the fields that a request
+    for a new topic omits.
+    """
+
+    def __init__(
+        self,
+        files: FileSystem,
+        log_dir: str,
+        definitions: Iterable[TopicDefinition] = (),
+        *,
+        pending: Iterable[str] = (),
+        defaults: Mapping[str, Any] | None = None,
+        limits: TopicLimits | None = None,
+    ) -> None:
+        self._files = files
+        self._log_dir = log_dir
+        self._directories = TopicDirectories(files, log_dir)
+        self._definitions = {item.name: _forced(item) for item in definitions}
+        self._defaults = dict(defaults or {})
+        self._limits = limits or TopicLimits()
+        self._pending = set(pending)
+        self._leftover: set[str] = set()
+        self._encoder = ManifestEncoder()
+        self._episode = Episode()
+        self._settled = not self._definitions
+        #: The reason why the last rename of the manifest may not be durable, or ``None``.
+        self.durability_warning: str | None = None
+        #: Number of durability warnings since startup.
+        self.durability_warnings = 0
+
+    def settle(self) -> None:
+        """Make sure that renames made by the previous process are durable.
+
+        The broker calls this before it relies on these renames.
+
+        The previous process may have died between a rename and the sync of the directory. A power
+        loss could then still undo the rename, for example the rename of the manifest. Raises
+        ``OSError``.
+        """
+        self._files.sync_directory(self._log_dir)
+        for name, definition in self._definitions.items():
+            if definition.lifecycle_epoch > 1 and name not in self._pending:
+                self._directories.sync(name)
+        self._settled = True
+
+    # -- current state ---------------------------------------------------------------
+
+    @property
+    def definitions(self) -> Mapping[str, TopicDefinition]:
+        """Every declared topic by name, including those with an unfinished truncation."""
+        return MappingProxyType(self._definitions)
+
+    @property
+    def pending(self) -> frozenset[str]:
+        """Topics whose truncation is unfinished."""
+        return frozenset(self._pending)
+
+    @property
+    def leftover(self) -> frozenset[str]:
+        """Deleted topics whose directory still exists."""
+        return frozenset(self._leftover)
+
+    # -- create, grow, alter -----------------------------------------------------------
+
+    def create(self, name: str, given: Mapping[str, Any]) -> TopicChange:
+        """Create a topic, or change an existing topic (docs/spec/manifest.md, section 5.1).
+
+        ``given`` contains only the fields of the request. For ``__consumer_offsets``, only a higher
+        partition count has an effect. The definition and the empty logs of new partitions are
+        durable when this returns.
+
+        Raises :class:`FormatError` for an invalid field. Raises :class:`StoreError` if the topic
+        cannot be changed now, or if a write fails. After an error, nothing has changed.
+        """
+        tm.check_topic_name(name)
+        if name in tm.RESERVED_NAMES and name not in self._definitions:
+            raise StoreError(
+                "topic_name_reserved_by_broker", f'"{name}" is a name of the broker', path=name
+            )
+        self._require_settled(name)
+        current = self._definitions.get(name)
+        definition, changed = self._merged(current, name, given)
+        opened = range(current.partitions if current else 0, definition.partitions)
+        if opened:
+            self._check_limits(definition)
+        with self._directories.made(name, opened, new=current is None):
+            self._save({**self._definitions, name: definition})
+        return TopicChange(definition, current is None, changed, opened)
+
+    def set_min_in_sync_replicas(self, name: str, value: int | None) -> TopicDefinition:
+        """Set ``min_in_sync_replicas`` of a topic, or clear it with ``None``.
+
+        The value must be between 1 and the replication factor.
+        """
+        current = self._require(name)
+        if value is not None and not 1 <= value <= current.replication_factor:
+            raise FormatError(
+                "min_in_sync_replicas_invalid",
+                f"min_in_sync_replicas {value} is not within 1 and {current.replication_factor}",
+            )
+        changed = replace(current, policy=replace(current.policy, min_in_sync_replicas=value))
+        if changed != current:
+            changed = replace(changed, revision=_next(current.revision, "revision_overflow"))
+        tm.check_internal_contract(changed)
+        self._save({**self._definitions, name: changed})
+        return changed
+
+    def ensure_internal_topic(self, partitions: int = INTERNAL_PARTITIONS) -> TopicChange:
+        """Create ``__consumer_offsets``, or increase its partitions to at least ``partitions``.
+
+        Every startup calls this method. The method also calls :meth:`settle` if necessary.
+        """
+        if not self._settled:
+            self.settle()
+        current = self._definitions.get(layout.INTERNAL_TOPIC)
+        wanted = max(partitions, INTERNAL_PARTITIONS, current.partitions if current else 0)
+        if current is not None and current.partitions == wanted:
+            return TopicChange(current, False, False, range(wanted, wanted))
+        return self.create(layout.INTERNAL_TOPIC, {"partitions": wanted})
+
+    def _merged(
+        self, current: TopicDefinition | None, name: str, given: Mapping[str, Any]
+    ) -> tuple[TopicDefinition, bool]:
+        if name == layout.INTERNAL_TOPIC:
+            given = {key: value for key, value in given.items() if key == "partitions"}
+            if current is None:
+                given = {"partitions": INTERNAL_PARTITIONS, "cleanup_policy": "compact", **given}
+        elif current is None:
+            if given.get("event_sourcing"):
+                # Such a topic is never compacted, whatever the default of the broker is.
+                given = {"cleanup_policy": "delete", **given}
+            given = {**self._defaults, **given}
+        return tm.patch(current, name, given)
+
+    def _check_limits(self, definition: TopicDefinition) -> None:
+        others = [item for item in self._definitions.values() if item.name != definition.name]
+        limits = self._limits
+        checks = (
+            (definition.partitions, layout.MAX_PARTITION + 1, "partitions of a topic"),
+            (definition.partitions, limits.max_partitions_per_topic, "partitions of a topic"),
+            (
+                definition.partitions + sum(item.partitions for item in others),
+                limits.max_partitions,
+                "partitions in all",
+            ),
+            (len(others) + 1, limits.max_topics, "topics"),
+        )
+        for count, limit, what in checks:
+            if limit is not None and count > limit:
+                raise StoreError(
+                    "topic_capacity_exceeded",
+                    f"{count} {what} would pass the limit of {limit}",
+                    path=definition.name,
+                )
+
+    # -- delete --------------------------------------------------------------------------
+
+    def undeclare(self, name: str) -> bool:
+        """Remove a topic from the manifest.
+
+        The topic counts as deleted as soon as the manifest no longer lists it. Returns False if the
+        directory of the manifest could not be synced. :attr:`leftover` then contains the topic. The
+        caller closes the files of the topic and calls :meth:`remove_leftover`. After a
+        :class:`StoreError`, nothing has changed.
+        """
+        if name == layout.INTERNAL_TOPIC:
+            raise StoreError(
+                "internal_topic_delete_forbidden", f"{name} cannot be deleted", path=name
+            )
+        self._require(name)
+        rest = {key: item for key, item in self._definitions.items() if key != name}
+        durable = self._save(rest)
+        self._leftover.add(name)
+        return durable
+
+    def remove_leftover(self, name: str) -> bool:
+        """Remove the directory of a deleted topic. Return True if the directory no longer exists.
+
+        This also removes a directory that remained because a crash interrupted an earlier deletion.
+        """
+        tm.check_topic_name(name)
+        self._require_settled(name)
+        if name in self._definitions:
+            raise StoreError("topic_storage_declared", f'topic "{name}" is declared', path=name)
+        if self.durability_warning is not None and not self._save(self._definitions):
+            return False
+        return self._remove_leftover(name)
+
+    def _remove_leftover(self, name: str) -> bool:
+        try:
+            removed = self._directories.remove(name)
+        except OSError:
+            return False
+        if removed:
+            self._leftover.discard(name)
+        return removed
+
+    # -- truncate ------------------------------------------------------------------------
+
+    def decide_truncation(self, name: str, expected_revision: int) -> None:
+        """Commit to a truncation: write the intent, then save the manifest.
+
+        :attr:`pending` then contains the topic. If it already contained the topic, nothing is
+        written. After a :class:`StoreError`, nothing has changed.
+        """
+        if name == layout.INTERNAL_TOPIC:
+            raise StoreError(
+                "internal_topic_truncate_forbidden", f"{name} cannot be truncated", path=name
+            )
+        if name in self._pending:
+            pending = self._definitions[name]
+            self._require_revision(name, pending.revision - 1, expected_revision)
+            return
+        current = self._require(name)
+        self._require_revision(name, current.revision, expected_revision)
+        definition = replace(
+            current,
+            revision=_next(current.revision, "lifecycle_counter_overflow"),
+            lifecycle_epoch=_next(current.lifecycle_epoch, "lifecycle_counter_overflow"),
+        )
+        try:
+            self._directories.write_intent(name, definition.lifecycle_epoch)
+        except OSError as error:
+            self._directories.forget_intent(name)
+            raise StoreError(
+                "manifest_write_failed",
+                f'the truncation of "{name}" did not begin: {reason(error)}',
+                path=name,
+            ) from error
+        try:
+            self._save({**self._definitions, name: definition})
+        except (StoreError, FormatError):
+            self._directories.forget_intent(name)
+            raise
+        self._pending.add(name)
+
+    def empty_pending(self, name: str) -> None:
+        """Delete all files of a topic that is being truncated, and create new empty logs.
+
+        The caller closes the files first. Raises :class:`StoreError` with ``topic_not_found`` if no
+        truncation is pending. After the error ``topic_lifecycle_pending``, you can call this again.
+        """
+        if name not in self._pending:
+            raise StoreError("topic_not_found", f'no truncation of "{name}" is pending', path=name)
+        definition = self._definitions[name]
+        try:
+            if not self._settled:
+                self.settle()
+            if self.durability_warning is not None and not self._save(self._definitions):
+                raise OSError(self.durability_warning)
+            self._directories.empty_for(name, definition.lifecycle_epoch, definition.partitions)
+        except (OSError, StoreError, FormatError) as error:
+            raise unfinished_truncation(name, error) from error
+
+    def seal_pending(self, name: str) -> TopicDefinition:
+        """Complete a truncation. The caller first removes everything that refers to the topic."""
+        try:
+            self._directories.seal(name)
+        except OSError as error:
+            raise unfinished_truncation(name, error) from error
+        self._pending.discard(name)
+        return self._definitions[name]
+
+    # -- saving ----------------------------------------------------------------------------
+
+    def save(self) -> bool:
+        """Write the manifest again. Return False if it may not be durable.
+
+        Source: docs/spec/manifest.md, section 6.
+        """
+        return self._save(self._definitions)
+
+    def _save(self, definitions: Mapping[str, TopicDefinition]) -> bool:
+        data = self._encoder.encode(definitions)
+        path = os.path.join(self._log_dir, layout.MANIFEST)
+        temporary = os.path.join(self._log_dir, layout.MANIFEST_TEMP)
+        try:
+            write_new(self._files, temporary, data)
+            self._files.rename(temporary, path)
+        except OSError as error:
+            discard(self._files, temporary)
+            text = f"the manifest could not be saved: {reason(error)}"
+            self._episode.begin(text)
+            raise StoreError("manifest_write_failed", text, path=layout.MANIFEST) from error
+        self._definitions = dict(definitions)
+        try:
+            self._files.sync_directory(self._log_dir)
+        except OSError as error:
+            self.durability_warnings += 1
+            self.durability_warning = (
+                f"the manifest was renamed, but its directory was not synced: {reason(error)}"
+            )
+            self._episode.begin(self.durability_warning)
+            return False
+        self._episode.end("the manifest is on disk again")
+        self.durability_warning = None
+        return True
+
+    # -- refusals ------------------------------------------------------------------------------
+
+    def _require(self, name: str) -> TopicDefinition:
+        tm.check_topic_name(name)
+        self._require_settled(name)
+        found = self._definitions.get(name)
+        if found is None:
+            raise StoreError("topic_not_found", f'there is no topic "{name}"', path=name)
+        return found
+
+    def _require_settled(self, name: str) -> None:
+        if name in self._pending:
+            raise StoreError(
+                "topic_lifecycle_pending",
+                f'the truncation of topic "{name}" is unfinished',
+                path=name,
+            )
+
+    def _require_revision(self, name: str, revision: int, expected: int) -> None:
+        if revision != expected:
+            raise StoreError(
+                "topic_revision_conflict",
+                f'topic "{name}" is at revision {revision}, the request expects {expected}',
+                path=name,
+                revision=revision,
+            )
+
+
+def unfinished_truncation(name: str, error: OSError | StoreError | FormatError) -> StoreError:
+    """Create the error for a truncation that could not be finished."""
+    why = reason(error) if isinstance(error, OSError) else error.message
+    return StoreError(
+        "topic_lifecycle_pending",
+        f'the truncation of "{name}" is unfinished: {why}',
+        path=name,
+    )
+
+
+def _forced(definition: TopicDefinition) -> TopicDefinition:
+    """Set the fixed policy of the internal topic (docs/spec/manifest.md, section 2.3)."""
+    if definition.name == layout.INTERNAL_TOPIC:
+        return replace(definition, policy=tm.INTERNAL_POLICY)
+    return definition
+
+
+def _next(counter: int, code: str) -> int:
+    if counter >= UINT64[1]:
+        raise FormatError(code, "a counter of the topic cannot grow any more")
+    return counter + 1

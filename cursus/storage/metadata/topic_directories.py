@@ -1,0 +1,235 @@
+"""Create, empty and remove the directory of a topic.
+
+``manifest_store`` decides when to do this. The order of the steps ensures that the next startup can
+handle the state after a crash::
+
+    make       create the directory, sync log_dir, create empty logs, sync the directory
+    empty      remove the logs, sync, remove everything else, sync
+    intent     write and sync .cursus_lifecycle_epoch.tmp, sync the directory
+
+At startup, the broker does not treat a directory without logs as a topic. Links are not followed.
+
+Source: docs/spec/manifest.md, sections 1, 4.1, 4.3 and 5.1 to 5.4; docs/spec/README.md, decision
+33.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from cursus import layout
+from cursus.findings import FormatError
+from cursus.formats.metadata import checkpoints
+from cursus.layout import FileKind
+from cursus.replay.survey.topics import is_leftover
+from cursus.storage.disk.durable import FileSystem, FileType, discard, write_new
+from cursus.storage.errors import StoreError, reason
+
+
+class TopicDirectories:
+    """The directories of topics below ``log_dir``. Every method can raise ``OSError``."""
+
+    def __init__(self, files: FileSystem, log_dir: str) -> None:
+        self._files = files
+        self._log_dir = log_dir
+
+    def sync(self, name: str) -> None:
+        """Make the names in the directory of a topic durable."""
+        self._files.sync_directory(self._path(name))
+
+    # -- creating ----------------------------------------------------------------------
+
+    @contextmanager
+    def made(self, name: str, partitions: range, *, new: bool) -> Iterator[None]:
+        """Create empty logs for new partitions. They are durable inside the ``with`` block.
+
+        ``new`` means that the topic is not declared yet. If the block raises an exception, the new
+        logs are removed. Raises :class:`StoreError` with ``topic_storage_without_definition`` if
+        the directory contains other data, and with ``topic_storage_write_failed`` if the operating
+        system reports an error.
+        """
+        made: list[str] = []
+        try:
+            self._make(name, partitions, made, new=new)
+            yield
+        except (OSError, StoreError, FormatError) as error:
+            self._take_back(made)
+            if not isinstance(error, OSError):
+                raise
+            raise StoreError(
+                "topic_storage_write_failed",
+                f"the storage of the topic could not be made: {reason(error)}",
+                path=name,
+            ) from error
+
+    def _make(self, name: str, partitions: range, made: list[str], *, new: bool) -> None:
+        if not partitions:
+            return
+        directory = self._path(name)
+        status = self._files.status(directory)
+        if status is None:
+            self._files.make_directory(directory)
+            made.append(directory)
+        elif status.type != "directory":
+            raise StoreError(
+                "topic_storage_without_definition",
+                f'the entry for topic "{name}" is a {status.type}, not a directory',
+                path=name,
+            )
+        else:
+            self._clear_leftovers(name, None if new else partitions)
+        # Sync even if the directory exists, because the process that created the directory may have
+        # been killed before it synced the directory.
+        self._files.sync_directory(self._log_dir)
+        for partition in partitions:
+            path = os.path.join(directory, layout.segment_log(partition, 0))
+            self._files.create(path).close()
+            made.append(path)
+        self._files.sync_directory(directory)
+
+    def _take_back(self, made: list[str]) -> None:
+        for path in reversed(made):
+            with suppress(OSError):
+                self._remove(path)
+        for directory in dict.fromkeys(os.path.dirname(path) for path in made):
+            with suppress(OSError):
+                self._files.sync_directory(directory)
+
+    def _clear_leftovers(self, name: str, partitions: range | None) -> None:
+        """Remove the files that remain after an unfinished deletion.
+
+        ``partitions`` limits this to the given partitions. Only derived files, temporary files,
+        locks, and the marker of an undeclared topic are removed. If there is any other file, this
+        raises :class:`StoreError` and removes nothing.
+        """
+        directory = self._path(name)
+        removable = []
+        for entry in self._files.list_directory(directory):
+            path = os.path.join(directory, entry)
+            status = self._files.status(path)
+            kind = status.type if status is not None else "other"
+            told = layout.classify((name, entry), directory=kind == "directory")
+            if partitions is not None and told.partition not in partitions:
+                continue
+            if not self._is_leftover(name, entry, told.kind, kind):
+                raise StoreError(
+                    "topic_storage_without_definition",
+                    f'"{name}/{entry}" already exists, and no topic declares it',
+                    path=layout.topic_file(name, entry),
+                )
+            removable.append(path)
+        for path in removable:
+            self._remove(path)
+
+    def _is_leftover(self, name: str, entry: str, kind: FileKind, found: FileType) -> bool:
+        if kind is not FileKind.AGGREGATE_DIRECTORY:
+            return is_leftover(kind, found)
+        inside = self._files.list_directory(os.path.join(self._path(name), entry))
+        kinds = (layout.classify((name, entry, file), directory=False).kind for file in inside)
+        return is_leftover(kind, found, kinds)
+
+    # -- removing ----------------------------------------------------------------------
+
+    def remove(self, name: str) -> bool:
+        """Remove the directory of a topic durably. Return False if the path is not a directory."""
+        directory = self._path(name)
+        status = self._files.status(directory)
+        if status is None:
+            return True
+        if status.type != "directory":
+            return False  # the broker did not create this file or link
+        self._empty(directory)
+        self._files.remove_directory(directory)
+        self._files.sync_directory(self._log_dir)
+        return True
+
+    def _empty(self, directory: str, *, keep: str | None = None) -> None:
+        """Remove everything in a directory, logs first, and sync it.
+
+        After the first sync, a crash no longer leaves undeclared logs.
+        """
+        entries = [name for name in self._files.list_directory(directory) if name != keep]
+        logs = [name for name in entries if layout.is_log_name(name)]
+        for name in logs:
+            self._remove(os.path.join(directory, name))
+        if logs:
+            self._files.sync_directory(directory)
+        for name in entries:
+            if not layout.is_log_name(name):
+                self._remove(os.path.join(directory, name))
+        if len(entries) > len(logs):
+            self._files.sync_directory(directory)
+
+    def _remove(self, path: str) -> None:
+        """Remove an entry and everything below it."""
+        pending = [path]
+        while pending:
+            last = pending[-1]
+            status = self._files.status(last)
+            if status is None:
+                pending.pop()
+            elif status.type != "directory":
+                self._files.unlink(last)
+                pending.pop()
+            elif inside := self._files.list_directory(last):
+                pending.extend(os.path.join(last, name) for name in inside)
+            else:
+                self._files.remove_directory(last)
+                pending.pop()
+
+    # -- truncation --------------------------------------------------------------------
+
+    def write_intent(self, name: str, epoch: int) -> None:
+        """Write the intent of a truncation durably.
+
+        ``epoch`` is the next lifecycle epoch of the topic.
+        """
+        directory = self._path(name)
+        if self._files.status(directory) is None:
+            self._files.make_directory(directory)
+            self._files.sync_directory(self._log_dir)
+        write_new(self._files, self._intent(name), checkpoints.encode_lifecycle_epoch(epoch))
+        self._files.sync_directory(directory)
+
+    def forget_intent(self, name: str) -> None:
+        """Remove the intent file of a truncation that was not recorded in the manifest."""
+        discard(self._files, self._intent(name))
+
+    def empty_for(self, name: str, epoch: int, partitions: int) -> None:
+        """Delete all files of a topic that is being truncated, and create new empty logs.
+
+        The intent file remains until :meth:`seal`, so that the next startup can continue the
+        truncation.
+        """
+        if not self._has_intent(name, epoch):
+            # An earlier attempt failed after it renamed the intent file. Write the intent again.
+            self.write_intent(name, epoch)
+        directory = self._path(name)
+        self._empty(directory, keep=layout.LIFECYCLE_EPOCH_TEMP)
+        # The removal of the old logs is durable before new logs with the same names are created.
+        for partition in range(partitions):
+            path = os.path.join(directory, layout.segment_log(partition, 0))
+            self._files.create(path).close()
+        self._files.sync_directory(directory)
+
+    def seal(self, name: str) -> None:
+        """Complete the truncation: rename the intent to the lifecycle marker."""
+        marker = os.path.join(self._path(name), layout.LIFECYCLE_EPOCH)
+        self._files.rename(self._intent(name), marker)
+        self._files.sync_directory(self._path(name))
+
+    def _has_intent(self, name: str, epoch: int) -> bool:
+        path = self._intent(name)
+        if self._files.status(path) is None:
+            return False
+        wanted = checkpoints.encode_lifecycle_epoch(epoch)
+        with self._files.open_read(path) as file:
+            return file.pread(len(wanted) + 1, 0) == wanted
+
+    def _intent(self, name: str) -> str:
+        return os.path.join(self._path(name), layout.LIFECYCLE_EPOCH_TEMP)
+
+    def _path(self, name: str) -> str:
+        return os.path.join(self._log_dir, name)

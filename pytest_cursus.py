@@ -192,8 +192,8 @@ class CaseItem(pytest.Item):
         """Fail with the differences, and without a traceback."""
         _require_system("a Cursus case")
         from cursus.console.display import safe_text
-        from inspect_db.fixtures.checking import check
-        from inspect_db.fixtures.updating import update_case
+        from inspect_db.fixtures.runner import check
+        from inspect_db.fixtures.update import update_case
 
         outcome = (update_case if self.config.getoption("cursus_update") else check)(self.path)
         if not outcome.passed:
@@ -222,7 +222,7 @@ class CaseCopy:
     @cached_property
     def database(self) -> Database:
         """The open database. It is built on first use, from ``log_dir`` as it is then."""
-        from inspect_db.fixtures.checking import database_of
+        from inspect_db.fixtures.runner import database_of
 
         return self._closing.enter_context(database_of(self.fixture, self.log_dir))
 

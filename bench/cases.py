@@ -15,7 +15,8 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.formats import timestamps
 from cursus.formats.record import Record
 from cursus.formats.segment import offset_index
-from inspect_db import fixtures, judging
+from inspect_db import fixtures
+from inspect_db.check import judgement
 
 #: Most of the data is in the segment that gets damaged, which is the hardest case.
 SHARES: Final = {("orders", 0): 12, ("orders", 1): 2, ("clicks", 0): 3, ("clicks", 3): 3}
@@ -83,7 +84,7 @@ def reduce_damage(scale: Scale) -> Figures:
         log_dir = place / "logs"
         write(log_dir, 0 if scale.quick else 500_000_000)
         figures["log_bytes"] = sum(path.stat().st_size for path in log_dir.glob("*/*.log"))
-        figures["verdict_s"] = seconds(lambda: judging.judge(str(log_dir), as_of=AS_OF))
+        figures["verdict_s"] = seconds(lambda: judgement.judge(str(log_dir), as_of=AS_OF))
         kinds = damages(log_dir)
         for name, damage in kinds.items():
             with damaged(log_dir, damage):
@@ -96,7 +97,7 @@ def reduce_damage(scale: Scale) -> Figures:
 
 def _drafting(name: str, log_dir: Path, into: Path) -> Callable[[], None]:
     def work() -> None:
-        with judging.examined(str(log_dir), as_of=AS_OF) as (evidence, plan):
+        with judgement.examined(str(log_dir), as_of=AS_OF) as (evidence, plan):
             fixtures.draft(name, into, plan, evidence, reduce_for=30, redact=True)
 
     return work

@@ -23,8 +23,8 @@ from typing import Final
 from bench.harness import Benchmark, Figures, Goal, Scale
 from bench.history_data import History, Shape
 from cursus import layout
-from inspect_db.database import open_database
-from inspect_db.documents import groups
+from inspect_db.db.database import open_database
+from inspect_db.pages import groups
 from inspect_db.sql import catalogue, session
 
 MIB: Final = 1 << 20

@@ -29,8 +29,8 @@ from bench.index_data import Shape, append, make, make_consumers
 from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import plan
 from cursus.replay.survey.survey import survey
-from inspect_db.database import open_database, reading
-from inspect_db.digest import digest
+from inspect_db.db.database import open_database, reading
+from inspect_db.db.digest import digest
 from inspect_db.load.writer import open_for_writing
 from inspect_db.sql import catalogue, session
 

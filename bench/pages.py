@@ -20,8 +20,8 @@ from typing import Final
 
 from bench.harness import Benchmark, Figures, Goal, Scale
 from inspect_db import fixtures, load
+from inspect_db.datasette.server import instance
 from inspect_db.schema import script
-from inspect_db.serving import instance
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 FIXTURE: Final = "shop-killed"

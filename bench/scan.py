@@ -21,7 +21,7 @@ from cursus.layout import FileKind
 from cursus.replay.index_check import MAX_INDEX_BYTES
 from cursus.replay.interfaces import Entry, SegmentRef, SegmentScan
 from cursus.replay.startup import plan
-from inspect_db.load.digests import BlockDigester
+from inspect_db.load.scan.digests import BlockDigester
 
 RECORDS: Final = 2_000_000
 SMALL_FILES: Final = 20_000

@@ -31,7 +31,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import sqlite
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
-from inspect_db.database import read_only_uri, readable_path
+from inspect_db.db.database import read_only_uri, readable_path
 from inspect_db.schema import (
     PACKED_TABLES,
     SchemaObject,
@@ -41,8 +41,8 @@ from inspect_db.schema import (
     schema_objects,
 )
 from inspect_db.sql import parameters
-from inspect_db.sql.plain import for_statement, plain
-from inspect_db.sql.words import tokens_of
+from inspect_db.sql.lexer import tokens_of
+from inspect_db.sql.python_values import for_statement, plain
 
 _NO_ZONE: Final = (
     "a time without a zone was compared as text with a space after the date, but stored times have "
@@ -138,7 +138,7 @@ with empty_database() as _empty:
 def engine(path: str) -> sa.Engine:
     """A read-only SQLAlchemy engine for a database.
 
-    Raises :class:`inspect_db.database.DatabaseFileError`.
+    Raises :class:`inspect_db.db.database.DatabaseFileError`.
     """
     # SQLAlchemy decodes a URL given as text, so "#" or "?" in a path would cut off the mode.
     file = read_only_uri(readable_path(path)).partition("?")[0]

@@ -12,11 +12,11 @@ from typing import Any, Final, Self
 
 from cursus.console.display import safe_bytes, safe_text
 from cursus.console.terminal import counted
-from inspect_db.judging import Judgement, stored_judgement
+from inspect_db.check.judgement import Judgement, stored_judgement
 from inspect_db.sql.catalogue import query_or_table
-from inspect_db.sql.plain import for_query, for_statement
+from inspect_db.sql.lexer import column_keys
+from inspect_db.sql.python_values import for_query, for_statement
 from inspect_db.sql.session import Reply, ask, questioned
-from inspect_db.sql.words import column_keys
 from inspect_db.values import SqlValue
 
 #: How many rows the ``repr`` of an answer shows, how many a notebook, and how much of a value.

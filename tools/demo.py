@@ -23,7 +23,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from cursus.formats import timestamps
-from inspect_db import fixtures, judging
+from inspect_db import fixtures
+from inspect_db.check import judgement
 
 ROOT = Path(__file__).resolve().parent.parent
 #: The fixtures that the table lists, and what happened to each.
@@ -76,7 +77,7 @@ def judge(where: Path, moments: dict[str, int]) -> list[str]:
     print("Would a Cursus broker start on these log directories?\n")
     print(bold(f"{'directory':<25}{'verdict':<20}what happened to the broker"))
     for name, as_of in moments.items():
-        verdict = judging.judge(str(where / name), as_of=as_of).verdict
+        verdict = judgement.judge(str(where / name), as_of=as_of).verdict
         print(f"{name:<25}{verdict:<20}{STORIES[name]}", flush=True)
         expected = fixtures.load(ROOT / "fixtures" / name).case["broker"]["effect"]
         if verdict != {"starts": "starts_clean"}.get(expected, expected):

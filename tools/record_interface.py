@@ -157,7 +157,7 @@ class Installed:
         return self._rows(f'select * from "{name}" limit 0', {})[0]
 
     def _of_routes(self, _: str) -> list[str]:
-        from inspect_db.datasette.pages import ROUTES
+        from inspect_db.datasette.routes import ROUTES
 
         return [re.sub(r"\?P<\w+>", "", pattern) for pattern, _ in ROUTES]
 
@@ -245,9 +245,9 @@ class Installed:
 
     @cached_property
     def _datasette(self) -> Any:
-        from inspect_db import serving
+        from inspect_db.datasette import server
 
-        return serving.instance(self._database, str(self._log_dir))
+        return server.instance(self._database, str(self._log_dir))
 
     def _get(self, path: str) -> Any:
         async def get() -> Any:

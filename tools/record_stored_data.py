@@ -27,8 +27,9 @@ from cursus.broker.runtime import Settings
 from cursus.formats import timestamps
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
-from inspect_db import digest, fixtures, load
-from inspect_db.database import SCHEMA_VERSION, reading
+from inspect_db import fixtures, load
+from inspect_db.db import digest
+from inspect_db.db.database import SCHEMA_VERSION, reading
 from inspect_db.sql import catalogue, session
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -34,8 +34,8 @@ from cursus.replay.plan import Plan
 from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.bootstrap.steps import Step, Target, owner_step, route, steps
+from inspect_db.check.renames import undone
 from inspect_db.failure import Failure
-from inspect_db.renames import undone
 from inspect_db.salvage import Directory, opened_copies, policies
 
 _UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")

@@ -73,8 +73,8 @@ def command(
     Example:
       inspect-db build /var/lib/cursus -o DATABASE
     """
-    from inspect_db.database import reading
-    from inspect_db.judging import stored_headline, stored_release
+    from inspect_db.check.judgement import stored_headline, stored_release
+    from inspect_db.db.database import reading
     from inspect_db.load import BuildOptions, build
     from inspect_db.schema.coverage import coverage_of
 

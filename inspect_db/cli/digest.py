@@ -24,8 +24,8 @@ def command(database: str, tables: bool) -> None:
     Example:
       inspect-db digest DATABASE
     """
-    from inspect_db import digest
-    from inspect_db.database import reading
+    from inspect_db.db import digest
+    from inspect_db.db.database import reading
 
     with reading(database) as connection:
         with stage("reading"):

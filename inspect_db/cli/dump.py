@@ -14,7 +14,7 @@ from inspect_db.cli.output import say, show
 
 if TYPE_CHECKING:
     from cursus.findings import Finding
-    from inspect_db.dump import Row
+    from inspect_db.files.dump import Row
 
 
 @click.command("dump")
@@ -52,7 +52,9 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
     """
     from cursus.findings import Finding
     from cursus.replay import verdict_text
-    from inspect_db import dump, sources, verdict
+    from inspect_db import sources
+    from inspect_db.files import dump
+    from inspect_db.incident import verdict
 
     def emit(item: Row | Finding) -> None:
         if isinstance(item, Finding) and jsonl:

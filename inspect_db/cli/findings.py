@@ -35,7 +35,7 @@ def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of
     Example:
       inspect-db findings /var/lib/cursus --csv > findings.csv
     """
-    from inspect_db import verdict
+    from inspect_db.incident import verdict
 
     found = judgement_of(log_dir, config, as_of, topic=True).findings
     if form != "table":

@@ -84,15 +84,15 @@ def new(
     Example:
       inspect-db fixture new /var/lib/cursus lost-commits --reduce --redact
     """
-    from inspect_db import judging
-    from inspect_db.fixtures import drafting
+    from inspect_db.check import judgement
+    from inspect_db.fixtures import capture
 
     source = click.get_current_context().get_parameter_source("time_limit")
     if source is not ParameterSource.DEFAULT and not reduce:
         raise click.UsageError("--time-limit needs --reduce.")
-    drafting.require_new(name, Path(into), log_dir)
-    with judging.examined(log_dir, config, as_of) as (evidence, plan), stage("drafting"):
-        folder = drafting.draft(
+    capture.require_new(name, Path(into), log_dir)
+    with judgement.examined(log_dir, config, as_of) as (evidence, plan), stage("drafting"):
+        folder = capture.draft(
             name,
             Path(into),
             plan,
@@ -128,12 +128,13 @@ def check(directory: str, as_json: bool, update: bool) -> int:
       inspect-db fixture check fixtures
       inspect-db fixture check fixtures/lost-commits --update
     """
-    from inspect_db.fixtures import case, checking, updating
+    from inspect_db.fixtures import case, runner
+    from inspect_db.fixtures import update as updating
 
     outcomes = []
     root = Path(directory)
     for folder in case.folders(root):
-        outcome = updating.update_case(folder) if update else checking.check(folder)
+        outcome = updating.update_case(folder) if update else runner.check(folder)
         if folder != root.resolve():
             outcome = replace(outcome, name=folder.relative_to(root).as_posix())
         outcomes.append(outcome)

@@ -13,9 +13,10 @@ from cursus.findings import Finding
 from cursus.formats import timestamps
 from cursus.layout import FileKind
 from cursus.replay.index_check import load_index
-from inspect_db import judging, verdict
+from inspect_db.check import judgement
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import show, write_json
+from inspect_db.incident import verdict
 
 
 @click.group("index")
@@ -58,7 +59,7 @@ def check(log_dir: str, as_json: bool) -> None:
 def _reports(log_dir: str) -> Iterator[tuple[str, int, int, list[Finding]]]:
     """The path of each index, its numbers of entries and of valid entries, and its findings."""
     now = timestamps.from_unix_ns(time.time_ns())
-    with judging.examined(log_dir, as_of=now) as (evidence, plan):
+    with judgement.examined(log_dir, as_of=now) as (evidence, plan):
         by_path = defaultdict(list)
         for item in plan.findings:
             by_path[item.path].append(item)

@@ -22,7 +22,7 @@ def command(log_dir: tuple[str, ...], form: Format) -> None:
     Example:
       inspect-db inventory /var/lib/cursus --json
     """
-    from inspect_db.inventory import COLUMNS, inventory
+    from inspect_db.files.inventory import COLUMNS, inventory
 
     columns = ("type", "kind", "size", "path") if form == "table" else COLUMNS
     rows = inventory(log_dir)

@@ -76,7 +76,7 @@ def command(
     if (name is None) == (sql is None):
         raise click.UsageError("give either the name of a query or --sql")
     values = parameters(given)
-    from inspect_db.cli.asked import Asked
+    from inspect_db.cli.query_source import Asked
     from inspect_db.sql.catalogue import query_or_table
     from inspect_db.sql.session import Question, ask, ask_each
 

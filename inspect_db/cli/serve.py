@@ -13,7 +13,7 @@ from inspect_db.cli.options import PATH
 from inspect_db.cli.output import say
 
 if TYPE_CHECKING:
-    from inspect_db.datasette.host_names import HostRules
+    from inspect_db.datasette.allowed_hosts import HostRules
 
 
 @click.command("serve")
@@ -72,19 +72,19 @@ def command(
     """
     if not (base_url.startswith("/") and base_url.endswith("/")):
         raise click.UsageError("--base-url must begin and end with /")
-    from inspect_db import serving
+    from inspect_db.datasette import server
 
-    serving.require_datasette()
-    from inspect_db.datasette import host_names
+    server.require_datasette()
+    from inspect_db.datasette import allowed_hosts
 
-    rules = host_names.HostRules(frozenset(map(host_names.allowed_name, allowed)), say)
+    rules = allowed_hosts.HostRules(frozenset(map(allowed_hosts.allowed_name, allowed)), say)
     # Payloads reach other machines only if the user has asked for that.
     local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
-    own_evidence = evidence is None and local and serving.has_records(database)
+    own_evidence = evidence is None and local and server.has_records(database)
     if own_evidence:
         evidence = database[0]
-    with serving.database_of(database, evidence) as path:
-        serving.check(path, evidence)
+    with server.database_of(database, evidence) as path:
+        server.check(path, evidence)
         if own_evidence:
             say("the pages show payloads too; to hide them, serve a database of `inspect-db build`")
         evidence = os.path.abspath(evidence) if evidence is not None else None
@@ -99,24 +99,24 @@ def _serve(
     rules: HostRules,
     own_evidence: bool,
 ) -> None:
-    from inspect_db import serving
+    from inspect_db.datasette import server
 
     host, port, base_url = address
     folder, name = os.path.split(os.path.abspath(database))
     os.chdir(folder)  # Datasette then shows only the name of the file, not its path
-    serving.limit_memory()
+    server.limit_memory()
     sys.setswitchinterval(0.0005)  # switch threads often, so that pages do not wait long
-    datasette = serving.instance(name, evidence, base_url)
+    datasette = server.instance(name, evidence, base_url)
     # This instance does not know the log directory, so none of its pages can reveal a payload.
-    for_others = serving.instance(name, None, base_url).app() if own_evidence else None
+    for_others = server.instance(name, None, base_url).app() if own_evidence else None
     application = rules.guard(datasette.app(), for_others)
     import uvicorn
 
-    with serving.listen(host, port) as waiting:
+    with server.listen(host, port) as waiting:
         shown = f"[{host}]" if ":" in host else host
-        page = f"http://{shown}:{waiting.getsockname()[1]}{serving.home(datasette)}"
+        page = f"http://{shown}:{waiting.getsockname()[1]}{server.home(datasette)}"
         say(f"serving {named} at {page} (Ctrl-C ends it)")
-        if evidence is None and (option := serving.evidence_option(name)):
+        if evidence is None and (option := server.evidence_option(name)):
             say("To see payloads, start it again with this option:")
             click.echo(f"  {option}", err=True)  # not wrapped, so that it can be copied
         config = uvicorn.Config(

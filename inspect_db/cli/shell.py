@@ -19,7 +19,7 @@ from inspect_db.cli.queries import describe, list_queries
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
-    from inspect_db.cli.asked import Asked
+    from inspect_db.cli.query_source import Asked
     from inspect_db.sql.session import Question
 
 _COMMANDS: Final = {
@@ -65,7 +65,7 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     Example:
       inspect-db shell DATABASE --evidence /var/lib/cursus
     """
-    from inspect_db.cli.asked import Asked
+    from inspect_db.cli.query_source import Asked
 
     with Asked(database, evidence, parameters(attached)) as asked:
         asked.connection()

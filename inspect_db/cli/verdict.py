@@ -60,7 +60,8 @@ def command(
       inspect-db verdict /var/lib/cursus --fill-from /backups/monday.tar.gz
     """
     from cursus.console.terminal import Command
-    from inspect_db import sources, verdict
+    from inspect_db import sources
+    from inspect_db.incident import verdict
 
     if fill_from and len(log_dir) > 1:
         raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.ONE_COPY}")

@@ -48,7 +48,7 @@ def command(
       inspect-db watch /var/lib/cursus -o DATABASE --interval 10
     """
     from inspect_db.load import BuildOptions
-    from inspect_db.watch import watch
+    from inspect_db.load.watch import watch
 
     def line(text: str) -> None:
         moment = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

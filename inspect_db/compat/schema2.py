@@ -17,8 +17,8 @@ import numpy as np
 from cursus.formats import timestamps
 from cursus.replay.interfaces import SegmentRef, SegmentScan
 from cursus.replay.verdicts import CAUSES
-from inspect_db.load.offset_runs import OffsetRuns, RecordKind
-from inspect_db.load.partition_offsets import LiveSegment, partition_offsets
+from inspect_db.offsets.offset_runs import OffsetRuns, RecordKind
+from inspect_db.offsets.partition_offsets import LiveSegment, partition_offsets
 from inspect_db.schema import script
 from inspect_db.values import from_number, from_number_or_none, number, time_text
 from inspect_db.values import name as stored_name

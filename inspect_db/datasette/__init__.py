@@ -15,7 +15,7 @@ that were built with ``inspect-db build``.
 :mod:`cells`        render the values in tables, with links and units
 :mod:`addresses`    create the URLs of our pages, for names that can contain arbitrary bytes
 :mod:`csv_files`    make the CSV files of our databases safe for spreadsheets
-:mod:`pages`        choose the document (:mod:`inspect_db.documents`) and template for each URL
+:mod:`pages`        choose the document (:mod:`inspect_db.pages`) and template for each URL
 :mod:`answers`      read a request for a page, and create the response
 :mod:`show`         format numbers, times, sizes and payloads
 :mod:`markup`       create the tables and bars of our pages

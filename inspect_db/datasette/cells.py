@@ -15,7 +15,7 @@ from markupsafe import Markup, escape
 
 from cursus.console.display import safe_bytes, safe_text
 from cursus.console.terminal import counted
-from inspect_db.datasette.addresses import Addresses
+from inspect_db.datasette.urls import Addresses
 
 #: Maximum length of a name in a table, in characters. The linked page shows the whole name.
 NAME: Final = 120

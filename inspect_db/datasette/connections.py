@@ -34,17 +34,17 @@ from datasette.database import Database, QueryInterrupted, Results
 from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
-from inspect_db.database import DatabaseFileError, read_only_uri, readable_path
-from inspect_db.datasette import asking, csv_files, permissions
-from inspect_db.datasette.addresses import QUERY
+from inspect_db.datasette import csv_files, permissions, queries
 from inspect_db.datasette.metadata import LABELS
+from inspect_db.datasette.urls import QUERY
+from inspect_db.db.database import DatabaseFileError, read_only_uri, readable_path
 from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import lacking
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.checks import with_nearest_columns
+from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.parameters import Adapted
-from inspect_db.sql.searching import SEARCHES, Found
-from inspect_db.sql.words import column_keys
+from inspect_db.sql.search import SEARCHES, Found
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
 ANSWER: Final = 8 << 20
@@ -103,7 +103,7 @@ class Cost:
     shape: str | None = None
     held: int = 0
     ended: bool = False
-    remarks: asking.Remarks = field(default_factory=asking.Remarks)
+    remarks: queries.Remarks = field(default_factory=queries.Remarks)
 
     @property
     def statement(self) -> bool:
@@ -459,7 +459,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
         # Only the statement whose rows the client gets is truncated. Others count or sample.
         shown = truncate and cost is not None and cost.lane != "page"
-        remarks = asking.Remarks()
+        remarks = queries.Remarks()
         # A user who may not view the evidence still searches the payloads in the database.
         evidence = False
         if shown and cost is not None and cost.table.removeprefix(QUERY) in SEARCHES:
@@ -471,7 +471,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             if cost is None or cost.lane == "page":
                 return run(connection, Adapted(sql, {}), {} if params is None else params)
             if shown and isinstance(params, dict):
-                found = asking.named(
+                found = queries.named(
                     connection,
                     cost.table,
                     sql,
@@ -487,11 +487,11 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 if found is not None:
                     return run(connection, *found)
             from_client = cost.lane == "sql" and cost.table in {"", "-"}
-            statement, values = asking.statement(connection, sql, params, typed=from_client)
+            statement, values = queries.statement(connection, sql, params, typed=from_client)
             remarks.notes += statement.notes
             results = run(connection, statement, values)
             if shown and from_client:
-                asking.require_known(connection, str(self.path), sql)
+                queries.require_known(connection, str(self.path), sql)
             return results
 
         visit = permissions.current_visit()
@@ -504,7 +504,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 # Notes come from tables, so a reader gets them only with permission.
                 cost.remarks.lack, cost.remarks.asked = remarks.lack, remarks.asked
                 cost.remarks.cut = len(results.rows) if download and results.truncated else None
-                for more in asking.further_notes(sql, remarks, milliseconds / 1000, evidence):
+                for more in queries.further_notes(sql, remarks, milliseconds / 1000, evidence):
                     with suppress(Forbidden):
                         remarks.notes += await self.execute_fn(more)
                 cost.remarks.notes = remarks.notes

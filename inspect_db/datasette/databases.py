@@ -15,18 +15,18 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from inspect_db import database as database_files
 from inspect_db import sources
-from inspect_db.database import READABLE_VERSIONS
-from inspect_db.datasette.addresses import typed_name
 from inspect_db.datasette.connections import (
     EvidenceConnection,
     EvidenceDatabase,
     Signature,
     signature,
 )
+from inspect_db.datasette.urls import typed_name
+from inspect_db.db import database as database_files
+from inspect_db.db.database import READABLE_VERSIONS
+from inspect_db.db.record_reader import EvidenceReader, ReadRefused
 from inspect_db.failure import Failure
-from inspect_db.reading import EvidenceReader, ReadRefused
 from inspect_db.sql import functions
 from inspect_db.sql.catalogue import QueryError, integer, moment
 from inspect_db.values import SqlValue

@@ -15,13 +15,13 @@ from inspect_db.datasette import (
     csv_files,
     databases,
     metadata,
-    pages,
+    middleware,
     permissions,
-    releases,
-    requests,
+    routes,
+    versions,
 )
-from inspect_db.datasette.addresses import QUERY, Addresses, addresses_in
 from inspect_db.datasette.connections import current_cost
+from inspect_db.datasette.urls import QUERY, Addresses, addresses_in
 
 __all__ = [
     "actor_from_request",
@@ -56,11 +56,11 @@ def startup(datasette: Any) -> Any:
     async def describe() -> None:
         try:
             for name, item in databases.ours(datasette):
-                await releases.describe(datasette, addresses_in(datasette, item), name)
+                await versions.describe(datasette, addresses_in(datasette, item), name)
         except (AttributeError, TypeError, sqlite3.Error) as error:
             _step_back("tables and queries have no descriptions", error)
 
-    return describe if releases.stores_metadata(datasette) else None
+    return describe if versions.stores_metadata(datasette) else None
 
 
 def _step_back(without: str, error: Exception) -> None:
@@ -98,7 +98,7 @@ def canned_queries(datasette: Any, database: str) -> Any:
     """The named queries of our databases, for Datasette 0.65."""
     if not databases.is_ours(datasette, database):
         return {}
-    return releases.queries(datasette, database)
+    return versions.queries(datasette, database)
 
 
 @hookimpl
@@ -157,7 +157,7 @@ def _static(datasette: Any, database: str | None, *names: str) -> list[str]:
 @hookimpl
 def register_routes() -> list[tuple[str, Callable[..., Any]]]:
     """The URLs of our pages, and the functions that handle them."""
-    return [(pattern, permissions.protected(view)) for pattern, view in pages.ROUTES]
+    return [(pattern, permissions.protected(view)) for pattern, view in routes.ROUTES]
 
 
 @hookimpl
@@ -170,7 +170,7 @@ def actor_from_request(request: Any) -> None:
 @hookimpl
 def asgi_wrapper(datasette: Any) -> Callable[[Any], Any]:
     """Check and limit the requests for our databases."""
-    return requests.guard(datasette)
+    return middleware.guard(datasette)
 
 
 @hookimpl(hookwrapper=True)
@@ -179,9 +179,9 @@ def handle_exception(datasette: Any, exception: BaseException) -> Generator[None
 
     Datasette calls no other hook for its error pages, so they would lack our navigation bar.
     """
-    requests.blame(exception)
+    middleware.blame(exception)
     outcome = yield
-    if own := requests.error_page(datasette, exception):
+    if own := middleware.error_page(datasette, exception):
         outcome.force_result([own])
 
 

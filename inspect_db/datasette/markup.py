@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from markupsafe import Markup, escape
 
-from inspect_db.documents import Object
+from inspect_db.pages import Object
 
 #: A heading, or a heading and its default order, such as ``("Size", "-bytes")``. The heading of a
 #: column of numbers begins with ``#``.

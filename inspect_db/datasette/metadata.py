@@ -21,10 +21,10 @@ from urllib.parse import quote
 
 import apsw
 
+from inspect_db.check.judgement import stored_headline
 from inspect_db.compat.unconverted import NEEDS_PACKAGE, runnable
-from inspect_db.database import SCHEMA_VERSION, as_stored, reading
-from inspect_db.datasette.addresses import Addresses, query_name
-from inspect_db.judging import stored_headline
+from inspect_db.datasette.urls import Addresses, query_name
+from inspect_db.db.database import SCHEMA_VERSION, as_stored, reading
 from inspect_db.schema import RECORD_VIEWS, hidden_tables, schema_objects
 from inspect_db.schema.coverage import Coverage, coverage_of
 from inspect_db.sql.catalogue import NamedQuery, Parameter, by_occasion, named_queries

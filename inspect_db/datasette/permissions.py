@@ -22,7 +22,7 @@ from typing import Any, Final
 from datasette import Forbidden
 from datasette.utils import tilde_decode
 
-from inspect_db.datasette.addresses import QUERY
+from inspect_db.datasette.urls import QUERY
 from inspect_db.schema import hidden_tables, schema_objects, schema_scripts
 from inspect_db.sql.functions import FUNCTIONS
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from cursus.console.terminal import counted
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
-from inspect_db.load.digests import Blocks, read_blocks
+from inspect_db.load.scan.digests import Blocks, read_blocks
 from inspect_db.values import from_name
 
 

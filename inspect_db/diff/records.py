@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple
 from cursus.console.terminal import counted, spanned
 from cursus.layout import INTERNAL_TOPIC, numbered_segment
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
+from inspect_db.db.record_reader import read_fully
 from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.failure import Failure
-from inspect_db.reading import read_fully
 from inspect_db.schema import schema_objects
 from inspect_db.values import from_name, from_number
 

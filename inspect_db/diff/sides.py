@@ -14,12 +14,12 @@ from cursus.evidence.directory import LogDirectory
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from cursus.replay.release import Release
 from inspect_db import sources
-from inspect_db.database import reading
-from inspect_db.judging import judge, stored_judgement
+from inspect_db.check.judgement import judge, stored_judgement
+from inspect_db.db.database import reading
+from inspect_db.db.record_reader import open_directory
 from inspect_db.load import BuildOptions, build
-from inspect_db.reading import open_directory
 from inspect_db.schema.coverage import coverage_of
-from inspect_db.sources.unpacking import private_folder
+from inspect_db.sources.extract import private_folder
 from inspect_db.values import from_name
 
 

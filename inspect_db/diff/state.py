@@ -14,10 +14,10 @@ from cursus.replay import verdict_text
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.diff.result import Change, Values
 from inspect_db.diff.sides import Pair, Side
+from inspect_db.incident.verdict import lost_json
 from inspect_db.schema.columns import TEXTS
 from inspect_db.schema.columns import kind as kind_of
 from inspect_db.values import from_name
-from inspect_db.verdict import lost_json
 
 _TOPIC: Final = (
     "state lifecycle_epoch declared_partitions revision replication_factor idempotent "

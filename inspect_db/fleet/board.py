@@ -16,11 +16,11 @@ from cursus.formats import timestamps
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.release import Release
 from inspect_db import sources
+from inspect_db.check.judgement import Judgement, judge
 from inspect_db.failure import Failure
 from inspect_db.fleet.exports import Exported, NotReplaced, export
-from inspect_db.judging import Judgement, judge
+from inspect_db.incident.verdict import EXIT_CODES, finding_json
 from inspect_db.load.options import BuildOptions
-from inspect_db.verdict import EXIT_CODES, finding_json
 
 #: The exit code of each status, from the worst to the best. A source that was not examined comes
 #: first, so that no other line hides it from a script.

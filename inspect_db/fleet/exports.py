@@ -29,11 +29,11 @@ from cursus.evidence.fs.identity import is_inside
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db import sources
-from inspect_db.database import reading
+from inspect_db.check.judgement import Judgement, judge
+from inspect_db.db.database import reading
 from inspect_db.failure import Failure
-from inspect_db.judging import Judgement, judge
 from inspect_db.load import BuildOptions, build
-from inspect_db.sources.unpacking import private_folder
+from inspect_db.sources.extract import private_folder
 from inspect_db.sql.gaps import gaps_of, summary
 
 #: This folder marks a folder of exports.

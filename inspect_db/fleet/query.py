@@ -19,7 +19,7 @@ import duckdb
 from cursus.console.terminal import counted
 from inspect_db.failure import Failure
 from inspect_db.fleet.exports import published
-from inspect_db.sources.unpacking import private_folder
+from inspect_db.sources.extract import private_folder
 
 #: Values of other types, such as times and lists, are printed as DuckDB writes them.
 _PLAIN: Final = re.compile(

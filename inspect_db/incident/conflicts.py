@@ -18,7 +18,7 @@ from cursus.console.shell import quote
 from cursus.console.terminal import counted
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Evidence
-from inspect_db.incident.result import Impact, Incident, Step
+from inspect_db.check.assessment import Impact, Incident, Step
 
 _BEFORE_ENDING: Final = r"(?=\.[^.]*$|$)"
 #: Syncthing; ownCloud; Dropbox, Nextcloud and Seafile, in several languages; Resilio.

@@ -19,7 +19,7 @@ from cursus.formats.segment import control_record as control_marker
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Partition
-from inspect_db.incident.history import Commits
+from inspect_db.incident.journal_commits import Commits
 from inspect_db.salvage import Directory
 from inspect_db.salvage.log import Log
 

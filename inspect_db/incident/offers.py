@@ -12,15 +12,14 @@ from cursus.evidence.checksums import has_changed
 from cursus.formats.recovery import positions
 from cursus.replay.finding_limits import listed
 from cursus.replay.plan import Plan
+from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.steps import addresses
-from inspect_db.incident import places, replacement, rereading
+from inspect_db.check.assessment import Offer
+from inspect_db.incident import offset_mapping, output_folder, replacement
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import loss_of
 from inspect_db.incident.replacement import AGAIN
-from inspect_db.incident.resending import warn_of_order
-from inspect_db.incident.result import Offer
 from inspect_db.incident.way_out import CommandContext
-from inspect_db.recovery import route
 from inspect_db.salvage import Copy, Directory
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.from_copies import newest_first
@@ -81,19 +80,19 @@ def _unproven_positions(directory: Directory, at: CommandContext) -> Iterator[Of
         for key in directory.wanted
         if any(key in item.offsets for item in readers)
     }
-    if not (records := sum(rereading.new_offsets(directory, readers, losses))):
+    if not (records := sum(offset_mapping.new_offsets(directory, readers, losses))):
         return
     try:
         saved = at.beside(directory.evidence).salvage
-    except places.NoPlace:
+    except output_folder.NoPlace:
         return  # the way out says what is needed, and the next verdict makes this offer
     yield Offer(
         "unproven_positions",  # scripts may run the kind "positions", which skips nothing
         f"Before consumers start, the application's owner can give "
         f"{listed([group.group for group in groups])} the last readable commit. That saves up to "
         f"{counted(records, 'repeated record')}, but {positions.UNPROVEN_RISK}."
-        + route.about_connecting(at.settings),
-        route.reset_command(os.path.join(saved, positions.UNPROVEN_NAME), at.settings),
+        + cutover.about_connecting(at.settings),
+        cutover.reset_command(os.path.join(saved, positions.UNPROVEN_NAME), at.settings),
         records=records,
     )
 
@@ -124,8 +123,8 @@ def _recovery(
         new_dir = at.beside(directory.evidence).new_dir
         copies = [os.path.abspath(path) for path in at.fill_from]
         source = directory.plan.log_dir
-        command = route.recover_command(source, new_dir, fill_from=copies, config=at.config)
-    except places.NoPlace as error:
+        command = cutover.recover_command(source, new_dir, fill_from=copies, config=at.config)
+    except output_folder.NoPlace as error:
         then = f"{error} {AGAIN}"
     return Offer(
         "recovery",
@@ -156,10 +155,10 @@ def _whole_salvage(copy: Copy, found: Sequence[Leftover], at: CommandContext, nu
         text += f" The directory lacks {listed(absent)}."
     command, then = None, "To compare its records, save them:"
     try:
-        need = places.Need(route.saved_size(places.size_of(copy.evidence)))
+        need = output_folder.Need(cutover.saved_size(output_folder.size_of(copy.evidence)))
         saved = at.new_path(f"from-copy-{number}", need)
         command = f"inspect-db salvage {quote(copy.name)} -o {quote(saved)}"
-    except places.NoPlace as error:
+    except output_folder.NoPlace as error:
         then = f"{error} {AGAIN}"
     records = sum(item.records or 0 for item in found)
     return Offer("other_history", f"{text} {then}", command, copy.name, records=records)
@@ -174,13 +173,15 @@ def _of(item: Leftover, plan: Plan, at: CommandContext, number: int) -> Offer:
     else:
         # A topic can have an offer for its settings and another for its records.
         name = item.topic[:100] + "-settings" * (item.kind == "settings")
-        need = places.Need(route.saved_size(places.size_of(item.copy.evidence, item.topic)))
+        need = output_folder.Need(
+            cutover.saved_size(output_folder.size_of(item.copy.evidence, item.topic))
+        )
         try:
             saved, then = quote(at.new_path(f"{name}-from-copy-{number}", need)), _THEN[item.kind]
             command = (
                 f"inspect-db salvage {quote(item.copy.name)} --topic={quote(item.topic)} -o {saved}"
             )
-        except places.NoPlace as error:
+        except output_folder.NoPlace as error:
             then = f"{error} {AGAIN}"
         if item.precedes_log and command:
             then = _PRECEDING
@@ -194,4 +195,19 @@ def _of(item: Leftover, plan: Plan, at: CommandContext, number: int) -> Offer:
             then = f"{doubt}, so records may be wrong. {then}"
     return Offer(
         item.kind, f"{item}. {then}", command, item.copy.name, item.topic, item.group, item.records
+    )
+
+
+# What an operator must know before sending saved records to a topic that has newer ones.
+
+
+def warn_of_order(topic: str, *plans: Plan) -> str:
+    """Sentences with a space at their end if one of the directories compacts ``topic``."""
+    found = (plan.manifest.by_name.get(topic) for plan in plans)
+    if not any(item and "compact" in item.policy.cleanup_policy for item in found):
+        return ""
+    return (
+        "The topic is compacted, so a saved record that you send replaces the newer value of its "
+        "key. Stop its applications, keep its present records with `cursus consume --jsonl`, and "
+        "send those again last. "
     )

@@ -18,11 +18,11 @@ from cursus.replay.finding_limits import listed
 from cursus.replay.losses import select_faults
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
-from inspect_db.incident import impact, places
+from inspect_db.bootstrap import cutover
+from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
+from inspect_db.incident import impact, output_folder
 from inspect_db.incident.losses import UNKNOWN, Count
-from inspect_db.incident.result import Assessment, Impact, Incident, Offer, Step
 from inspect_db.incident.way_out import CommandContext
-from inspect_db.recovery import route
 from inspect_db.salvage import Copy, Directory
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.expiry import expiry
@@ -60,15 +60,15 @@ def fill_empty(directory: Directory, at: CommandContext) -> tuple[Copy, Assessme
     risk = _risk(directory.plan, comparison, at)
     try:
         unpack, replace = _commands(directory, copy, at, execute=True)
-    except places.NoPlace:
+    except output_folder.NoPlace:
         return None  # the offer says what is needed
     warning = f" Afterwards {risk}, unless you raise it first." if risk else ""
     steps = [
-        route.STOP,
+        cutover.STOP,
         *([Step("Unpack the backup.", unpack)] if unpack else []),
         Step(f"Put the backup into the directory.{warning}", replace),
-        route.START,
-        route.START_APPLICATIONS,
+        cutover.START,
+        cutover.START_APPLICATIONS,
     ]
     text = (
         f"Something is missing. The directory is empty, but {copy.label} has {_count(found)}. "
@@ -99,7 +99,7 @@ def offer(
         then = f"But {risk}. Read this plan, and add --execute if you accept it:"
     try:
         command = " && ".join(filter(None, _commands(directory, copy, at, execute=not risk)))
-    except places.NoPlace as error:
+    except output_folder.NoPlace as error:
         then = f"{error} {AGAIN}"
     if _has_stale_checksums(copy):
         unpack = "unpack it, and " * bool(copy.source and copy.source.archive)
@@ -136,8 +136,8 @@ def _commands(
 ) -> tuple[str | None, str]:
     """The command that unpacks an archive, and the replacement. Raises :class:`places.NoPlace`."""
     packed = copy.source.archive if copy.source else None
-    written = places.size_of(copy.evidence) if packed else 0
-    need = places.Need(written, places.size_of(directory.evidence))
+    written = output_folder.size_of(copy.evidence) if packed else 0
+    need = output_folder.Need(written, output_folder.size_of(directory.evidence))
     unpack, source = None, copy.name
     if packed:
         folder = at.new_path("unpacked", need)
@@ -145,7 +145,7 @@ def _commands(
         unpack = f"mkdir -p {quote(folder)} && {tool} {quote(packed)} {into} {quote(folder)}"
         source = os.path.normpath(folder + _inside_archive(copy))
     archive = at.new_path("archive", need)
-    return unpack, route.replace_command(at.log_dir, source, archive, at.config, execute=execute)
+    return unpack, cutover.replace_command(at.log_dir, source, archive, at.config, execute=execute)
 
 
 def _risk(plan: Plan, comparison: Comparison, at: CommandContext) -> str | None:

@@ -7,7 +7,7 @@ from typing import Final
 
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, counted, display_width, padded
-from inspect_db.incident.result import Assessment, Impact, Offer
+from inspect_db.check.assessment import Assessment, Impact, Offer
 
 MEASURES: Final[Mapping[str, str]] = {
     "destroyed": "records destroyed",

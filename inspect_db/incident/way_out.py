@@ -21,13 +21,13 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.finding_limits import listed
 from cursus.replay.interfaces import Evidence
 from cursus.user_files import read_limited
+from inspect_db.bootstrap import cutover
+from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import addresses, new_paths, quote
-from inspect_db.incident import places
-from inspect_db.incident.places import Need
-from inspect_db.incident.result import Step
-from inspect_db.recovery import route
-from inspect_db.recovery.route import START, START_APPLICATIONS, STOP
-from inspect_db.renames import UNPACK, Rename
+from inspect_db.check.assessment import Step
+from inspect_db.check.renames import UNPACK, Rename
+from inspect_db.incident import output_folder
+from inspect_db.incident.output_folder import Need
 from inspect_db.salvage.orphans import Orphan
 
 
@@ -48,7 +48,7 @@ class CommandContext:
 
     def place(self, need: Need, *, above_first: bool = False) -> str:
         """The folder for new files. Raises :class:`places.NoPlace`."""
-        return places.choose(
+        return output_folder.choose(
             self.log_dir, need, self.settings, self.fill_from, above_first=above_first
         )
 
@@ -56,9 +56,11 @@ class CommandContext:
         """An unused path in :meth:`place`."""
         return new_paths(os.path.realpath(self.log_dir), self.place(need), [ending])[0]
 
-    def beside(self, evidence: Evidence) -> route.Beside:
+    def beside(self, evidence: Evidence) -> cutover.Beside:
         """The paths of the recovery that the way out makes. Raises :class:`places.NoPlace`."""
-        return route.Beside.unused(self.new_path("recovered", places.of_recovery(evidence)))
+        return cutover.Beside.unused(
+            self.new_path("recovered", output_folder.of_recovery(evidence))
+        )
 
 
 REPEAT: Final = Step("Then run `inspect-db verdict` again.")
@@ -84,7 +86,7 @@ def look_for_copies(at: CommandContext) -> Step:
 
 def with_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
     """In a recovery, the hints join the first step, so that ``recover`` has the same numbers."""
-    if route.NEW_BACKUP not in steps:
+    if cutover.NEW_BACKUP not in steps:
         return (*hints, *steps)
     text = " ".join(step.text for step in (*hints, steps[0]))
     return (structs.replace(steps[0], text=text), *steps[1:])
@@ -98,7 +100,7 @@ def add_after_stop(step: Step, steps: Sequence[Step]) -> list[Step]:
     """
     stop = next((it for it in steps if it.command == STOP.command), STOP)
     rest = [it for it in steps if it != stop]
-    if route.NEW_BACKUP not in rest:
+    if cutover.NEW_BACKUP not in rest:
         return with_starts([stop, step, *rest])
     text = f"{stop.text.removesuffix(':')} with `{stop.command}`. {step.text}"
     return [structs.replace(step, text=text), *rest]
@@ -186,9 +188,9 @@ def archive_copy(at: CommandContext, folder: Orphan, size: int) -> Iterator[Step
 def _archiving(at: CommandContext, topic: str, records: int, size: int) -> tuple[str, str, str]:
     """The quoted paths of the salvage and of the moved folder, and the command that moves it."""
     real = os.path.realpath(at.log_dir)
-    need = Need(route.saved_size(size) if records else 0, size)
-    folder = at.place(need, above_first=places.can_rename(real, os.path.dirname(real)))
-    copied = not places.can_rename(at.log_dir, folder)
+    need = Need(cutover.saved_size(size) if records else 0, size)
+    folder = at.place(need, above_first=output_folder.can_rename(real, os.path.dirname(real)))
+    copied = not output_folder.can_rename(at.log_dir, folder)
     saved, target = new_paths(real, folder, (f"{topic[:100]}-saved", "orphans"))
     # Outside a terminal, its JSON has a problem for each record. Errors go to stderr.
     move = (
@@ -236,10 +238,10 @@ def move_groups(
         remedy = "leave out the topic's resets, and accept repeats"
         text += f" {positions.warn_of_new_records(outrun, remedy)}."
     return Step(
-        text + route.about_connecting(at.settings),
+        text + cutover.about_connecting(at.settings),
         " && ".join(commands),
         owner=True,
-        without=route.state_cost(again),
+        without=cutover.state_cost(again),
     )
 
 
@@ -261,17 +263,17 @@ def obstacle(danger: str) -> Iterator[Step]:
     yield REPEAT
 
 
-def without_place(error: places.NoPlace) -> tuple[Step, ...]:
+def without_place(error: output_folder.NoPlace) -> tuple[Step, ...]:
     """The route if its new files can be put nowhere."""
     return Step(str(error)), REPEAT
 
 
 def recover(
     at: CommandContext,
-    beside: route.Beside,
+    beside: cutover.Beside,
     unknown: Sequence[str],
     borrowed: Iterable[str],
-    offsets: route.Offsets,
+    offsets: cutover.Offsets,
     *,
     older_release: bool,
 ) -> Iterator[Step]:
@@ -288,8 +290,10 @@ def recover(
         )
     text += "".join(f" Check the result: {warning}." for warning in borrowed)
     copies = [os.path.abspath(path) for path in at.fill_from]
-    command = route.recover_command(at.log_dir, beside.new_dir, fill_from=copies, config=at.config)
-    yield from route.list_steps(
+    command = cutover.recover_command(
+        at.log_dir, beside.new_dir, fill_from=copies, config=at.config
+    )
+    yield from cutover.list_steps(
         at.log_dir,
         beside,
         at.settings,
@@ -322,7 +326,7 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
     archive = str(guard.detail["archive"])
     record = ReplaceRecord("log_dir", at.log_dir, archive, None if source is None else str(source))
     finish = Step("Finish the replacement.", record.command(at.log_dir, at.config))
-    beside = route.Beside(str(source))
+    beside = cutover.Beside(str(source))
     if source is None or _is_file(beside.report) is False:
         yield from (STOP, finish, START, START_APPLICATIONS)
     else:
@@ -330,11 +334,11 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
             STOP,
             Step("The new directory is already built."),
             finish,
-            *route.after_replace(_owners_steps(at, beside)),
+            *cutover.after_replace(_owners_steps(at, beside)),
         )
 
 
-def _owners_steps(at: CommandContext, beside: route.Beside) -> Iterator[Step]:
+def _owners_steps(at: CommandContext, beside: cutover.Beside) -> Iterator[Step]:
     """The steps for the files of positions that a finished recovery has left."""
     dated = []
     outrun: Sequence[str] = ()
@@ -349,7 +353,7 @@ def _owners_steps(at: CommandContext, beside: route.Beside) -> Iterator[Step]:
         if (seen := _is_file(file)) is False or (file == beside.positions and _moves_nobody(file)):
             continue
         origin = "partly from earlier commits" * (file != beside.positions)
-        step, more = route.owners_step(file, at.settings, _FROM_START, origin, outrun), ""
+        step, more = cutover.owners_step(file, at.settings, _FROM_START, origin, outrun), ""
         if not (seen and os.access(file, os.R_OK)):
             more = " This account cannot read the file, so use the one that ran the recovery."
         if seen is None:

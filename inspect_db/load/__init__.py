@@ -17,9 +17,9 @@ Source: docs/design.md, principle 9; docs/spec/README.md, decision 17.
 from __future__ import annotations
 
 from inspect_db.load.build import build
-from inspect_db.load.consumers import load_consumers
-from inspect_db.load.fill import create_schema
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress, RecordsMode
+from inspect_db.load.pipeline import create_schema
+from inspect_db.load.tables.consumers import load_consumers
 from inspect_db.load.writer import Writer
 
 __all__ = [

@@ -24,11 +24,11 @@ from cursus.evidence.fs.identity import is_inside
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db import sources
-from inspect_db.database import NO_TEMPORARY_SPACE, built_from, is_database_file
+from inspect_db.db.database import NO_TEMPORARY_SPACE, built_from, is_database_file
 from inspect_db.failure import Failure
-from inspect_db.load.fill import fill
 from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
+from inspect_db.load.pipeline import fill
 from inspect_db.load.writer import open_for_writing
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.schema.partial import restrict

@@ -13,15 +13,15 @@ from typing import Final
 
 from cursus import layout
 from cursus.formats import timestamps
-from inspect_db.judging import Judgement
-from inspect_db.load.consumers import load_consumers
-from inspect_db.load.fill import create_schema
-from inspect_db.load.findings import load_build, load_findings
-from inspect_db.load.logs import Logs
+from inspect_db.check.judgement import Judgement
 from inspect_db.load.options import BuildOptions, BuildResult
-from inspect_db.load.partition_offsets import NO_LOG, Reached
-from inspect_db.load.snapshots import SnapshotLoader
+from inspect_db.load.pipeline import create_schema
+from inspect_db.load.tables.consumers import load_consumers
+from inspect_db.load.tables.findings import load_build, load_findings
+from inspect_db.load.tables.logs import Logs
+from inspect_db.load.tables.snapshots import SnapshotLoader
 from inspect_db.load.writer import Row, Writer, open_for_writing
+from inspect_db.offsets.partition_offsets import NO_LOG, Reached
 from inspect_db.schema import script
 from inspect_db.sources.report_replay import Replayed, log_end, replay
 from inspect_db.sources.reports import Partition, Reports, Segment

@@ -36,14 +36,19 @@ from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import Survey
 from cursus.system import sync_to_disk
-from inspect_db.database import SCHEMA_VERSION, DatabaseFileError, database_version, open_database
-from inspect_db.load.assessed import TABLES as ASSESSED
-from inspect_db.load.digests import BlockDigester, digest_up_to, read_blocks
-from inspect_db.load.files import Content
+from inspect_db.db.database import (
+    SCHEMA_VERSION,
+    DatabaseFileError,
+    database_version,
+    open_database,
+)
 from inspect_db.load.options import BuildOptions, config_text
-from inspect_db.load.outdated import Outdated
-from inspect_db.load.scan_cache import CachedScan, CacheError, KnownSegments, decode_scan
-from inspect_db.load.scanning import Item, ResumePoint
+from inspect_db.load.scan.cache import CachedScan, CacheError, KnownSegments, decode_scan
+from inspect_db.load.scan.digests import BlockDigester, digest_up_to, read_blocks
+from inspect_db.load.scan.segment_loader import Item, ResumePoint
+from inspect_db.load.tables.assessment import TABLES as ASSESSED
+from inspect_db.load.tables.files import Content
+from inspect_db.load.tables.stale_rows import Outdated
 from inspect_db.schema import empty_database
 from inspect_db.values import SqlName, SqlNumber, from_name, from_number, number
 

@@ -19,9 +19,9 @@ from cursus.replay.interfaces import Entry
 from cursus.replay.survey import guard
 from cursus.settings.table import DEFAULTS
 from inspect_db import sources
+from inspect_db.bootstrap.cutover import Beside, recovery_size
 from inspect_db.failure import Failure
-from inspect_db.recovery.private import TAKEN
-from inspect_db.recovery.route import Beside, recovery_size
+from inspect_db.recovery.private_broker import TAKEN
 
 
 @dataclass(frozen=True, slots=True)

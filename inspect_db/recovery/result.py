@@ -12,7 +12,7 @@ import msgspec
 
 from cursus.formats.json import user_json as typed_json
 from cursus.formats.metadata.access_risks import Risk
-from inspect_db.incident.result import Step
+from inspect_db.check.assessment import Step
 
 
 class Topic(msgspec.Struct, frozen=True):

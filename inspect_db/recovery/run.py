@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
 from msgspec import structs
@@ -18,21 +18,23 @@ from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.lock_probe import is_path_in_use
 from cursus.formats.metadata import access_risks as access
 from cursus.formats.recovery import expectations, positions
+from cursus.formats.recovery.expectations import ExpectedTopic
 from cursus.formats.recovery.salvage_report import Report
 from cursus.host import mounts
 from cursus.user_files import read_limited
 from inspect_db import sources
+from inspect_db.bootstrap import cutover
+from inspect_db.bootstrap.definitions import expectations_of
+from inspect_db.check.assessment import Step
 from inspect_db.failure import Failure
-from inspect_db.incident.result import Step
-from inspect_db.recovery import result, route, sealing
-from inspect_db.recovery.guesses import guesses
+from inspect_db.recovery import finalise, result
 from inspect_db.recovery.missing import missing
-from inspect_db.recovery.private import PrivateBroker
+from inspect_db.recovery.private_broker import PrivateBroker
 from inspect_db.recovery.request import Request, require_outside, size_needed
-from inspect_db.recovery.restoring import expected_topics, fill
+from inspect_db.recovery.restore_step import expected_topics, fill
 from inspect_db.recovery.result import Result
-from inspect_db.recovery.screen import EXAMPLE, screen
-from inspect_db.recovery.workshop import Workshop, taken, workshop, write
+from inspect_db.recovery.summary import EXAMPLE, screen
+from inspect_db.recovery.work_dir import Workshop, taken, workshop, write
 from inspect_db.salvage import salvage_with_report
 
 
@@ -62,7 +64,7 @@ def recover(request: Request) -> Result:
     return found
 
 
-def _earlier(beside: route.Beside, digest: str) -> Result:
+def _earlier(beside: cutover.Beside, digest: str) -> Result:
     """The result of an earlier run, if it is whole and answers the same request."""
     new_dir = beside.new_dir
     try:
@@ -75,8 +77,8 @@ def _earlier(beside: route.Beside, digest: str) -> Result:
         raise taken(new_dir, ", but the source or the options have changed since its recovery")
     problem: str | None = "it has another checksum list, or none"
     with suppress(FileNotFoundError, NotADirectoryError):
-        if sealing.list_digest(new_dir) == found.checksum_list:
-            problem = sealing.problem_of(new_dir)
+        if finalise.list_digest(new_dir) == found.checksum_list:
+            problem = finalise.problem_of(new_dir)
     for path in filter(None, (found.salvage, found.positions, found.expected)):
         problem = problem or (None if os.path.exists(path) else f"{path} is missing")
     if problem:
@@ -108,10 +110,10 @@ def _build(
     sent = asyncio.run(fill(broker, salvage, wanted))
 
     with stage("validating the new directory"):
-        sealing.seal(shop.log_dir)
-        topics, groups = sealing.counted_in(shop.log_dir, sent)
+        finalise.seal(shop.log_dir)
+        topics, groups = finalise.counted_in(shop.log_dir, sent)
     on_disk = source.name if source.archive is None else None
-    warnings = list(sealing.hand_over(shop.log_dir, on_disk, beside.new_dir))
+    warnings = list(finalise.hand_over(shop.log_dir, on_disk, beside.new_dir))
     if on_disk and (where := mounts.ends_before(beside.new_dir, on_disk)):
         warnings.append(
             f"{beside.new_dir} is {where}, so it will be lost, together with the salvage and the "
@@ -166,7 +168,7 @@ def _build(
         source_state=state,
         borrowed=report.borrowed,
         warnings=tuple(warnings),
-        checksum_list=sealing.list_digest(shop.log_dir),
+        checksum_list=finalise.list_digest(shop.log_dir),
         access=risks,
         logins=logins,
     )
@@ -195,8 +197,8 @@ def _is_in_use(source: sources.Source) -> bool:
 
 def _again(request: Request, expect: str | None) -> str:
     """The command for another recovery, which needs another name."""
-    new_dir = route.Beside.unused(f"{request.beside.new_dir}-again").new_dir
-    return route.recover_command(
+    new_dir = cutover.Beside.unused(f"{request.beside.new_dir}-again").new_dir
+    return cutover.recover_command(
         request.source, new_dir, fill_from=request.fill_from, config=request.config, expect=expect
     )
 
@@ -234,9 +236,9 @@ def _steps(
         return
     if in_use:
         text = "A broker was using the source, so this was only a rehearsal. Recover again."
-        yield from (route.STOP, Step(text, _again(request, request.expect)))
+        yield from (cutover.STOP, Step(text, _again(request, request.expect)))
         return
-    steps = route.list_steps(
+    steps = cutover.list_steps(
         "BROKERS_LOG_DIR" if source.archive else source.name,
         request.beside,
         request.settings,
@@ -256,8 +258,39 @@ def _steps(
             yield structs.replace(step, text=text)
 
 
-def _offsets(report: Report, sent: restore.Plan) -> route.Offsets:
+def _offsets(report: Report, sent: restore.Plan) -> cutover.Offsets:
     exact, earlier = (
         sum(it.offset for it in found) for found in (sent.positions or (), sent.dated)
     )
-    return route.Offsets(exact, earlier, report.dated_positions, report.outrun_topics)
+    return cutover.Offsets(exact, earlier, report.dated_positions, report.outrun_topics)
+
+
+# Settings for the topics that the salvage has no definition of.
+
+
+def guesses(
+    source: sources.Source, report: Report, names: Collection[str]
+) -> Iterator[ExpectedTopic]:
+    """What file names and a damaged manifest still show about the topics ``names``.
+
+    A topic of which they show nothing is left out, so that it gets the broker's defaults.
+    """
+    if not names:
+        return
+    try:
+        with LogDirectory.at(source.files()) as evidence:
+            topics = expectations_of(evidence, [], with_groups=False).topics
+    except LogDirectoryError as error:
+        raise Failure.of(error) from None
+    shown = {item.topic: item for item in topics}
+    counts = {item.topic: item.partition + 1 for item in report.partitions}
+    with_snapshots = {item.topic for item in report.partitions if item.snapshots}
+    for name in sorted(names):
+        found = shown.get(name, ExpectedTopic(name, 1))
+        found = structs.replace(
+            found,
+            partitions=max(found.partitions, counts.get(name, 1)),
+            event_sourcing=found.event_sourcing or name in with_snapshots,
+        )
+        if found != ExpectedTopic(name, found.partitions):
+            yield found

@@ -26,9 +26,9 @@ from cursus.formats.segment.columns import (
     record_prefix,
 )
 from cursus.formats.segment.text_column import Mask, TextColumn
+from inspect_db.salvage.extents import Stretch, Stretches
 from inspect_db.salvage.frames import Segment
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.stretches import Stretch, Stretches
 from inspect_db.salvage.transactions import Entry
 
 #: Below this number of records, columns are slower than single records.

@@ -18,9 +18,9 @@ from cursus.replay.plan import Plan
 from cursus.replay.record_counts import find_foreign_folders
 from cursus.replay.survey import guard
 from inspect_db import sources
+from inspect_db.check.judgement import examined
+from inspect_db.check.renames import Rename, alone, rotated
 from inspect_db.failure import Failure
-from inspect_db.judging import examined
-from inspect_db.renames import Rename, alone, rotated
 from inspect_db.salvage.definitions import declared_topics
 from inspect_db.salvage.log import Log
 

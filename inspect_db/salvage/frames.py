@@ -48,8 +48,8 @@ from cursus.replay.batches import Batch
 from cursus.replay.interfaces import ByteSource, Evidence, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.rows.records import ScannedRecord
 from inspect_db.failure import Failure
-from inspect_db.salvage import stretches
-from inspect_db.salvage.stretches import NO_STRETCHES, STRETCH, Stretch, Stretches
+from inspect_db.salvage import extents
+from inspect_db.salvage.extents import NO_STRETCHES, STRETCH, Stretch, Stretches
 
 _KNOWN: Final = frozenset({MAGIC, *LAYOUTS})
 _ROWS_AT_ONCE: Final = 1 << 12
@@ -114,14 +114,14 @@ class Segment:
                 raise _changed(ref) from error
         if self.scan.findings:
             self._doubt_offsets(hwm)
-        self.frames = stretches.joined(self.frames, older=older)
+        self.frames = extents.joined(self.frames, older=older)
         unread = ref.size - int(self.frames["length"].sum()) - self._undecoded_bytes
         self.unread_bytes = 0 if self.scan.end == "in_progress" else unread
 
     def holes(self) -> Iterator[Hole]:
         """The parts of the file between its good records."""
         good = self.frames[~self.frames["doubtful"]]
-        last = stretches.last_offsets(good)
+        last = extents.last_offsets(good)
         for row, position, end in _holes(good, self.ref.size):
             start = int(last[row - 1]) + 1 if row else self.ref.base
             stop = int(good["offset"][row]) if row < len(good) else MAX_OFFSET + 1
@@ -169,7 +169,7 @@ class Segment:
     def _may_hide_strays(self) -> bool:
         """If an older log repeats an offset, ``stretches.astray`` needs its single records."""
         rows = np.concatenate([NO_STRETCHES, *self._found])
-        return self._older and bool(stretches.overlapping(rows[np.argsort(rows["offset"])]).any())
+        return self._older and bool(extents.overlapping(rows[np.argsort(rows["offset"])]).any())
 
     def _visit(self, batch: RecordBatch) -> None:
         columns = batch.columns()
@@ -189,7 +189,7 @@ class Segment:
         )
         if batch.reachable:
             # The examination of a hole needs the record before it.
-            rows = np.concatenate([stretches.joined(rows[:-1], older=self._older), rows[-1:]])
+            rows = np.concatenate([extents.joined(rows[:-1], older=self._older), rows[-1:]])
         self._found.append(rows)
 
     def _add_found(self) -> None:
@@ -340,12 +340,12 @@ class Segment:
         ref, frames = self.ref, self.frames
         if not len(frames):
             return
-        offsets, ends = frames["offset"], stretches.last_offsets(frames)
+        offsets, ends = frames["offset"], extents.last_offsets(frames)
         first, last = int(offsets[0]), int(ends[-1])
         end = MAX_OFFSET if ref.deleted else ref.following or hwm
         # Element n of these arrays is about the border before record n.
         rises = np.r_[first >= ref.base, offsets[1:] > ends[:-1], last < end]
-        joins = np.r_[first == ref.base, stretches.follows(frames), last + 1 == end]
+        joins = np.r_[first == ref.base, extents.follows(frames), last + 1 == end]
         fits = joins[:-1] | joins[1:] | (rises[:-1] & rises[1:]) | (frames["size"] > 1)
         if self._older:
             # Compaction would explain the gap that a wrong offset leaves, so its limits count.

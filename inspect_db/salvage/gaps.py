@@ -17,8 +17,8 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import Gap, Reason
 from cursus.replay.losses import keeps_head
 from cursus.replay.survey.partition_files import PartitionListing
+from inspect_db.salvage.extents import Stretches, last_offsets
 from inspect_db.salvage.frames import Segment
-from inspect_db.salvage.stretches import Stretches, last_offsets
 
 
 class Gaps:

@@ -18,11 +18,11 @@ from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
-from inspect_db.salvage import stretches
+from inspect_db.salvage import extents
+from inspect_db.salvage.extents import NO_STRETCHES, STRETCH, Stretch, Stretches
 from inspect_db.salvage.frames import Hole, Segment, apart, read
 from inspect_db.salvage.gaps import Gaps
 from inspect_db.salvage.problems import KnownEnd, has_no_manifest, known_ends
-from inspect_db.salvage.stretches import NO_STRETCHES, STRETCH, Stretch, Stretches
 
 
 class Log:
@@ -83,8 +83,8 @@ class Log:
         """The good stretches, cut to the offsets from ``start`` up to ``stop``."""
         highest = np.uint64(min(max(stop - 1, 0), layout.MAX_OFFSET))  # ``stop`` can exceed 64 bits
         rows = self.good[: np.searchsorted(self.good["offset"], highest, "right")]
-        rows = rows[stretches.last_offsets(rows) >= start]
-        whole = (rows["offset"] >= start) & (stretches.last_offsets(rows) < stop)
+        rows = rows[extents.last_offsets(rows) >= start]
+        whole = (rows["offset"] >= start) & (extents.last_offsets(rows) < stop)
         cut = apart(self.segments, rows[~whole])
         rows = np.concatenate([rows[whole], cut[(cut["offset"] >= start) & (cut["offset"] < stop)]])
         return rows[np.argsort(rows["offset"], kind="stable")]
@@ -92,14 +92,14 @@ class Log:
     @property
     def after_last(self) -> int:
         """The offset after the last good record, or 0."""
-        return int(stretches.last_offsets(self.good[-1:]).sum()) + bool(len(self.good))
+        return int(extents.last_offsets(self.good[-1:]).sum()) + bool(len(self.good))
 
     def after_last_data(self) -> int:
         """The offset after the last good record that is not a marker, or 0."""
-        rows = stretches.with_data(self.good)[-1:]
+        rows = extents.with_data(self.good)[-1:]
         if rows["markers"].any():
-            rows = stretches.with_data(apart(self.segments, rows))[-1:]
-        return int(stretches.last_offsets(rows).sum()) + len(rows)
+            rows = extents.with_data(apart(self.segments, rows))[-1:]
+        return int(extents.last_offsets(rows).sum()) + len(rows)
 
     def tail(self) -> Hole | None:
         """The damage after the last good record of the active segment."""
@@ -134,12 +134,12 @@ class Log:
         taken = self.good[self.good["segment"] >= len(self.own)]
         lost = [gap for gap in self.gaps if gap.is_loss]
         doubtful = self.doubtful
-        replaced = stretches.holds(taken, doubtful["offset"])
+        replaced = extents.holds(taken, doubtful["offset"])
         for number, segment in enumerate(self.own):
             following = None if segment.ref.deleted else segment.ref.following
             for hole in segment.holes():
                 stop = min(hole.stop, following or layout.MAX_OFFSET)
-                size = int(taken["length"][stretches.within(taken, hole.start, stop)].sum())
+                size = int(taken["length"][extents.within(taken, hole.start, stop)].sum())
                 # Only its size shows how many records the last hole of a log had.
                 whole = size >= hole.length if stop == layout.MAX_OFFSET else size > 0
                 if not whole or any(gap.first < stop and gap.last >= hole.start for gap in lost):
@@ -181,15 +181,15 @@ class Log:
         if self.older and segments:
             sound = ~rows["doubtful"]
             end = max(self.hwm, *(item.ref.base for item in self.own))
-            rows["doubtful"][sound] = stretches.astray(rows[sound], segments[0].ref.base, end)
+            rows["doubtful"][sound] = extents.astray(rows[sound], segments[0].ref.base, end)
             if rows["markers"].any():
-                rows = stretches.joined(rows, older=False)
+                rows = extents.joined(rows, older=False)
         return rows
 
     def _in_order(self, rows: Stretches) -> Stretches:
         """Sort by offset. Among records with the same offset, those of live segments are first."""
         rows = rows[np.argsort(rows["offset"], kind="stable")]
-        shared = stretches.overlapping(rows) & (rows["size"] > 1)
+        shared = extents.overlapping(rows) & (rows["size"] > 1)
         if not shared.any():
             return rows
         rows = np.concatenate([rows[~shared], apart(self.segments, rows[shared])])

@@ -28,10 +28,10 @@ from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import in_doubt, names
-from inspect_db.salvage import stretches
+from inspect_db.salvage import extents
 from inspect_db.salvage.copies import Copy
+from inspect_db.salvage.extents import Stretches
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.stretches import Stretches
 
 Answer = Literal["only a copy", "empty", "keep", "unknown"]
 #: A partition, and a first and last offset in it.
@@ -249,6 +249,6 @@ def _meeting(rows: Stretches, others: Stretches) -> Stretches:
     """The stretches that share an offset with one of ``others``. Both are ordered by offset."""
     if not len(others):
         return rows[:0]
-    after = np.searchsorted(others["offset"], stretches.last_offsets(rows), "right")
-    reach = np.maximum.accumulate(stretches.last_offsets(others))
+    after = np.searchsorted(others["offset"], extents.last_offsets(rows), "right")
+    reach = np.maximum.accumulate(extents.last_offsets(others))
     return rows[(after > 0) & (reach[after - 1] >= rows["offset"])]

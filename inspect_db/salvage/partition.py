@@ -28,8 +28,8 @@ from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
 from cursus.replay.finding_limits import listed
 from inspect_db.salvage import blocks, output
+from inspect_db.salvage.extents import Stretch, Stretches
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.stretches import Stretch, Stretches
 from inspect_db.salvage.transactions import Decisions, Journal
 
 #: The folders of a salvage.

@@ -8,17 +8,17 @@ create table _file_blocks ( -- Digests of file blocks. `build --update` and `--e
 ) strict, without rowid;
 
 create table _assessed ( -- One row if `build --update` may keep the incidents, the impact and the way out.
-    basis blob not null -- A digest of what they depend on (inspect_db/load/assessed.py).
+    basis blob not null -- A digest of what they depend on (inspect_db/load/tables/assessment.py).
 ) strict;
 
 create table _scans ( -- Results of the scan of each segment, for `build --update`.
     file_id integer primary key, -- ID of the file.
-    scan blob not null -- A CachedScan, encoded by msgspec (inspect_db/load/scan_cache.py).
+    scan blob not null -- A CachedScan, encoded by msgspec (inspect_db/load/scan/cache.py).
 ) strict;
 
 create table _batches ( -- Record data that the startup check needs from each segment, for `build --update`.
     file_id integer not null, -- ID of the file.
     batch integer not null, -- Number of the batch in the file.
-    data blob not null, -- A batch of rows, encoded by msgspec (inspect_db/load/scan_cache.py).
+    data blob not null, -- A batch of rows, encoded by msgspec (inspect_db/load/scan/cache.py).
     primary key (file_id, batch)
 ) strict, without rowid;

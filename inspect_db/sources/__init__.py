@@ -32,7 +32,7 @@ from cursus.evidence.fs.files import names_in
 from cursus.evidence.fs.location import Location
 from cursus.system import UNIX, require_unix
 from inspect_db.failure import Failure
-from inspect_db.sources import folders, split_parts
+from inspect_db.sources import folders, split_archives
 from inspect_db.sources.file_types import ARCHIVES, file_type
 from inspect_db.sources.source import PLAIN_TAR, Place, Source
 
@@ -147,11 +147,13 @@ def _as_archived(source: Source, place: Place) -> Source:
     """Add what the archive around the evidence says about it."""
     if place.unpacked is None or source.kind == "reports":
         return source
-    from inspect_db.sources import copying
+    from inspect_db.sources import archive_origin
 
     for reason in _left_out(place):
         raise Failure(f"{place.archive} {reason}")
-    location = replace(source.location, archived=copying.archived(source.location, place.unpacked))
+    location = replace(
+        source.location, archived=archive_origin.archived(source.location, place.unpacked)
+    )
     return replace(source, location=location, plain_tar=place.plain_tar)
 
 
@@ -180,7 +182,7 @@ def _explain_folder(place: Place) -> None:
 
 
 def _refuse_part(file: Location) -> None:
-    if advice := split_parts.advice(file):
+    if advice := split_archives.advice(file):
         raise Failure(f"{file.name} {advice}") from None
 
 
@@ -225,13 +227,13 @@ def _existing(path: str) -> str:
 def _unpacked(place: Place, stack: ExitStack) -> Place:
     import logging
 
-    from inspect_db.sources import archives, unpacking
+    from inspect_db.sources import archives, extract
 
     location = place.location
     if place.depth == MAX_NESTING:
         raise Failure(f"{location.name} is inside {MAX_NESTING} other archives. Unpack it first")
     try:
-        root = os.path.join(stack.enter_context(unpacking.private_folder()), "unpacked")
+        root = os.path.join(stack.enter_context(extract.private_folder()), "unpacked")
     except OSError as error:
         raise Failure(f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR") from None
     form = str(_type_of(location))

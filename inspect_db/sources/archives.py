@@ -27,9 +27,9 @@ from cursus.evidence.fs import decompress as decompressing
 from cursus.evidence.fs.decompress import OPENERS
 from cursus.evidence.fs.files import open_untouched
 from inspect_db.failure import Failure
-from inspect_db.sources import unpacking
+from inspect_db.sources import extract
+from inspect_db.sources.extract import CHUNK_BYTES, Budget, Member, MemberType, Refused, Unpacked
 from inspect_db.sources.file_types import is_tar_header
-from inspect_db.sources.unpacking import CHUNK_BYTES, Budget, Member, MemberType, Refused, Unpacked
 
 __all__ = ["DAMAGE", "OPENERS", "unpack"]
 
@@ -69,13 +69,13 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
         ended = os.stat(path).st_mtime_ns
         if form == "zip":
             with _ZipSource(path) as listed, zipfile.ZipFile(listed) as archive, _shown(listed):
-                return unpacking.unpack(_zip_members(archive), root, ended)
+                return extract.unpack(_zip_members(archive), root, ended)
         with (
             open(path, "rb", opener=open_untouched) as file,
             closing(OPENERS[form](file)) as stream,
             _shown(file),
         ):
-            return unpacking.unpack(_tar_members(_TarStream(stream)), root, ended)
+            return extract.unpack(_tar_members(_TarStream(stream)), root, ended)
     except Refused as error:
         reason = str(error)
     except EOFError:
@@ -90,7 +90,7 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
         if error.errno is None:
             reason = f"is damaged or incomplete ({error}). {_AGAIN}"
         elif error.errno in {errno.ENOSPC, errno.EDQUOT}:
-            reason = unpacking.NO_SPACE
+            reason = extract.NO_SPACE
         else:
             reason = f"cannot be unpacked: {error.strerror}"
     raise Failure(f"{name} {reason}")

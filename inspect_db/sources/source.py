@@ -10,8 +10,8 @@ from cursus.evidence.fs.location import Location
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
+    from inspect_db.sources.extract import Unpacked
     from inspect_db.sources.reports import Reports
-    from inspect_db.sources.unpacking import Unpacked
 
 #: Zeros are the end mark of tar, so zeros in place of its last few files look like padding.
 PLAIN_TAR: Final = (

@@ -36,9 +36,7 @@ from importlib import resources
 from typing import Any, Final, Literal
 
 from cursus.formats import timestamps
-from inspect_db.database import (
-    SCHEMA_VERSION,
-)
+from inspect_db.db.database import SCHEMA_VERSION
 from inspect_db.failure import Failure
 from inspect_db.schema import schema_objects, script
 from inspect_db.values import DIGITS, SqlName, SqlValue, from_name, name, number, time_text

@@ -9,9 +9,9 @@ from typing import Final
 
 from inspect_db.schema import Rows, schema_objects
 from inspect_db.schema.coverage import coverage_of
-from inspect_db.sql import readings
+from inspect_db.sql import name_lookup
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
-from inspect_db.sql.words import tables_of, words_of
+from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.values import SqlName, SqlValue
 
 _NO_COLUMN: Final = re.compile(r'no such column: "?([\w.]{1,100})')
@@ -71,7 +71,7 @@ def checked(
                 )
         elif item.kind == "name" and isinstance(text := given.get(item.name), str):
             lookups = _lookups(rows, query, item.name)
-            values[item.name], said = readings.meant(
+            values[item.name], said = name_lookup.meant(
                 rows, lookups, f"parameter {item.name}", text, escaped=escaped
             )
             notes += said
@@ -90,7 +90,7 @@ def _lookups(rows: Rows, query: NamedQuery, parameter: str) -> list[str]:
         return [f"{_known(rows, parameter)} where name = ?"]
     column = {"key": ["key"], "text": ["payload"]}.get(parameter)
     table = "staged_records" if query.name == "journal_records" else "records"
-    return readings.lookups_in(["from", table, *column] if column else words_of(query.sql))
+    return name_lookup.lookups_in(["from", table, *column] if column else words_of(query.sql))
 
 
 def _is_in_journal(rows: Rows, query: NamedQuery, topic: SqlValue) -> bool:

@@ -20,7 +20,7 @@ from cursus.console.terminal import counted
 from cursus.evidence.checksums import changed_backup
 from cursus.findings import Finding
 from cursus.replay.losses import SIGN_CODES, signs_of_loss
-from inspect_db.reading import Rows
+from inspect_db.db.record_reader import Rows
 from inspect_db.schema import schema_objects
 from inspect_db.values import from_name
 

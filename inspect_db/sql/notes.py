@@ -11,12 +11,12 @@ from cursus.console.terminal import counted
 from cursus.formats.record import MAX_RECORD_BYTES
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.finding_limits import listed
-from inspect_db.reading import DEFAULT_LIMIT
+from inspect_db.db.record_reader import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, Rows
 from inspect_db.schema.coverage import coverage_of, journal_lack
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
-from inspect_db.sql.words import tables_of, tokens_of, words_of
+from inspect_db.sql.lexer import tables_of, tokens_of, words_of
 from inspect_db.values import SqlValue, from_name
 
 #: The groups that lack commits. The revisions of a group, topic and epoch are consecutive, and so

@@ -30,10 +30,10 @@ from typing import Any, Final, Literal
 from cursus.formats.timestamps import TYPED_EXAMPLE
 from inspect_db.schema import Rows
 from inspect_db.schema.columns import NUMBERS, Kind, kind
-from inspect_db.sql import readings
+from inspect_db.sql import name_lookup
 from inspect_db.sql.catalogue import QueryError, moment
-from inspect_db.sql.plain import Figure, as_number
-from inspect_db.sql.words import literals_of, tokens_of, words_of
+from inspect_db.sql.lexer import literals_of, tokens_of, words_of
+from inspect_db.sql.python_values import Figure, as_number
 from inspect_db.values import DIGITS, SIGNED_MAX, number
 
 #: What a value is compared with. ``datetime`` is a time as SQLite writes it, with a space.
@@ -104,21 +104,21 @@ def prepared(
 ) -> tuple[Adapted, dict[str, Any]]:
     """Find out what the values of a statement mean, and adapt the statement to them."""
     values = dict(given)
-    lookups = readings.lookups_in(words_of(sql))
-    notes = list(readings.on_literals(rows, lookups, literals_of(sql)))
-    notes += dict.fromkeys(readings.on_comparisons(rows, lookups, words_of(sql)))
+    lookups = name_lookup.lookups_in(words_of(sql))
+    notes = list(name_lookup.on_literals(rows, lookups, literals_of(sql)))
+    notes += dict.fromkeys(name_lookup.on_comparisons(rows, lookups, words_of(sql)))
     uses = _uses(sql)
     for key in uses:
         what, value = f"parameter {key}", values.get(key)
         if isinstance(value, str):
-            meant, said = readings.meant(rows, lookups if uses[key] else (), what, value)
+            meant, said = name_lookup.meant(rows, lookups if uses[key] else (), what, value)
             notes += said
             # A program's text stays text if SQLite can take it, even with a NUL.
             if typed or meant != value.encode("utf-8", "replace"):
                 values[key] = meant
         elif isinstance(value, float | Decimal):
             places = lookups if "compared" in uses[key] else ()
-            text, said = readings.of_number(rows, places, what, Figure(value))
+            text, said = name_lookup.of_number(rows, places, what, Figure(value))
             notes += said
             # A whole number finds its text anyway, and may also be compared with numbers.
             values[key] = text if text and not text.lstrip("-").isdigit() else as_number(value)
@@ -213,7 +213,7 @@ def _converted(
             return _numeric(parameter, value), bool(beside or _PLAIN.fullmatch(value))
         case str() if beside in _NAMES and "\0" in value:
             return f"cast({parameter} as blob)", True
-        case bytes() if beside in _NAMES and isinstance(readings.stored(value), str):
+        case bytes() if beside in _NAMES and isinstance(name_lookup.stored(value), str):
             return f"cast({parameter} as text)", True
         case int() | float() if beside in _NAMES and value % 1 == 0:
             return f"'{int(value)}'", True

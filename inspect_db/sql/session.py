@@ -1,7 +1,7 @@
 """Open a database for questions, and answer them.
 
 The command, the shell and Python programs only call :func:`ask`. Datasette has its own connections,
-so :mod:`inspect_db.datasette.asking` calls the same checks, conversion of parameters and notes.
+so :mod:`inspect_db.datasette.queries` calls the same checks, conversion of parameters and notes.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from typing import Any
 import apsw
 
 from inspect_db import sources
-from inspect_db.database import (
+from inspect_db.db.database import (
     NO_TEMPORARY_SPACE,
     DatabaseFileError,
     read_only_uri,
     readable_path,
     reading,
 )
-from inspect_db.reading import EvidenceReader, open_directory
+from inspect_db.db.record_reader import EvidenceReader, open_directory
 from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import lacking, statement_refusal
-from inspect_db.sql import checks, cuts, functions, notes, parameters, searching
+from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
-from inspect_db.sql.words import statements, tables_of, words_of
+from inspect_db.sql.lexer import statements, tables_of, words_of
 from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A named query, a table, or SQL.
@@ -153,17 +153,17 @@ def ask_each(
 def _named(connection: apsw.Connection, query: NamedQuery, given: Mapping[str, Any]) -> Reply:
     reader = functions.reader_of(connection)
     values: dict[str, SqlValue] = {}
-    if searching.is_search(query, given):
-        found = searching.answer(connection, reader, query, given)
+    if search.is_search(query, given):
+        found = search.answer(connection, reader, query, given)
         reply = Reply(found.columns, _rows(found.rows), found.notes, query.answer)
     else:
-        query, values, said = _prepared(connection, searching.with_evidence(query, reader), given)
+        query, values, said = _prepared(connection, search.with_evidence(query, reader), given)
         said += notes.on_query(connection, query, values)
         reply = Reply(*execute(connection, query.sql, values), tuple(said), query.answer)
-    besides = searching.on_journal(connection, reader, query, given)
-    for note in searching.ON_LOGS:
-        besides += searching.on_logs(connection, note, query, given)
-    for check in cuts.CHECKS:
+    besides = search.on_journal(connection, reader, query, given)
+    for note in search.ON_LOGS:
+        besides += search.on_logs(connection, note, query, given)
+    for check in limit_notes.CHECKS:
         besides += check(connection, query, values)
     return replace(reply, notes=(*reply.notes, *besides))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cursus.console.display import safe_line, safe_text
-from inspect_db.datasette import show
+from inspect_db.datasette import filters
 
 
 def test_a_name_shows_spaces_at_its_ends() -> None:
@@ -15,4 +15,4 @@ def test_a_line_keeps_its_indentation_and_nothing_else_that_is_invisible() -> No
 
 
 def test_a_payload_on_a_page_is_indented() -> None:
-    assert list(show.lines('{"a":"<b>"}')) == ["{", "  &#34;a&#34;: &#34;&lt;b&gt;&#34;", "}"]
+    assert list(filters.lines('{"a":"<b>"}')) == ["{", "  &#34;a&#34;: &#34;&lt;b&gt;&#34;", "}"]

@@ -23,7 +23,7 @@ import click
 from cursus.cli import storage
 from cursus.layout import DECODED_KINDS
 from inspect_db.cli import program as cli
-from inspect_db.dump import DumpError, kind_of
+from inspect_db.files.dump import DumpError, kind_of
 
 Command = tuple[Callable[[list[str]], int], list[str], frozenset[int]]
 

@@ -19,7 +19,7 @@ from cursus.replay.checks import aggregates
 from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.startup import plan
 from inspect_db import fixtures, load
-from inspect_db.load.digests import BLOCK_BYTES, BlockDigester
+from inspect_db.load.scan.digests import BLOCK_BYTES, BlockDigester
 
 TERABYTE = 1 << 40
 NAME = "small-healthy"

@@ -17,8 +17,8 @@ from cursus import layout
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.replay.startup import plan
-from inspect_db.dump import Row, dump
-from inspect_db.reading import EvidenceReader
+from inspect_db.db.record_reader import EvidenceReader
+from inspect_db.files.dump import Row, dump
 from inspect_db.sql.functions import register
 
 #: Findings about logs that say only which release wrote them.

@@ -19,7 +19,13 @@ from cursus.findings import Lost, finding
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.startup import plan
 from cursus.storage.log_settings import LogSettings
-from inspect_db.verdict import action_json, finding_json, lost_json, outcome_json, verdict_json
+from inspect_db.incident.verdict import (
+    action_json,
+    finding_json,
+    lost_json,
+    outcome_json,
+    verdict_json,
+)
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("*.md"), *ROOT.glob("deploy/*.md")])

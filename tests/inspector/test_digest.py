@@ -13,9 +13,10 @@ from support import database_help
 
 from cursus.evidence.directory import LogDirectory
 from cursus.formats import record as codec
-from inspect_db import digest, fixtures, load
+from inspect_db import fixtures, load
 from inspect_db.cli.program import cli
-from inspect_db.database import open_database
+from inspect_db.db import digest
+from inspect_db.db.database import open_database
 
 #: Healthy, damaged, and with transactions that the clock ends.
 NAMES = (

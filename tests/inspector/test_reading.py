@@ -20,7 +20,7 @@ from cursus.formats.record import Record, decode, encode_frame
 from cursus.replay.interfaces import UnreadableError
 from inspect_db import fixtures, load
 from inspect_db.cli import program as cli
-from inspect_db.reading import EvidenceReader, ReadRefused, read, read_frame
+from inspect_db.db.record_reader import EvidenceReader, ReadRefused, read, read_frame
 
 SMALL = "small-healthy"
 LOG = "orders/partition_0_segment_00000000000000000501.log"

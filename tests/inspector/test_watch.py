@@ -17,7 +17,7 @@ from support import database_help
 from support.growing_logs import append, roll, tear
 
 from inspect_db import fixtures
-from inspect_db.watch import State, differences
+from inspect_db.load.watch import State, differences
 
 NAME = "small-healthy"
 

@@ -8,7 +8,7 @@ from record_interface import read
 from support.fixture_cases import ROOT
 
 from inspect_db import fixtures
-from inspect_db.fixtures.checking import check_fixture, database_of
+from inspect_db.fixtures.runner import check_fixture, database_of
 from inspect_db.sql import catalogue
 
 HERE = Path(__file__).parent

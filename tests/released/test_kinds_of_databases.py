@@ -11,8 +11,9 @@ from support.released_databases import KINDS, RELEASES, kinds_of, said_by
 
 import inspect_db
 from cursus.formats import timestamps
-from inspect_db import diff, digest
+from inspect_db import diff
 from inspect_db.cli.output import write_reply
+from inspect_db.db import digest
 from inspect_db.failure import Failure
 from inspect_db.schema import schema_objects
 from inspect_db.sql import catalogue, session

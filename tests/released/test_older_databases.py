@@ -23,8 +23,9 @@ from support.released_databases import (
 )
 
 import inspect_db
-from inspect_db import digest, models
-from inspect_db.database import READABLE_VERSIONS, SCHEMA_VERSION, reading
+from inspect_db import models
+from inspect_db.db import digest
+from inspect_db.db.database import READABLE_VERSIONS, SCHEMA_VERSION, reading
 from inspect_db.failure import Failure
 from inspect_db.schema import schema_objects
 

@@ -11,7 +11,7 @@ from support import database_help
 from support.released_databases import DAMAGED, FIXTURES, OLDER, SCHEMAS, recorded, stored
 
 from inspect_db.cli.program import cli
-from inspect_db.database import reading
+from inspect_db.db.database import reading
 from inspect_db.schema import empty_database, expand, schema_scripts
 from inspect_db.sql import catalogue, session
 from inspect_db.values import difference, number

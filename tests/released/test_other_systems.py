@@ -25,7 +25,7 @@ from support.other_systems import F_FULLFSYNC, imitation
 import inspect_db
 from cursus import layout, system
 from inspect_db import fixtures, sources
-from inspect_db.database import read_only_uri
+from inspect_db.db.database import read_only_uri
 
 HERE = Path(__file__).parent
 CASE = HERE.parents[1] / "fixtures" / "written-by-0.6.0"

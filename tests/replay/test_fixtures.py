@@ -15,8 +15,8 @@ from support.fixture_cases import FIXTURES
 
 from cursus.replay import verdict_text
 from inspect_db import fixtures
-from inspect_db.fixtures.checking import check
 from inspect_db.fixtures.result import Result
+from inspect_db.fixtures.runner import check
 
 
 def no_finding(*codes: str, **detail: object) -> Callable[[Result], bool]:

@@ -17,7 +17,7 @@ from cursus.replay import startup
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.records import ScannedRecord, columns_of
-from inspect_db.load.scan_cache import CacheError, decode_rows, encode_rows
+from inspect_db.load.scan.cache import CacheError, decode_rows, encode_rows
 
 CONTRADICTS = {b"commit": {"open", "aborted"}, b"abort": {"open", "committing", "committed"}}
 

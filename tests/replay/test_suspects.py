@@ -22,7 +22,7 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.replay.losses import select_faults
 from cursus.replay.suspects import Part, damaged, in_doubt, involved
-from inspect_db.judging import examined
+from inspect_db.check.judgement import examined
 
 OFFSETS = layout.INTERNAL_TOPIC
 CONVERTED = (

@@ -6,9 +6,10 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from inspect_db import sources, verdict
+from inspect_db import sources
+from inspect_db.check.assessment import Assessment
 from inspect_db.failure import Failure
-from inspect_db.incident.result import Assessment
+from inspect_db.incident import verdict
 
 
 def explained(log_dir: Path, as_of: int, fill_from: Sequence[str] = ()) -> Assessment | None:

@@ -7,8 +7,9 @@ from pathlib import Path
 
 from cursus import layout
 from cursus.formats import record as codec
-from inspect_db import digest, fixtures, load
-from inspect_db.database import open_database
+from inspect_db import fixtures, load
+from inspect_db.db import digest
+from inspect_db.db.database import open_database
 from support import database_help
 
 NAME = "small-healthy"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import namedtuple
 
-from inspect_db.load.sequences import count_sequences
+from inspect_db.load.tables.sequences import count_sequences
 
 
 def count_runs(batches):

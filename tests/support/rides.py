@@ -12,7 +12,8 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord
 from cursus.formats.record import Record
-from inspect_db import sources, verdict
+from inspect_db import sources
+from inspect_db.incident import verdict
 from support.warm_commands import warm_commands
 
 FIRST, SECOND, ACTIVE = (f"rides/{layout.segment_log(0, base)}" for base in (0, 10, 20))

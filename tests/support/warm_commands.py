@@ -46,7 +46,7 @@ IMPORTED_LATER = [
     "inspect_db.load",
     "inspect_db.salvage",
     "inspect_db.incident.assess",
-    "inspect_db.sources.unpacking",
+    "inspect_db.sources.extract",
     "cursus.cli.main",
     "cursus.cli.restore",
     "cursus.cli.offset",

@@ -25,9 +25,10 @@ from cursus.client import CursusError
 from cursus.client.sync import Client, Consumer, Producer
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
-from inspect_db import sources, verdict
+from inspect_db import sources
+from inspect_db.check.assessment import Step
 from inspect_db.cli.program import run
-from inspect_db.incident.result import Step
+from inspect_db.incident import verdict
 
 RUNBOOK = Path(__file__).resolve().parents[2] / "docs" / "runbook.md"
 SETTINGS = Settings(log=LogSettings(log_segment_bytes=1024, log_index_size_bytes=4096))

@@ -27,8 +27,8 @@ from cursus.formats import timestamps
 from cursus.formats.record import Record
 from cursus.replay.startup import plan
 from cursus.storage.errors import StoreError
-from inspect_db import verdict
 from inspect_db.__main__ import main as inspect_db
+from inspect_db.incident import verdict
 
 #: What the clock shows while a directory is judged and started.
 NOW: Final = NOON + 3600 * 10**9

@@ -12,9 +12,9 @@ from pathlib import Path
 from campaigns.incidents import laws
 from campaigns.incidents.accidents import Incident
 from campaigns.incidents.history import live, put
-from inspect_db.judging import judge
+from inspect_db.check.judgement import judge
+from inspect_db.incident.verdict import page
 from inspect_db.salvage import salvage
-from inspect_db.verdict import page
 
 PER_HISTORY = 20
 NOBODY = 65534

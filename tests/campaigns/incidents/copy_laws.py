@@ -8,7 +8,7 @@ from campaigns.incidents.application import GROUPS
 from campaigns.incidents.days import OFFSETS
 from campaigns.incidents.laws import MANIFEST
 from campaigns.incidents.recovery import definitions_in
-from inspect_db.judging import judge
+from inspect_db.check.judgement import judge
 from inspect_db.salvage import salvage_with_report
 
 

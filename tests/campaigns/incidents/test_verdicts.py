@@ -12,8 +12,8 @@ from campaigns.incidents.history import copy_of, put
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
+from inspect_db.check.judgement import judge
 from inspect_db.cli.program import run
-from inspect_db.judging import judge
 
 LOG = f"t/{layout.segment_log(0, 0)}"
 FRAME = 5085

@@ -59,7 +59,7 @@ class Calendar(World):
         self.now = FIRST_DAY
         self.births: dict[str, int] = {}
         self._written: set[str] = set()
-        for module in ("cursus.storage.disk.durable", "inspect_db.incident.overdue"):
+        for module in ("cursus.storage.disk.durable", "inspect_db.incident.retention"):
             __import__(module)
             monkeypatch.setattr(sys.modules[module], "read_birth_ns", self.births.get)
         monkeypatch.setattr("time.time_ns", lambda: self.now)

@@ -27,7 +27,7 @@ from cursus.console.terminal import display_width, shortened, wrapped
 from cursus.findings import STEP_NAMES
 from inspect_db import fixtures
 from inspect_db.cli import program as cli
-from inspect_db.verdict import EXIT_CODES
+from inspect_db.incident.verdict import EXIT_CODES
 
 ROOT = Path(__file__).resolve().parents[3]
 AS_OF = ["--as-of", "2026-09-15T12:00:00Z"]

@@ -15,8 +15,9 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Settings
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
-from inspect_db import load, serving
-from inspect_db.judging import judge
+from inspect_db import load
+from inspect_db.check.judgement import judge
+from inspect_db.datasette import server
 
 HOME = "/-/cursus/db"
 PARTIAL = ["topic", "consumer-offsets", "incremental-archive", "manifest-report", "orphan-report"]
@@ -155,5 +156,5 @@ def test_serve_can_name_the_evidence_that_has_payloads(tmp_path):
     for name in ("logs", "logs/parcels", "logs.tar/logs", "manifest.json"):
         load.build(str(folder / name), path, load.BuildOptions(0, force=True))
         option = None if name.endswith(".json") else f"--evidence {folder / name}"
-        assert serving.evidence_option(path) == option
-    assert serving.evidence_option(str(folder / "directory.db")) is None  # of another machine
+        assert server.evidence_option(path) == option
+    assert server.evidence_option(str(folder / "directory.db")) is None  # of another machine

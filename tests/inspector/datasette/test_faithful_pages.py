@@ -9,7 +9,7 @@ from support import database_help as help_
 from support.browse_help import Site
 
 from inspect_db import load
-from inspect_db.datasette import show
+from inspect_db.datasette import filters
 
 HOME = "/-/cursus/b"
 SOURCE = "small-healthy"
@@ -50,8 +50,8 @@ def damaged(tmp_path_factory):
     ],
 )
 def test_the_json_view_changes_only_white_space(payload, shown):
-    assert html.unescape("\n".join(show.lines(payload))) == shown
-    listed = show.payload({"payload": payload, "payload_bytes": len(payload)}, "json")
+    assert html.unescape("\n".join(filters.lines(payload))) == shown
+    listed = filters.payload({"payload": payload, "payload_bytes": len(payload)}, "json")
     assert shown in html.unescape(str(listed))
 
 

@@ -9,7 +9,7 @@ import pytest
 from support import database_help as help_
 from support.served import NGINX, free_port, running
 
-from inspect_db.datasette.host_names import HostRules, allowed_name
+from inspect_db.datasette.allowed_hosts import HostRules, allowed_name
 from inspect_db.failure import Failure
 
 LOCAL = ["localhost", "LOCALHOST.:8001", "127.0.0.1:1", "127.8.8.8", "[::1]:80", "a.localhost"]

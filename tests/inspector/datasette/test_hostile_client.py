@@ -17,7 +17,7 @@ import pytest
 from support import database_help as help_
 from support.browse_help import Site
 
-from inspect_db.datasette import pages
+from inspect_db.datasette import routes
 from inspect_db.schema import schema_objects, script
 from inspect_db.values import name
 
@@ -251,7 +251,7 @@ def test_no_address_leads_elsewhere(own: Site, folder: Path, opened: list[str], 
 
 def _own_code(path: str) -> bool:
     """Modules, templates and style sheets."""
-    return path.startswith((sys.prefix, sys.base_prefix, str(Path(pages.__file__).parent)))
+    return path.startswith((sys.prefix, sys.base_prefix, str(Path(routes.__file__).parent)))
 
 
 @pytest.mark.parametrize("method", ["post", "put", "delete", "patch"])

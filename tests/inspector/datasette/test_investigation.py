@@ -19,8 +19,8 @@ from support.released_databases import stored as released
 
 from cursus.formats.record import decode
 from inspect_db import load
-from inspect_db.datasette import addresses, chart, show
-from inspect_db.documents import record_list, timeline
+from inspect_db.datasette import filters, offset_chart, urls
+from inspect_db.pages import offset_history, record_list
 from inspect_db.schema import script
 
 SHOP = "shop-killed"
@@ -61,7 +61,8 @@ def offset_at(image, y):
     """Read an offset from the chart as a person would, by the highest label of its axis."""
     highest = int(re.findall(r'<text x="2" y="[\d.]+">([\d,]+)<', image)[-1].replace(",", ""))
     return pytest.approx(
-        highest * (chart.BOTTOM - float(y)) / (chart.BOTTOM - chart.TOP), abs=highest / 3000
+        highest * (offset_chart.BOTTOM - float(y)) / (offset_chart.BOTTOM - offset_chart.TOP),
+        abs=highest / 3000,
     )
 
 
@@ -93,7 +94,7 @@ def test_a_band_reaches_from_the_registration_to_the_tombstone():
 
 @pytest.mark.parametrize("samples", [160, 1])
 def test_a_rejected_revision_has_rings_at_its_offsets(monkeypatch, samples):
-    monkeypatch.setattr(timeline, "SAMPLES", samples)
+    monkeypatch.setattr(offset_history, "SAMPLES", samples)
     text = page("group/dispatch", "offset-goes-backwards")
     (mark,) = re.findall(r'<a class="rejected" href="[^"]+/1126">(.*?)</a>', text)
     assert "Revision 3 of shipments is rejected" in mark
@@ -259,7 +260,7 @@ def test_payloads_are_cut_and_need_the_evidence():
 )
 def test_the_forms_of_a_payload(form, payload, shown):
     item = {"payload": payload, "payload_bytes": len(payload)}
-    assert str(show.payload(item, form)) == f'<span class="payload">{shown}</span>'
+    assert str(filters.payload(item, form)) == f'<span class="payload">{shown}</span>'
 
 
 def test_a_transaction_has_its_frames_and_what_it_blocks():
@@ -319,7 +320,7 @@ def test_csv_files_have_no_formulas_and_no_control_characters(tmp_path):
 def test_a_hostile_name_stays_text_in_the_chart(tmp_path):
     hostile = "'</title></svg><script>' || char(8238)"
     own = changed(tmp_path, "offset-goes-backwards", f"update _histories set topic = {hostile}")
-    text = own.page(f"/-/cursus/b/group/{addresses.encode('dispatch')}")
+    text = own.page(f"/-/cursus/b/group/{urls.encode('dispatch')}")
     assert "Revision 3 of &lt;/title&gt;&lt;/svg&gt;&lt;script&gt;\\u202e is rejected" in text
     assert "<script" not in text
 

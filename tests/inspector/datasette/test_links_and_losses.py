@@ -12,7 +12,7 @@ from support import database_help as help_
 from support.browse_help import Site, site
 from support.served import environment_of, free_port, running
 
-from inspect_db.datasette import requests
+from inspect_db.datasette import middleware
 
 FLIPPED, GAP, SMALL = "damaged-length-bit-flip", "damaged-missing-segment", "small-healthy"
 
@@ -101,7 +101,7 @@ def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
 @pytest.mark.parametrize("settings", [{}, {"allow_csv_stream": False, "max_returned_rows": 200}])
 def test_a_csv_file_that_lacks_rows_says_so(settings, monkeypatch):
     if not settings:
-        monkeypatch.setattr(requests, "ANSWER", 20_000)
+        monkeypatch.setattr(middleware, "ANSWER", 20_000)
     answer = Site({"b": help_.built(SMALL)}, settings=settings).get("/b/records.csv?_size=max")
     count = len(list(csv.DictReader(io.StringIO(answer.text))))
     assert count > 50

@@ -26,9 +26,9 @@ from support.browse_help import Site, site
 
 from cursus.catalogue import FINDINGS
 from cursus.formats.record import Record, decode, encode_frame
-from inspect_db import verdict
-from inspect_db.datasette import addresses, answers, drawing
-from inspect_db.documents.record_fields import fields_of
+from inspect_db.datasette import partition_chart, responses, urls
+from inspect_db.incident import verdict
+from inspect_db.pages.record_fields import fields_of
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import from_name
 
@@ -57,7 +57,7 @@ def home(name: str) -> str:
 
 
 def part(value: str | bytes) -> str:
-    return addresses.encode(value)
+    return urls.encode(value)
 
 
 def own_links(page: str, name: str) -> set[str]:
@@ -376,7 +376,7 @@ def test_hostile_names_have_pages() -> None:
         assert "<script" not in page
         assert "\u202e" not in page
         # A named query is asked for the same group through its form.
-        typed = addresses.Addresses(own.datasette.urls, name, name).query("unread", group=group)
+        typed = urls.Addresses(own.datasette.urls, name, name).query("unread", group=group)
         if typed is not None:
             assert own.json(typed.replace("query-unread?", "query-unread.json?"))["rows"], group
     assert any(len(group) > 5000 for group in names)
@@ -408,9 +408,9 @@ def test_an_address_gives_the_name_back(value: str | bytes) -> None:
     ):
         connection.execute(f"create table {table} ({column} any)")
     connection.execute("insert into snapshots values (?)", (value,))
-    text = addresses.encode(value)
+    text = urls.encode(value)
     assert re.fullmatch(r"[A-Za-z0-9_~-]{1,600}", text)
-    assert addresses.decode(connection, "group", text) == value  # type: ignore[arg-type]
+    assert urls.decode(connection, "group", text) == value  # type: ignore[arg-type]
     connection.close()
 
 
@@ -418,7 +418,7 @@ def test_an_address_gives_the_name_back(value: str | bytes) -> None:
     "value", ["a\\nb", "a\nb", "\x85", b"\x85", b"a\0", "\u202e", "\\x41", "\xad"]
 )
 def test_a_typed_name_is_the_name(value: str | bytes) -> None:
-    assert addresses.typed_name(addresses.as_typed(value)) == value
+    assert urls.typed_name(urls.as_typed(value)) == value
 
 
 # -- bytes with names, and diagrams --------------------------------------------------------------
@@ -525,7 +525,7 @@ def drawn(
         "damage": [dict(zip(names, item, strict=True)) for item in damage],
         "committed": [{"committed_offset": offset} for offset in committed],
     }
-    return str(drawing.partition({**PARTITION, **more}, shape))
+    return str(partition_chart.partition({**PARTITION, **more}, shape))
 
 
 def marks(image: str) -> dict[str, str]:
@@ -608,7 +608,7 @@ def test_offsets_at_the_edge_are_drawn() -> None:
     "value", [[], {}, {"a": [1, {"b": None}]}, 2**70, 1.5, "\udcff", {"x": "\udc80"}, "é\u202e\\"]
 )
 def test_documents_are_written_as_the_commands_write_them(value: Any) -> None:
-    assert answers.json_answer(value).body == json.dumps(value, indent=2) + "\n"
+    assert responses.json_answer(value).body == json.dumps(value, indent=2) + "\n"
 
 
 # -- twins and limits -----------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from support.browse_help import Site
 from support.served import environment_of, free_port, running
 
 import inspect_db
-from inspect_db.datasette import pages
+from inspect_db.datasette import routes
 from inspect_db.schema import hidden_tables
 from inspect_db.sql.catalogue import named_queries
 
@@ -92,8 +92,8 @@ def addresses(name, database, everything):
 
 def test_the_walk_has_every_route(database):
     paths = ["/-/cursus", "/-/cursus//", *(f"/-/cursus/a/{it}" for it in our_pages(database))]
-    taken = {next(it for it, _ in pages.ROUTES if re.match(it, path)) for path in paths}
-    assert taken == {pattern for pattern, _ in pages.ROUTES}
+    taken = {next(it for it, _ in routes.ROUTES if re.match(it, path)) for path in paths}
+    assert taken == {pattern for pattern, _ in routes.ROUTES}
 
 
 def served(release, folder, database, config):
@@ -178,7 +178,7 @@ def test_a_page_that_is_added_later_is_covered(source, database, monkeypatch):
         found = await datasette.get_database("a").execute(f"select count(*) from {source}")
         return Response.text(f"{found.single_value()} rows")
 
-    monkeypatch.setattr(pages, "ROUTES", [("^/new$", new_page)])
+    monkeypatch.setattr(routes, "ROUTES", [("^/new$", new_page)])
     own = Site({"a": database}, metadata={"databases": {"a": without("records")}})
     cookie = {"cookie": "ds_actor=" + own.datasette.sign({"a": STAFF}, "actor")}
     for _ in range(2):  # the statement is in the cache of the connection

@@ -21,8 +21,8 @@ from support.second_opinion import Directory
 
 from cursus import layout
 from cursus.findings import Finding
-from inspect_db.datasette.addresses import encode
-from inspect_db.verdict import finding_json
+from inspect_db.datasette.urls import encode
+from inspect_db.incident.verdict import finding_json
 
 #: Ten thousand topics without a record, and records that the plain loops do not know.
 FIXTURES = sorted(set(help_.FIXTURES) - {"manifest-ten-thousand-topics", "legacy-august"})

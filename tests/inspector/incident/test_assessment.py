@@ -35,9 +35,10 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.formats.consumer_offsets import keys as consumer_keys
 from cursus.formats.metadata.journal import Message, StagedRecord
-from inspect_db import fixtures, verdict
+from inspect_db import fixtures
+from inspect_db.check.judgement import judge
 from inspect_db.cli.program import run
-from inspect_db.judging import judge
+from inspect_db.incident import verdict
 from inspect_db.salvage import salvage_with_report
 
 

@@ -15,8 +15,9 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.main import main as cursus
 from cursus.formats.record import Record
-from inspect_db import bootstrap, sources, verdict
+from inspect_db import bootstrap, sources
 from inspect_db.cli.program import run
+from inspect_db.incident import verdict
 from inspect_db.salvage import salvage_with_report
 
 RIDES = [f"ride-{number}" for number in range(30)]

@@ -9,8 +9,8 @@ from support.rides import CARTS, FIRST, SECOND, assessed, copy, follow, swap, ze
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from inspect_db.bootstrap import cutover
 from inspect_db.cli.program import run
-from inspect_db.recovery import route
 
 
 def owners(steps):
@@ -71,7 +71,7 @@ def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, his
     ],
 )
 def test_the_step_says_if_the_address_is_a_guess(settings, ending):
-    steps = route.list_steps("/logs", route.Beside("/new"), settings, route.Offsets(exact=1))
+    steps = cutover.list_steps("/logs", cutover.Beside("/new"), settings, cutover.Offsets(exact=1))
     (step,) = (step for step in steps if step.owner)
     assert step.text.endswith(ending)
 

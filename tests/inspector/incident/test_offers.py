@@ -8,8 +8,9 @@ from support.rides import FIRST, SECOND, assessed, copy, follow, work
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from inspect_db import sources, verdict
+from inspect_db import sources
 from inspect_db.cli.program import run
+from inspect_db.incident import verdict
 
 
 def served(logs):

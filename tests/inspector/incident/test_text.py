@@ -3,9 +3,9 @@
 import pytest
 from support.rides import SECOND, zero
 
+from inspect_db.check.assessment import Assessment, Impact, Incident
 from inspect_db.cli.program import run
 from inspect_db.incident import text
-from inspect_db.incident.result import Assessment, Impact, Incident
 
 
 def row(measure, precision, records, partition=0):

@@ -17,9 +17,10 @@ import pytest
 from support import database_help as help_
 
 from cursus.formats.record import Record, decode, encode_frame
-from inspect_db import digest, fixtures, load, models, values
+from inspect_db import fixtures, load, models, values
 from inspect_db.cli import program as cli
-from inspect_db.database import DatabaseFileError, is_database_file, open_database
+from inspect_db.db import digest
+from inspect_db.db.database import DatabaseFileError, is_database_file, open_database
 from inspect_db.sql import catalogue, session
 
 NAME = "small-healthy"

@@ -17,8 +17,9 @@ import pytest
 from support import database_help
 
 from cursus import layout
-from inspect_db import digest, fixtures, load
-from inspect_db.database import open_database
+from inspect_db import fixtures, load
+from inspect_db.db import digest
+from inspect_db.db.database import open_database
 
 OLD = "small-healthy"
 LARGE = "shop-healthy"
@@ -54,7 +55,7 @@ def test_orders_and_answers_larger_than_their_pipes(tmp_path: Path) -> None:
     topic.mkdir(parents=True)
     for partition in range(400):
         (topic / layout.segment_log(partition, 0)).write_bytes(b"no record")
-    many = "import inspect_db.load.pool as pool; pool._AHEAD_ITEMS = 400; "
+    many = "import inspect_db.load.scan.pool as pool; pool._AHEAD_ITEMS = 400; "
     words = [*command(many), str(topic.parent), "-o", str(tmp_path / "i.db"), "--jobs", "2"]
     done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
@@ -269,7 +270,7 @@ def workers_of(parent: int) -> list[int]:
             stat = (path / "stat").read_text("ascii", "replace").rpartition(")")[2].split()
         except OSError:
             continue  # it ended meanwhile
-        if int(stat[1]) == parent and any(b"inspect_db.load.worker" in word for word in words):
+        if int(stat[1]) == parent and any(b"inspect_db.load.scan.worker" in word for word in words):
             found.append(int(path.name))
     return found
 

@@ -12,7 +12,7 @@ from support.growing_logs import Bench
 from cursus.evidence.fs.read_buffer import FrameWindow
 from cursus.formats import record as codec
 from inspect_db import load
-from inspect_db.load import fill
+from inspect_db.load import pipeline
 
 
 def edit(log: Path) -> None:
@@ -32,7 +32,7 @@ def test_edited_between_the_comparison_of_its_beginning_and_its_scan(
     log = max(bench.logs("orders"), key=lambda path: path.name)
     end = log.stat().st_size
     updates.append(log)
-    real = fill.from_database
+    real = pipeline.from_database
 
     def edited(*given: object) -> object:
         start = real(*given)  # type: ignore[arg-type]
@@ -44,7 +44,7 @@ def test_edited_between_the_comparison_of_its_beginning_and_its_scan(
         return start
 
     with monkeypatch.context() as patch:
-        patch.setattr(fill, "from_database", edited)
+        patch.setattr(pipeline, "from_database", edited)
         assert bench.update().changed
     bench.update()
     bench.agrees()

@@ -13,9 +13,11 @@ from support import database_help as help_
 
 from cursus.evidence.directory import LogDirectory
 from cursus.replay import verdict_text
-from inspect_db import inventory, judging, verdict
+from inspect_db.check import judgement
 from inspect_db.cli.program import cli
-from inspect_db.database import open_database
+from inspect_db.db.database import open_database
+from inspect_db.files import inventory
+from inspect_db.incident import verdict
 from inspect_db.schema import hidden_tables, schema_objects
 from inspect_db.values import from_name, from_number, number
 
@@ -186,7 +188,7 @@ def test_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
 )
 def test_verdict_findings_and_inventory_are_those_of_the_directory(name: str) -> None:
     path, plan = str(help_.built(name)), help_.judged(name)
-    stored, judged = judging.judge(path), judging.Judgement.of(plan)
+    stored, judged = judgement.judge(path), judgement.Judgement.of(plan)
     with LogDirectory.at(str(help_.log_dir(name))) as evidence:
         judged = replace(judged, assessment=verdict.assessment(evidence, plan, None))
     assert verdict.verdict_json(stored) == verdict.verdict_json(judged)

@@ -15,8 +15,8 @@ from support.released_databases import OLDER, SCHEMAS, stored
 import inspect_db
 from cursus import layout
 from cursus.client import sync
-from inspect_db import digest
-from inspect_db.database import reading
+from inspect_db.db import digest
+from inspect_db.db.database import reading
 from inspect_db.failure import Failure
 
 TOPICS = ("orders", "refunds")

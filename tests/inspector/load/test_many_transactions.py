@@ -19,7 +19,8 @@ from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.segment import control_record as control_marker
 from inspect_db import load
-from inspect_db.load import scan_cache, sequences
+from inspect_db.load.scan import cache
+from inspect_db.load.tables import sequences
 
 
 class Store:
@@ -183,7 +184,7 @@ def test_a_stored_batch_keeps_numbers_with_any_step(step: int) -> None:
     offsets = [(2**63 - 50 + step * at) % 2**64 for at in range(100)]
     records = [Record(b"t", 0, it, b"p", 1, epoch) for epoch, it in enumerate(offsets)]
     batch = batch_of(records).to_rows()
-    found = scan_cache.decode_rows(batch.segment, scan_cache.encode_rows(batch)).producers
+    found = cache.decode_rows(batch.segment, cache.encode_rows(batch)).producers
     assert (found.first_offset.tolist(), found.epoch.tolist()) == (offsets, list(range(100)))
 
 

@@ -19,10 +19,10 @@ from cursus.formats.consumer_offsets import fast_decoder as consumer_written
 from cursus.formats.json import canonical as canonical_json
 from cursus.replay.rows import snapshot_runs
 from inspect_db import load
-from inspect_db.digest import digest
+from inspect_db.db.digest import digest
 from inspect_db.failure import Failure
-from inspect_db.inventory import reference_inventory
-from inspect_db.load import snapshots, stored_inventory
+from inspect_db.files.inventory import reference_inventory
+from inspect_db.load.tables import snapshots, stored_inventory
 from inspect_db.sql import catalogue, session
 from inspect_db.values import from_number
 

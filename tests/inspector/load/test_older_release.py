@@ -12,8 +12,9 @@ from support.warm_commands import warm_commands
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from inspect_db import fixtures, verdict
-from inspect_db.judging import judge
+from inspect_db import fixtures
+from inspect_db.check.judgement import judge
+from inspect_db.incident import verdict
 
 BUILT = {
     "v010": "0.1.0 of December 2025",

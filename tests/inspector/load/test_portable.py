@@ -18,7 +18,7 @@ from support import database_help
 from cursus.formats import record as codec
 from inspect_db import fixtures, load
 from inspect_db.cli.program import cli
-from inspect_db.database import SCHEMA_VERSION, DatabaseFileError, open_database
+from inspect_db.db.database import SCHEMA_VERSION, DatabaseFileError, open_database
 from inspect_db.schema import hidden_tables, schema_objects
 from inspect_db.sql import catalogue, session
 from inspect_db.values import from_number, name, number

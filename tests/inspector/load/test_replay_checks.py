@@ -13,10 +13,10 @@ from support.consumer_vectors import VECTORS, replay
 
 from cursus.findings import Finding
 from inspect_db import load
-from inspect_db.database import open_database
-from inspect_db.load.logs import Logs
-from inspect_db.load.partition_offsets import Reached
-from inspect_db.load.snapshots import SnapshotLoader
+from inspect_db.db.database import open_database
+from inspect_db.load.tables.logs import Logs
+from inspect_db.load.tables.snapshots import SnapshotLoader
+from inspect_db.offsets.partition_offsets import Reached
 from inspect_db.values import from_name
 
 CHECKS = Path(__file__).with_name("replay_checks.sql").read_text("utf-8")

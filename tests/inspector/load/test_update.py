@@ -27,8 +27,11 @@ from cursus.formats.segment import compaction_marker
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.records import ProducerRuns
 from cursus.replay.startup_config import StartupConfig
-from inspect_db import load, verdict
-from inspect_db.load import assessed, fill, scan_cache
+from inspect_db import load
+from inspect_db.incident import verdict
+from inspect_db.load import pipeline
+from inspect_db.load.scan import cache
+from inspect_db.load.tables import assessment
 
 #: For the tests that do not depend on the content of the logs.
 TINY = "written-by-0.4.0"
@@ -379,7 +382,7 @@ def test_an_empty_file_is_no_database_yet(tmp_path: Path) -> None:
 def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scan_cache, "_MAX_UNPACKED", 1 << 20)
+    monkeypatch.setattr(cache, "_MAX_UNPACKED", 1 << 20)
     bench = Bench(tmp_path)
     bomb = b"\1" + zlib.compress(b" " * (4 << 20))
     with closing(sqlite3.connect(bench.database)) as connection:
@@ -435,10 +438,10 @@ def test_a_kept_batch_of_numbers_that_lead_nowhere_is_not_believed(
             "select file_id, batch, data from _batches"
         ).fetchall():
             ref = SegmentRef("", "", 0, 0, 0, False, False, False, False)
-            batch = scan_cache.decode_rows(ref, data)
+            batch = cache.decode_rows(ref, data)
             if len(batch.producers):
                 batch = dataclasses.replace(batch, producers=forge(batch.producers))
-                changed = scan_cache.encode_rows(batch)
+                changed = cache.encode_rows(batch)
                 connection.execute(
                     "update _batches set data = ? where file_id = ? and batch = ?",
                     (changed, *key),
@@ -470,8 +473,8 @@ def test_a_file_of_the_future_does_not_hide_one_of_now(tmp_path: Path) -> None:
     with LogDirectory.at(str(tmp_path / "log_dir")) as evidence:
         (entry,) = evidence.entries
         later = dataclasses.replace(entry, ctime_ns=entry.ctime_ns + 10**12)
-        fill._let_the_clock_tick([entry, later])
-        assert time.time_ns() - entry.ctime_ns >= fill.TICK_NS
+        pipeline._let_the_clock_tick([entry, later])
+        assert time.time_ns() - entry.ctime_ns >= pipeline.TICK_NS
 
 
 def test_a_torn_copy_of_a_database_is_a_full_build(tmp_path: Path) -> None:
@@ -504,8 +507,8 @@ def test_an_interrupted_update_leaves_the_old_database(tmp_path: Path) -> None:
 def assessments(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """One entry for each assessment of a build."""
     calls: list[object] = []
-    real = assessed.assessment
-    monkeypatch.setattr(assessed, "assessment", lambda *it: calls.append(it) or real(*it))
+    real = assessment.assessment
+    monkeypatch.setattr(assessment, "assessment", lambda *it: calls.append(it) or real(*it))
     return calls
 
 

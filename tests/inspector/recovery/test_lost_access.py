@@ -12,10 +12,10 @@ from cursus.cli.replace import replace as replace_command
 from cursus.formats.metadata.access_risks import Risk
 from cursus.formats.record import Record
 from inspect_db import bootstrap
+from inspect_db.check.assessment import Step
 from inspect_db.cli.program import run
-from inspect_db.incident.result import Step
 from inspect_db.recovery.result import Missing, Result
-from inspect_db.recovery.screen import screen
+from inspect_db.recovery.summary import screen
 from inspect_db.salvage import salvage_with_report
 
 DOOR = {"auth_policy": "acl", "read_acl": ["hr"], "write_acl": ["hr"]}

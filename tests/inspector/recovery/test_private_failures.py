@@ -11,7 +11,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 from cursus.server import child_launcher as private_child
 from inspect_db.cli.program import run
-from inspect_db.recovery import private
+from inspect_db.recovery import private_broker
 
 #: The private broker on a disk with a fault.
 BROKER = """
@@ -81,8 +81,8 @@ def test_a_broker_that_cannot_be_reached(silent, errors_of_recovery, monkeypatch
             await asyncio.Event().wait()
         raise OSError(errno.ENETUNREACH, "Connect call failed")
 
-    monkeypatch.setattr(private, "dial", dial)
-    monkeypatch.setattr(private, "_DIAL_SECONDS", 0.05)
+    monkeypatch.setattr(private_broker, "dial", dial)
+    monkeypatch.setattr(private_broker, "_DIAL_SECONDS", 0.05)
     why = os.strerror(errno.ETIMEDOUT if silent else errno.ENETUNREACH)
     assert f"cannot be reached on 127.0.0.1 ({why})" in errors_of_recovery()
 

@@ -31,10 +31,10 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.client import CursusError, sync
 from cursus.formats.record import Record
 from cursus.host import mounts
+from inspect_db.bootstrap.cutover import Beside
 from inspect_db.cli.program import run
 from inspect_db.failure import Failure
-from inspect_db.recovery import restoring, workshop
-from inspect_db.recovery.route import Beside
+from inspect_db.recovery import restore_step, work_dir
 
 #: More than one batch of a restore, so that the new broker can close a segment.
 ORDERS = [(b"k%d" % (n % 3), b"order %03d " % n + b"x" * 30_000) for n in range(40)]
@@ -407,7 +407,7 @@ def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
         await asyncio.to_thread(look, broker)
         await client.topics()
 
-    monkeypatch.setattr(restoring, "_check", check)
+    monkeypatch.setattr(restore_step, "_check", check)
     status, _, errors = recover()
     assert (status, "the private broker has ended" in errors, os.listdir(out)) == (1, True, [])
     assert seen["token"] not in " ".join(seen["words"])
@@ -439,10 +439,10 @@ MOMENTS = [
     ("inspect_db.salvage.directory", "finish", 1),
     ("asyncio.selector_events:BaseSelectorEventLoop", "sock_sendall", 1),
     ("asyncio.selector_events:BaseSelectorEventLoop", "sock_recv", 2),
-    ("inspect_db.recovery.private:PrivateBroker", "stop", 1),
-    ("inspect_db.recovery.sealing", "counted_in", 1),
-    ("inspect_db.recovery.workshop:Workshop", "give_names", 1),
-    ("inspect_db.recovery.workshop:Workshop", "empty", 2),
+    ("inspect_db.recovery.private_broker:PrivateBroker", "stop", 1),
+    ("inspect_db.recovery.finalise", "counted_in", 1),
+    ("inspect_db.recovery.work_dir:Workshop", "give_names", 1),
+    ("inspect_db.recovery.work_dir:Workshop", "empty", 2),
 ]
 
 
@@ -491,13 +491,13 @@ class Killed(BaseException):
 
 
 def build(beside, mark):
-    with workshop.workshop(beside) as shop:
+    with work_dir.workshop(beside) as shop:
         if not os.path.exists(beside.new_dir):
             shop.require_free_names()
             for part in (shop.salvage, shop.log_dir):
                 os.mkdir(part)
             for path in (shop.screen, shop.report, f"{shop.salvage}/a", f"{shop.log_dir}/a"):
-                workshop.write(path, mark)
+                work_dir.write(path, mark)
             shop.give_names()
 
 
@@ -548,9 +548,9 @@ def test_two_kills_at_any_steps_never_mix_the_parts_of_two_runs(tmp_path, monkey
 
 
 def test_a_second_recovery_leaves_the_first_one_alone(out, monkeypatch):
-    monkeypatch.setattr(workshop, "_LOCK_SECONDS", 0)
+    monkeypatch.setattr(work_dir, "_LOCK_SECONDS", 0)
     beside = Beside(str(out / "new"))
-    with workshop.workshop(beside) as shop:
+    with work_dir.workshop(beside) as shop:
         os.mkdir(shop.log_dir)
         with pytest.raises(Failure, match="another recovery"):
             build(beside, b"2")

@@ -5,7 +5,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record
 from cursus.replay import startup
-from inspect_db.recovery.sealing import seal
+from inspect_db.recovery.finalise import seal
 
 
 def test_a_broker_extends_the_indexes_of_a_sealed_directory(tmp_path):

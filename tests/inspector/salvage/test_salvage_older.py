@@ -14,7 +14,7 @@ from cursus import layout
 from cursus.formats.recovery import salvage_report
 from cursus.formats.recovery.jsonl import raw
 from inspect_db.cli.program import run
-from inspect_db.salvage import salvage_with_report, stretches
+from inspect_db.salvage import extents, salvage_with_report
 
 WITH_MANIFEST = {"aug04-clean", "aug18-clean", "aug18-roll", "mar-up-to-aug18"}
 WITHOUT_KEYS = {"jan08-clean", "mar-clean", "mar-roll", "apr-clean"}
@@ -254,12 +254,12 @@ def test_stretches_describe_a_shuffled_log_in_few_rows():
     chance = random.Random(5)
     offsets = [at for n in range(0, 60_000, 30) for at in chance.sample(range(n, n + 30), 30)]
     offsets.remove(31_000)
-    rows = np.zeros(len(offsets), stretches.STRETCH)
+    rows = np.zeros(len(offsets), extents.STRETCH)
     rows["offset"], rows["size"], rows["length"] = offsets, 1, 50
     rows["position"] = np.arange(len(rows)) * 50
-    found = stretches.joined(rows, older=True)
+    found = extents.joined(rows, older=True)
     assert len(found) < 40
     assert found["size"].sum() == len(offsets)
-    for row in map(stretches.Stretch._make, found.tolist()):
+    for row in map(extents.Stretch._make, found.tolist()):
         inside = offsets[row.position // 50 : (row.position + row.length) // 50]
         assert sorted(inside) == list(range(row.offset, row.offset + row.size))

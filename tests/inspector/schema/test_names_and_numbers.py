@@ -20,7 +20,7 @@ from cursus import layout
 from cursus.console.display import cell_text, safe_bytes
 from inspect_db.cli import output
 from inspect_db.cli.program import run
-from inspect_db.database import open_database
+from inspect_db.db.database import open_database
 
 #: Marks a folder without topics as a log directory.
 LOCK = layout.LOG_DIR_LOCK

@@ -11,7 +11,8 @@ import pytest
 from support import database_help as help_
 from support.sent_evidence import private, said
 
-from inspect_db import judging, sources
+from inspect_db import sources
+from inspect_db.check import judgement
 from inspect_db.failure import Failure
 
 pytestmark = pytest.mark.slow
@@ -72,9 +73,9 @@ def test_a_whole_archive_is_read(command, data):
     shell(command)
     with sources.opened("sent") as source:
         assert contents(data.parent / source.location.path) == contents(data)
-        judged = judging.judge(source)
+        judged = judgement.judge(source)
     assert (judged.verdict, judged.in_use) == ("starts_clean", None)
-    assert judged.findings == judging.judge("data").findings
+    assert judged.findings == judgement.judge("data").findings
 
 
 def test_a_link_that_leads_out_is_never_created(data):
@@ -136,14 +137,14 @@ def test_the_listing_of_a_folder_can_be_large(form, data):
     for number in range(400):
         (data / "orders" / f"{number:0200}").touch()
     two_levels(form)
-    assert judging.judge("sunday").verdict == "starts_clean"
-    assert judging.judge("monday").verdict == "undetermined"
+    assert judgement.judge("sunday").verdict == "starts_clean"
+    assert judgement.judge("monday").verdict == "undetermined"
 
 
 def test_the_times_show_a_broker_that_wrote_during_the_copy(data):
     def archived():
         with sources.opened("sent") as source:
-            codes = [item.code for item in judging.judge(source).findings]
+            codes = [item.code for item in judgement.judge(source).findings]
             return source.location.archived.written, "archived_while_written" in codes
 
     shell("tar -Sczf sent data")

@@ -15,9 +15,10 @@ from support.sent_evidence import CAPTURES, INNER, private, said, tarred, zipped
 import inspect_db
 from cursus.evidence.fs import decompress as decompressing
 from cursus.formats import timestamps
-from inspect_db import judging, sources
+from inspect_db import sources
+from inspect_db.check import judgement
 from inspect_db.failure import Failure
-from inspect_db.sources import unpacking
+from inspect_db.sources import extract
 
 __all__ = ["private"]
 SMALL = "damaged-cut-at-4096"
@@ -82,7 +83,7 @@ def test_the_content_decides_the_format_and_a_cut_is_noticed(logs, tmp_path, for
         data = getattr(decompressing, module).compress(data)
     sent = tmp_path / "attachment"
     sent.write_bytes(data)
-    assert judging.judge(str(sent)).findings == judging.judge(str(folder)).findings
+    assert judgement.judge(str(sent)).findings == judgement.judge(str(folder)).findings
     for size in (len(data) // 2, len(data) - 2) if form != "tar" else (len(data) // 2,):
         sent.write_bytes(data[:size])
         assert "Ask for the archive again" in refusal(sent)
@@ -150,7 +151,7 @@ def test_zips_of_windows_and_macos(logs, tmp_path):
         archive.writestr("logs/visits/._partition_0.hwm", b"\0\5\x16\7")
     with sources.opened(str(tmp_path / "logs.zip")) as source:
         assert os.stat(f"{source.location.path}/{MANIFEST}").st_mtime == 1_700_000_001
-        assert judging.judge(source).findings == judging.judge(str(logs)).findings
+        assert judgement.judge(source).findings == judgement.judge(str(logs)).findings
 
 
 def test_several_log_directories_are_listed_and_one_can_be_named(logs, tmp_path, capsys):
@@ -165,7 +166,7 @@ def test_a_tarball_in_a_zip_is_read_but_nothing_deeper(logs, tmp_path):
     with zipfile.ZipFile(tmp_path / "ticket.zip", "w") as archive:
         archive.write(inner, "files/logs.tar")
         archive.writestr("broker.log.gz", gzip.compress(b"text"))
-    name = judging.judge(str(tmp_path / "ticket.zip")).log_dir
+    name = judgement.judge(str(tmp_path / "ticket.zip")).log_dir
     assert name == f"{tmp_path}/ticket.zip/files/logs.tar/data"
     deeper = tarred(tmp_path / "deeper.tar", {"ticket.zip": tmp_path / "ticket.zip"})
     assert "inside 2 other archives" in refusal(deeper)
@@ -256,7 +257,7 @@ def test_a_zip_has_the_same_guards(tmp_path):
     ],
 )
 def test_limits(logs, tmp_path, monkeypatch, limit, value, reason):
-    monkeypatch.setattr(unpacking, limit, value)
+    monkeypatch.setattr(extract, limit, value)
     usage = shutil.disk_usage(tmp_path)._replace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     assert reason in refusal(tarred(tmp_path / "logs.tar", {"data": logs}))
@@ -271,7 +272,7 @@ def test_links_and_pipes_inside_are_evidence(tmp_path):
         link("same", "copy", tarfile.LNKTYPE),
         member("__transaction_state.journal", tarfile.FIFOTYPE),
     )
-    found = {(item.code, item.path) for item in judging.judge(str(sent)).findings}
+    found = {(item.code, item.path) for item in judgement.judge(str(sent)).findings}
     assert {("manifest_not_regular_file", MANIFEST), ("unknown_file", "same")} <= found
 
 
@@ -283,10 +284,10 @@ def test_a_compressed_file_is_no_archive(tmp_path):
 def test_the_copy_of_a_killed_command_is_removed_but_not_one_in_use(private):
     abandoned = private / "inspect-db-private-killed"
     (abandoned / "unpacked").mkdir(parents=True)
-    with unpacking.private_folder() as in_use:
+    with extract.private_folder() as in_use:
         for path in (abandoned, in_use):
             os.utime(path, (0, 0))
-        with unpacking.private_folder():
+        with extract.private_folder():
             assert os.path.isdir(in_use)
             assert not abandoned.exists()
 

@@ -12,7 +12,7 @@ from support.browse_help import Site
 from support.sent_evidence import CAPTURES, said, tarred, write_reports, zipped
 
 import inspect_db
-from inspect_db import serving
+from inspect_db.datasette import server
 from inspect_db.failure import Failure
 from inspect_db.sql.catalogue import named_queries
 
@@ -287,7 +287,7 @@ def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
         given = evidence["part"] = tarred(
             tmp_path / "t.tar", {"visits": help_.log_dir(SMALL) / "visits"}
         )
-    with serving.database_of([str(given)], None) as path:
+    with server.database_of([str(given)], None) as path:
         site = Site({"part": path}, evidence)
         waiting, seen = ["/-/cursus/part"], {}
         while waiting:

@@ -21,10 +21,10 @@ import inspect_db
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 from cursus.formats.recovery import jsonl as record_lines
-from inspect_db import dump
 from inspect_db.cli.program import cli
-from inspect_db.datasette.show import when
+from inspect_db.datasette.filters import when
 from inspect_db.failure import Failure
+from inspect_db.files import dump
 from inspect_db.sql.catalogue import named_queries
 
 PIECES = [

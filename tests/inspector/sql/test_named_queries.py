@@ -21,7 +21,7 @@ from support import database_help as help_
 
 from cursus.formats.record import Record, decode, encode_frame
 from inspect_db import fixtures, load
-from inspect_db.database import open_database
+from inspect_db.db.database import open_database
 from inspect_db.sql import catalogue, session
 
 Rows = list[tuple[Any, ...]]

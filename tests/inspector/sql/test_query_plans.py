@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from support import database_help
 
-from inspect_db.database import open_database
+from inspect_db.db.database import open_database
 from inspect_db.sql import catalogue, session
 
 QUERIES = catalogue.named_queries()

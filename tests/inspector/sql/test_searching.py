@@ -18,11 +18,11 @@ from cursus import layout
 from cursus.client import sync
 from cursus.formats import record
 from cursus.formats.metadata import manifest as topic_manifest
-from inspect_db import serving
 from inspect_db.cli import serve
 from inspect_db.cli.program import cli
+from inspect_db.datasette import server
 from inspect_db.failure import Failure
-from inspect_db.sql import catalogue, searching
+from inspect_db.sql import catalogue, search
 from inspect_db.sql.session import questioned
 
 FRONT_ENDS = ("command", "shell", "python", "browser")
@@ -140,8 +140,8 @@ def test_a_search_that_meets_a_limit_says_how_far_it_came(large, monkeypatch):
     assert "limit of 1,000 rows, after 1,001 of 1,202 records" in found["notes"][0]
     assert "after 1,001 of 1,202 records" in site.page("/a/query-payload_search?text=xx")
     assert len(site.page("/a/query-payload_search.csv?text=xx").splitlines()) == 1 + 1200
-    monkeypatch.setattr("inspect_db.datasette.asking._SEARCHING", 0)
-    monkeypatch.setattr("inspect_db.sql.payload_parts._PART", 1 << 20)
+    monkeypatch.setattr("inspect_db.datasette.queries._SEARCHING", 0)
+    monkeypatch.setattr("inspect_db.sql.payload_scan._PART", 1 << 20)
     response = site.get("/a/query-payload_search.csv?text=word")
     assert len(response.text.splitlines()) == 1 + 1
     assert "at its time limit, after 502 of 1,202 records" in response.headers["cursus-note"]
@@ -149,11 +149,11 @@ def test_a_search_that_meets_a_limit_says_how_far_it_came(large, monkeypatch):
 
 
 def test_a_search_for_a_key_says_how_far_it_came(large, monkeypatch):
-    monkeypatch.setattr("inspect_db.sql.payload_parts._PART", 1 << 20)
+    monkeypatch.setattr("inspect_db.sql.payload_scan._PART", 1 << 20)
     asked = (None, catalogue.get("records_of_key"), {"key": "only-a-key"})
     with questioned(str(large[0]), None) as rows:
         for limits, count in [({"most": 600}, 600), ({"seconds": 0}, 502), ({}, 1202)]:
-            found = searching.answer(rows, *asked, **limits)
+            found = search.answer(rows, *asked, **limits)
             assert [row[2] for row in found.rows] == list(range(count))
             assert (f"after {count} of 1,202 records" in " ".join(found.notes)) == bool(limits)
 
@@ -169,7 +169,7 @@ def test_a_served_log_directory_is_its_own_evidence_only_on_this_machine(
     done = CliRunner().invoke(cli, ["serve", str(large[1]), *options])
     assert served == [str(large[1]) if reads else None]
     assert ("show payloads" in done.stderr) == reads
-    assert not serving.has_records([str(large[0])])
+    assert not server.has_records([str(large[0])])
 
 
 # -- lost offsets and orphans --------------------------------------------------------------

@@ -131,10 +131,10 @@ def test_the_pages(browse):
 
 
 def test_datasette_with_evidence_says_why_it_shows_no_payload(tmp_path, monkeypatch):
-    from inspect_db import serving
+    from inspect_db.datasette import server
 
-    monkeypatch.setenv(serving.EVIDENCE, "")
-    datasette = serving.instance(str(tmp_path / "a.db"), str(HERE / "logs"))
+    monkeypatch.setenv(server.EVIDENCE, "")
+    datasette = server.instance(str(tmp_path / "a.db"), str(HERE / "logs"))
     asked = {"sql": "select payload(file_id, position) from records"}
     page = asyncio.run(datasette.client.get("/a.json", params=asked, follow_redirects=True))
     assert f"reading a log directory{ENDING}" in page.text

@@ -1,0 +1,229 @@
+"""The names and the room beside a recovered directory, and the steps that put it into service."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final
+
+from cursus import layout
+from cursus.console.terminal import counted
+from cursus.evidence import recovery_report as recovered
+from cursus.formats.recovery import positions
+from cursus.formats.recovery.salvage_report import DatedPositions
+from cursus.layout import FileClass
+from cursus.replay.interfaces import Entry
+from inspect_db.bootstrap.steps import about_owner_access, addresses, quote, warn_of_address
+from inspect_db.check.assessment import Step
+
+# Nothing in a log directory says how its broker is run.
+STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
+START: Final = Step("Start the broker, for example:", "systemctl start cursus")
+START_APPLICATIONS: Final = Step("Start the applications.")
+BUILT: Final = Step("Already done.")
+NEW_BACKUP: Final = Step("Take a backup: older ones cannot repair this directory.")
+#: Earlier offsets would revive such a group, or make a new one of its name skip records.
+_IF_DELETED: Final = " If you have since deleted a group, first remove it from the file."
+#: Lines of JSON with binary values need a third more than the log, and so does a new log for the
+#: short records of older releases.
+_GROWTH: Final = 1.35
+
+
+@dataclass(frozen=True, slots=True)
+class Beside:
+    """The paths that belong to ``new_dir``, which is absolute and has no slash at its end."""
+
+    new_dir: str
+
+    @classmethod
+    def unused(cls, wanted: str) -> Beside:
+        """``wanted``, or else ``wanted-2`` and so on, so that nothing has to be overwritten.
+
+        An unfinished recovery does not use up a name, because the next one removes it.
+        """
+        choices = (cls(f"{wanted}-{n}" if n > 1 else wanted) for n in count(1))
+        return next(it for it in choices if not any(map(os.path.lexists, (*it.made, it.archive))))
+
+    @property
+    def salvage(self) -> str:
+        """The salvage, which also has the records that were not restored."""
+        return f"{self.new_dir}-salvage"
+
+    @property
+    def positions(self) -> str:
+        """The file for the owner's step."""
+        return os.path.join(self.salvage, positions.FILE_NAME)
+
+    @property
+    def expected(self) -> str:
+        """The file in which the operator can correct settings that are unknown."""
+        return os.path.join(self.salvage, "expected.json")
+
+    @property
+    def screen(self) -> str:
+        """The result as text."""
+        return f"{self.new_dir}-report.txt"
+
+    @property
+    def report(self) -> str:
+        """The result as JSON."""
+        return recovered.report_path(self.new_dir)
+
+    @property
+    def unfinished(self) -> str:
+        """The folder in which everything is built."""
+        return f"{self.new_dir}-unfinished"
+
+    @property
+    def archive(self) -> str:
+        """Where the steps keep the old directory."""
+        return f"{self.new_dir}-archive"
+
+    @property
+    def made(self) -> tuple[str, ...]:
+        """What a recovery leaves, in the order in which it appears."""
+        return self.salvage, self.screen, self.report, self.new_dir
+
+
+def saved_size(size: int) -> int:
+    """An estimate of the bytes that the salvage of logs with ``size`` bytes needs."""
+    return int(size * _GROWTH)
+
+
+def recovery_size(entries: Iterable[Entry]) -> int:
+    """An estimate of the bytes that the salvage and the new directory need together."""
+    sizes = (
+        entry.size
+        for entry in entries
+        if entry.path.endswith((".log", ".log.deleted"))
+        or layout.file_class(entry.kind) is FileClass.CLIENT_DATA
+        if entry.topic != layout.INTERNAL_TOPIC
+    )
+    return 2 * saved_size(sum(sizes))
+
+
+def recover_command(
+    source: str,
+    new_dir: str,
+    *,
+    fill_from: Sequence[str] = (),
+    config: str | None = None,
+    expect: str | None = None,
+) -> str:
+    """The command as a step of a route, which continues although something is missing."""
+    given = [("--config", config), ("--expect", expect), *(("--fill-from", it) for it in fill_from)]
+    options = "".join(f" {flag} {quote(path)}" for flag, path in given if path)
+    return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
+
+
+def replace_command(
+    log_dir: str, source: str, archive: str, config: str | None, *, execute: bool = True
+) -> str:
+    """With the broker's ``config``, the command forecasts what its retention deletes."""
+    paths = f"--log-dir {quote(log_dir)} --with {quote(source)} --archive {quote(archive)}"
+    options = f" --config {quote(config)}" if config else ""
+    return f"cursus replace {paths}{options}{' --execute' * execute}"
+
+
+@dataclass(frozen=True, slots=True)
+class Offsets:
+    """The records that the owner's step spares the groups, by ``exact`` and by ``earlier`` offsets.
+
+    Each is a sum of offsets in the new directory, where each offset is one record. The old ones
+    also count markers, and records that are gone. ``dated`` is the source of the earlier ones.
+    ``outrun`` names the topics with a log that ends before an offset.
+    """
+
+    exact: int = 0
+    earlier: int = 0
+    dated: DatedPositions | None = None
+    outrun: Sequence[str] = ()
+
+    @property
+    def file_name(self) -> str:
+        """The file of the salvage that has them all."""
+        if not (self.earlier and self.dated):
+            return positions.FILE_NAME
+        return positions.ALL_NAME if self.exact else positions.dated_name(self.dated.date)
+
+
+def list_steps(
+    log_dir: str,
+    beside: Beside,
+    settings: Mapping[str, Any],
+    offsets: Offsets,
+    *,
+    build: Step = BUILT,
+    older_release: bool = False,
+    config: str | None = None,
+) -> list[Step]:
+    """The steps of a recovery. The verdict and ``recover`` differ only in the step ``build``.
+
+    ``settings`` are from the broker's configuration file ``config``.
+    """
+    replace = Step(
+        "Archive and replace the old directory.",
+        replace_command(log_dir, beside.new_dir, beside.archive, config),
+    )
+    owners = []
+    if again := offsets.exact + offsets.earlier:
+        file = os.path.join(beside.salvage, offsets.file_name)
+        origin = _name_origin(offsets)
+        owners.append(owners_step(file, settings, state_cost(again), origin, offsets.outrun))
+    return [STOP, build, replace, *after_replace(owners, older_release=older_release)]
+
+
+def after_replace(owners: Iterable[Step], *, older_release: bool = False) -> list[Step]:
+    """The steps around those of the application's owner."""
+    # The unit of the service may still name the older program.
+    current = Step("Start the current broker, not the older one, for example:", START.command)
+    return [current if older_release else START, *owners, START_APPLICATIONS, NEW_BACKUP]
+
+
+def owners_step(
+    file: str,
+    settings: Mapping[str, Any],
+    without: str,
+    origin: str = "",
+    outrun: Sequence[str] = (),
+) -> Step:
+    """The step that applies a file of positions. ``without`` says what it prevents.
+
+    ``origin`` ends the first sentence if some offsets are not exact.
+    """
+    earlier = f" {origin}.{_IF_DELETED}" if origin else "."
+    earlier += f" {positions.warn_of_new_records(outrun)}." if outrun else ""
+    return Step(
+        f"Before consumers start, the application's owner restores their offsets{earlier}"
+        + about_connecting(settings),
+        reset_command(file, settings),
+        owner=True,
+        without=without,
+    )
+
+
+def state_cost(records: int) -> str:
+    """What it costs to skip the owner's step."""
+    return f"Skipping this step repeats up to {counted(records, 'more record')}."
+
+
+def _name_origin(offsets: Offsets) -> str:
+    """Where the offsets that are not exact come from. It is empty if all are exact."""
+    if not (offsets.earlier and (dated := offsets.dated)):
+        return ""
+    copied = any(item.group not in dated.last_readable for item in dated.groups)
+    sources = [f"the {dated.date} backup"] * copied
+    sources += ["the last readable commits"] * bool(dated.last_readable)
+    return f"{'partly ' * bool(offsets.exact)}from {' and '.join(sources)}"
+
+
+def reset_command(file: str, settings: Mapping[str, Any]) -> str:
+    """The command that gives the groups the offsets in a file of positions."""
+    return f"cursus offset reset{addresses(settings)[0]} --from {quote(file)} --execute"
+
+
+def about_connecting(settings: Mapping[str, Any]) -> str:
+    """What the owner must check or add in a command for the running broker."""
+    return warn_of_address(settings) + about_owner_access(settings)

@@ -1,0 +1,286 @@
+"""Get the result of the startup check of a log directory, or read it from a database.
+
+The result has the startup steps, findings and actions. A directory is checked when the command
+runs. A database contains the result that was computed when the database was built.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from cursus.evidence import confirm as looking
+from cursus.evidence import detect as folder
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.evidence.fs.location import Location
+from cursus.findings import Finding, Lost
+from cursus.formats import timestamps
+from cursus.replay import partial, release, verdict_text
+from cursus.replay.losses import signs_of_loss
+from cursus.replay.openings import Action, FileOutcome
+from cursus.replay.plan import Plan
+from cursus.replay.startup_config import StartupConfig
+from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
+from inspect_db import sources
+from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
+from inspect_db.compat import advice
+from inspect_db.db.database import reading
+from inspect_db.db.record_reader import Rows
+from inspect_db.failure import Failure
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.values import from_name, from_number_or_none
+
+
+@dataclass(frozen=True, slots=True)
+class Judgement:
+    """The result of the startup check of a directory.
+
+    ``as_of`` is the assumed startup time, in nanoseconds since 0001-01-01. ``holds_nothing`` is
+    true if the directory has neither a manifest nor a partition. ``built_at`` is the build time of
+    the database that contains the result, or ``None`` if a directory was checked. ``assessment``
+    has the incident, the impact and the way out, or is ``None`` if nobody has worked them out.
+    """
+
+    log_dir: str
+    in_use: bool | None
+    as_of: int
+    verdict: Verdict
+    steps: tuple[StepOutcome, ...]
+    actions: tuple[Action, ...]
+    findings: tuple[Finding, ...]
+    holds_nothing: bool
+    built_at: str | None = None
+    assessment: Assessment | None = None
+    offers: tuple[Offer, ...] = ()
+    #: A named copy has something that the directory lacks, and no deliberate removal explains it.
+    behind_copy: bool = False
+
+    @classmethod
+    def of(cls, plan: Plan) -> Judgement:
+        """Convert a startup plan to the result of a startup check."""
+        return cls(
+            plan.log_dir,
+            plan.in_use,
+            plan.as_of,
+            plan.verdict,
+            plan.steps,
+            plan.actions,
+            plan.findings,
+            plan.holds_nothing,
+        )
+
+    @classmethod
+    def of_reports(cls, name: str, findings: Sequence[Finding], as_of: int) -> Judgement:
+        """The result for JSON reports, which never decide whether a broker starts."""
+        steps = partial.not_reached(findings)
+        ordered = tuple(item for step in steps for item in step.findings)
+        return cls(name, None, as_of, "undetermined", steps, (), ordered, holds_nothing=False)
+
+    @property
+    def first_cause(self) -> Finding | None:
+        """The first finding that causes the verdict, or ``None`` for a clean start."""
+        return first_cause(self.verdict, self.findings)
+
+    @property
+    def data_may_be_missing(self) -> bool:
+        """Do the files point to data that a broker would not serve?"""
+        if self.behind_copy or (self.assessment is not None and self.assessment.impact):
+            return True
+        return self.verdict == "starts_with_damage" or bool(signs_of_loss(self.findings))
+
+
+def judge(
+    path: sources.Named | sources.Source,
+    config: StartupConfig | None = None,
+    as_of: int = 0,
+    *,
+    topic: bool = False,
+) -> Judgement:
+    """The result of the startup check of any evidence, or the result stored in a database.
+
+    ``config`` and ``as_of`` do not apply to a database. Raises :class:`Failure`, also for a topic
+    folder unless ``topic`` is set.
+    """
+    with sources.opened(path) as source:
+        if source.kind == "database":
+            with reading(source.name) as rows:
+                stored = stored_judgement(rows)
+                if stored.holds_nothing:
+                    _require_stored_log_directory(rows, stored.log_dir)
+                if stored.assessment and advice.has_old_way_out(rows):
+                    logging.getLogger(__name__).warning(advice.OLD_WAY_OUT)
+                return stored
+        if source.reports is not None:
+            from inspect_db.sources.report_replay import replay
+
+            return Judgement.of_reports(source.name, replay(source.reports).findings, as_of)
+        location = source.files() if topic else source.log_directory()
+        with examined(location, config, as_of) as (_, plan):
+            return Judgement.of(plan)
+
+
+# -- a directory -----------------------------------------------------------------------
+
+
+@contextmanager
+def examined(
+    log_dir: str | Location, config: StartupConfig | None = None, as_of: int = 0
+) -> Iterator[tuple[LogDirectory, Plan]]:
+    """Open a log directory and compute its startup plan. Raises :class:`Failure`.
+
+    A path must name a whole log directory, or an archive of one.
+    """
+    try:
+        with ExitStack() as stack:
+            if isinstance(log_dir, str):
+                log_dir = stack.enter_context(sources.opened(log_dir)).log_directory()
+            yield stack.enter_context(looking.judged(log_dir, config, as_of))
+    except LogDirectoryError as error:
+        raise Failure.of(error) from None
+
+
+# -- a database ------------------------------------------------------------------------
+
+
+def stored_judgement(rows: Rows) -> Judgement:
+    """Read the result of the startup check from a database."""
+    log_dir, in_use, as_of, verdict, built_at = rows.execute(
+        "select log_dir, in_use, as_of, verdict, built_at from build"
+    ).fetchone()
+    findings = tuple(_stored_findings(rows))
+    if any(map(release.later_format, findings)):
+        # Earlier releases stored the advice to empty the directory.
+        findings = tuple(map(release.as_later, findings))
+    steps = rows.execute("select step, name, outcome from recovery_steps order by step")
+    actions: Iterable[Any] = ()
+    holds_something = True
+    if coverage_of(rows) is None:
+        actions = rows.execute(
+            "select step, kind, path, position, message, detail from recovery_actions "
+            "order by action_id"
+        )
+        (holds_something,) = rows.execute(
+            "select exists (select 1 from files where kind = 'topic_manifest') "
+            "or exists (select 1 from partitions)"
+        ).fetchone()
+    return Judgement(
+        log_dir=from_name(log_dir),
+        in_use=None if in_use is None else bool(in_use),
+        as_of=timestamps.parse(as_of),
+        verdict=verdict,
+        steps=tuple(
+            StepOutcome(step, name, outcome, tuple(item for item in findings if item.step == step))
+            for step, name, outcome in steps
+        ),
+        actions=tuple(
+            Action(step, kind, from_name(path), position, from_name(message), _outcomes(detail))
+            for step, kind, path, position, message, detail in actions
+        ),
+        findings=findings,
+        holds_nothing=not holds_something,
+        built_at=built_at,
+        assessment=stored_assessment(rows),
+    )
+
+
+def stored_assessment(rows: Rows) -> Assessment | None:
+    """The result is ``None`` for a database before schema 6, or of a part of a directory."""
+    if not _is_assessed(rows):
+        return None
+
+    def name(value: Any) -> str | None:
+        return None if value is None else from_name(value)
+
+    incidents = rows.execute("select kind, text from incidents order by number").fetchall()
+    impact = rows.execute(
+        "select topic, partition, group_name, aggregate, measure, records, precision "
+        "from impact order by number"
+    ).fetchall()
+    steps = rows.execute("select text, command, owner, without_it from way_out order by step")
+    return Assessment(
+        tuple(Incident(kind, from_name(text)) for kind, text in incidents),
+        tuple(
+            Impact(
+                topic=name(topic),
+                partition=partition,
+                group=name(group),
+                aggregate=name(key),
+                measure=measure,
+                records=from_number_or_none(records),
+                precision=precision,
+            )
+            for topic, partition, group, key, measure, records, precision in impact
+        ),
+        tuple(
+            Step(from_name(text), command, bool(owner), name(without))
+            for text, command, owner, without in steps
+        ),
+    )
+
+
+def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
+    """The words for the verdict of a database."""
+    codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
+    findings = list(_stored_findings(rows, f"code in ({codes})"))
+    impact = _is_assessed(rows) and rows.execute("select 1 from impact limit 1").fetchall()
+    return verdict_text.headline(verdict, findings, may_lack=bool(impact))
+
+
+def _is_assessed(rows: Rows) -> bool:
+    (version,) = rows.execute("select schema_version from build").fetchone()
+    return version >= 6 and coverage_of(rows) is None
+
+
+def stored_release(rows: Rows) -> release.Release:
+    """Which release wrote the directory of a database."""
+    marked = (
+        """instr(detail, '"older_release"') or instr(detail, '"later_release"') """
+        "or code = 'unsupported_record_format'"
+    )
+    return release.Release.of(list(_stored_findings(rows, marked)))
+
+
+def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
+    """Refuse the verdict on a wrong folder. Earlier releases built a database of any folder."""
+    tree: dict[str, dict[str, bool]] = {}
+    for path, type_ in rows.execute("select path, type from files"):
+        above, name = os.path.split(os.path.join(log_dir, from_name(path)))
+        tree.setdefault(above, {})[name] = type_ == "directory"
+    mistake = folder.recognise_tree(log_dir, lambda path: tree.get(path, {})).mistake
+    if mistake is not None:
+        raise Failure(f"this database was built from the wrong folder. {mistake}")
+
+
+def _outcomes(detail: str) -> tuple[FileOutcome, ...]:
+    """The files that an action changes."""
+    return tuple(FileOutcome(**outcome) for outcome in json.loads(detail)["files"])
+
+
+def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
+    """Findings in the order in which a broker would find them, with today's advice."""
+    (schema,) = rows.execute("select schema_version from build").fetchone()
+    found = rows.execute(
+        "select code, path, severity, effect, step, message, action, position, length, "
+        "detail, lost_bytes, lost_records, lost_first_offset, lost_last_offset "
+        f"from findings where {condition} order by finding_id"
+    )
+    for code, path, severity, effect, step, message, action, at, length, detail, *lost in found:
+        known = any(value is not None for value in lost)
+        yield Finding(
+            code=code,
+            path=from_name(path),
+            severity=severity,
+            effect=effect,
+            step=step,
+            message=from_name(message),
+            action=advice.current(code, action, schema),
+            position=at,
+            length=length,
+            lost=Lost(*map(from_number_or_none, lost)) if known else None,
+            detail=json.loads(detail),
+        )

@@ -1,0 +1,413 @@
+"""Find files and folders under a wrong name, and show the directory without these renames.
+
+A name is only a hint. A log is recognised by the topic, partition and offset in its first record,
+and then the startup check reads all of it under its old name. Nothing replaces a file with content,
+and a segment that retention has removed never comes back.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Any, Final
+
+from cursus import layout
+from cursus.catalogue import Trait, codes_with
+from cursus.evidence.fs.entry_findings import findings_of_names
+from cursus.evidence.fs.files import open_file
+from cursus.evidence.misplaced import first_record, topic_in
+from cursus.evidence.scan.vectorized import scan_segment
+from cursus.findings import Finding, FormatError
+from cursus.formats.metadata import checkpoints
+from cursus.formats.segment.offset_index import Prefix
+from cursus.layout import FileKind
+from cursus.replay import startup
+from cursus.replay.interfaces import (
+    ByteSource,
+    Entry,
+    Evidence,
+    OpenSource,
+    SegmentRef,
+    SegmentScan,
+    Visit,
+)
+from cursus.replay.losses import select_faults
+from cursus.replay.plan import Plan
+from cursus.replay.startup_config import StartupConfig
+from cursus.replay.suspects import in_doubt, involved, names
+
+#: The command that unpacks a file in place, by its ending.
+UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "zstd -qdf --rm"}
+#: A compressed log is not followed beyond this size.
+_LARGEST: Final = 4 << 30
+_CHUNK: Final = 1 << 20
+#: The number of endings that are read. Each costs a startup check.
+_ROTATIONS: Final = 64
+_REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
+_LOG_NAME: Final = re.compile(r"partition_[0-9]+_segment_[0-9]{20}\.log")
+_STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
+
+
+@dataclass(frozen=True, slots=True)
+class Rename:
+    """``found`` was once ``original``. Both are relative. ``packed`` is a key of ``UNPACK``."""
+
+    found: str
+    original: str
+    packed: str | None = None
+
+
+@contextmanager
+def undone(
+    evidence: Evidence, plan: Plan, config: StartupConfig | None = None
+) -> Iterator[tuple[Evidence, Plan, tuple[Rename, ...]]]:
+    """The directory and its plan without the renames, and the renames.
+
+    If no rename explains a finding, the result is the directory as it is. The plan can still refuse
+    for other reasons.
+    """
+    with ExitStack() as stack:
+        found = (
+            select_faults(plan.findings)
+            if plan.release.age == "current" and not evidence.in_use
+            else []
+        )
+        renames = _unique(_candidates(evidence, plan, found), evidence) if found else []
+        unpacked = {
+            it: path for it in renames if it.packed and (path := _unpack(evidence, it, stack))
+        }
+        renames = [item for item in renames if not item.packed or item in unpacked]
+        if renames:
+            view = _Undone(evidence, renames, unpacked)
+            after = startup.plan(view, config, plan.as_of)
+            if all(_is_confirmed(item, after) for item in renames):
+                yield view, after, tuple(renames)
+                return
+        yield evidence, plan, ()
+
+
+@contextmanager
+def rotated(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str, Evidence, Plan]]]:
+    """For each ending such as ``.1``: the directory with those files in the place of their logs.
+
+    logrotate's ``copytruncate`` leaves the beginning of a log in such a file, and the broker
+    continues in the original. So neither is the whole log, and no rename helps.
+    """
+    troubled = names(involved(select_faults(plan.findings), plan))
+    endings: dict[str, list[Rename]] = {}
+    for entry in evidence.entries if troubled and not evidence.in_use else ():
+        folder, _, name = entry.path.rpartition("/")
+        hint = _LOG_NAME.match(name) if entry.kind in _STRAY and folder in troubled else None
+        if not (hint and entry.type == "file" and entry.size) or _REMOVED.search(name):
+            continue
+        if evidence.get(original := f"{folder}/{hint[0]}") is not None:
+            rename = Rename(entry.path, original, _packing(name))
+            endings.setdefault(name[hint.end() :], []).append(rename)
+    with ExitStack() as stack:
+        found: list[tuple[str, Evidence, Plan]] = []
+        for renames in islice(endings.values(), _ROTATIONS):
+            unpacked = {
+                it: path for it in renames if it.packed and (path := _unpack(evidence, it, stack))
+            }
+            if renames := [item for item in renames if not item.packed or item in unpacked]:
+                view = _Undone(evidence, renames, unpacked)
+                name = os.path.join(evidence.log_dir, renames[0].found)
+                found.append((name, view, startup.plan(view, None, plan.as_of)))
+        yield found
+
+
+def without(evidence: Evidence, gone: Collection[str], renames: Sequence[Rename]) -> Evidence:
+    """The directory after the files in ``gone`` have left it, and then the renames are undone."""
+    leaving = frozenset(gone)
+    return _Undone(evidence, renames, {}, [it for it in evidence.entries if it.path not in leaving])
+
+
+def alone(evidence: Evidence, rename: Rename) -> Evidence:
+    """One folder under another name, without the rest of the directory."""
+    entries = [entry for entry in (evidence.get(rename.found),) if entry is not None]
+    for entry in entries:  # the list grows with each level
+        entries += evidence.children(entry.path) if entry.type == "directory" else ()
+    return _Undone(evidence, [rename], {}, entries)
+
+
+def _is_confirmed(rename: Rename, after: Plan) -> bool:
+    """Is the content at home under its old name? Damage in it does not speak against that."""
+    foreign = {"record_identity_mismatch", "segment_first_offset_mismatch"}
+    # If the name is valid, a damaged offset is as likely as a rename. So nothing may stay wrong.
+    valid = layout.classify(tuple(rename.found.split("/")), directory=False)
+    for item in select_faults(after.findings):
+        if valid.kind is FileKind.SEGMENT_LOG and valid.topic in names(involved([item], after)):
+            return False
+        if item.code == "segment_offsets_overlap" and "/" in rename.original:
+            if os.path.dirname(item.path) == os.path.dirname(rename.original):
+                return False
+        elif f"{item.path}/".startswith(f"{rename.original}/"):
+            if item.code == "record_identity_mismatch" and not after.manifest.by_name:
+                return False
+            at_top = rename.original in {layout.MANIFEST, layout.JOURNAL}
+            if (at_top and item.effect == "refuses") or (
+                item.code in foreign and not item.position
+            ):
+                return False
+    return True
+
+
+# -- recognising ---------------------------------------------------------------------------
+
+
+def _candidates(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterator[Rename]:
+    troubled = names(involved(found, plan))
+    headless = names(
+        in_doubt((item for item in found if item.code in codes_with(Trait.HEAD_MISSING)), plan)
+    )
+    misnamed = {item.path for item in found if item.code == "segment_first_offset_mismatch"}
+    # A compacted segment begins late. That is only wrong if the segments after it are gone.
+    markers = (it.path for it in evidence.entries if it.kind is FileKind.COMPACTION_MARKER)
+    misnamed -= set(map(layout.marked_log, markers))
+    yield from _folders(evidence, plan, found)
+    for entry in evidence.entries:
+        folder, _, name = entry.path.rpartition("/")
+        if entry.type != "file" or _REMOVED.search(name):
+            continue
+        if entry.kind in _STRAY and not folder:
+            yield from _top_file(entry, troubled)
+        elif (entry.kind in _STRAY and folder in troubled) or entry.path in misnamed:
+            yield from _log(evidence, entry, headless)
+
+
+def _folders(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterator[Rename]:
+    """The folders that hold the logs of another topic."""
+    foreign = names(in_doubt((it for it in found if it.code == "record_identity_mismatch"), plan))
+    declared = plan.manifest.by_name
+    homeless = {name for name in declared if evidence.get(name) is None}
+    for entry in evidence.entries:
+        # Without a manifest, only the records tell which topics there are.
+        nameless = not declared and entry.path in foreign
+        if entry.type == "directory" and (homeless or nameless) and entry.path not in declared:
+            litter = layout.is_litter(entry.path.partition("/")[0], directory=True)
+            topic = "" if litter else topic_in(evidence, entry.path) or ""
+            differs = layout.is_topic_name(topic) and topic != os.path.basename(entry.path)
+            if topic in homeless or (nameless and differs):
+                yield Rename(entry.path, topic)
+
+
+def _top_file(entry: Entry, troubled: set[str]) -> Iterator[Rename]:
+    for original in (layout.MANIFEST, layout.JOURNAL):
+        if entry.path.startswith(original) and original in troubled and entry.size:
+            yield Rename(entry.path, original, _packing(entry.path))
+
+
+def _log(evidence: Evidence, entry: Entry, headless: Collection[str]) -> Iterator[Rename]:
+    topic, _, name = entry.path.rpartition("/")
+    position, first = first_record(evidence, entry.path) or (0, None)
+    hint = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
+    if first is None and hint and _is_empty_log(evidence, entry.path, f"{topic}/{hint[0]}"):
+        yield Rename(entry.path, f"{topic}/{hint[0]}", _packing(name))
+    if first is None or os.fsdecode(first.topic) != topic:
+        return
+    named = layout.classify((topic, hint[0]), directory=False) if hint else None
+    base = first.offset
+    if named and named.partition == first.partition:
+        # Compaction or damage can have removed the first records of the segment.
+        base = min(base, named.base or 0)
+    elif position:
+        return
+    log, index = (
+        layout.topic_file(topic, make(first.partition, base))
+        for make in (layout.segment_log, layout.segment_index)
+    )
+    if log == entry.path or not _is_missed(evidence, topic, first.partition, base, headless):
+        return
+    yield Rename(entry.path, log, _packing(name))
+    own = entry.path.removesuffix(".log") + ".index"
+    if entry.path.endswith(".log") and evidence.get(own) is not None:
+        yield Rename(own, index)
+
+
+def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
+    """Does a checkpoint or a compaction marker prove that this log had no records?"""
+    name = layout.classify(tuple(original.split("/")), directory=False)
+    hwm = layout.topic_file(name.topic or "", layout.hwm(name.partition or 0))
+    if name.kind is not FileKind.SEGMENT_LOG or evidence.get(original) is not None:
+        return False
+    with suppress(OSError, FormatError), _content(evidence, path) as stream:
+        end = 0
+        if evidence.get(hwm) is not None:
+            end = checkpoints.decode_hwm(evidence.read(hwm, checkpoints.MAX_NUMBER_BYTES))
+        compacted = evidence.get(layout.compaction_marker(original, 0)) is not None
+        return not stream.read(1) and (compacted or end == name.base)
+    return False
+
+
+def _is_missed(
+    evidence: Evidence, topic: str, partition: int, base: int, headless: Collection[str]
+) -> bool:
+    """Before the first segment, a file can also be a spare copy of one that has expired since."""
+    files = [item for item in evidence.children(topic) if item.partition == partition]
+    if any(item.kind is FileKind.DELETED_LOG and item.base == base for item in files):
+        return False
+    bases = [
+        it.base or 0 for it in files if it.kind in {FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX}
+    ]
+    return topic in headless or base >= min(bases, default=0)
+
+
+def _unique(candidates: Iterable[Rename], evidence: Evidence) -> list[Rename]:
+    """Keep the renames that have no rival, and that overwrite nothing."""
+    found = list(candidates)
+    rivals = Counter(item.original for item in found)
+    found = [item for item in found if rivals[item.original] == 1]
+    while True:
+        leaving = {item.found for item in found}
+        free = [item for item in found if _has_room(evidence, item, leaving)]
+        if len(free) == len(found):
+            return free
+        found = free
+
+
+def _has_room(evidence: Evidence, rename: Rename, leaving: set[str]) -> bool:
+    paths = {rename.original, os.path.splitext(rename.found)[0]} if rename.packed else None
+    there = map(evidence.get, paths or {rename.original} - leaving)
+    return all(item is None or (item.type == "file" and not item.size) for item in there)
+
+
+def _packing(name: str) -> str | None:
+    ending = name.rpartition(".")[2]
+    return ending if ending in UNPACK else None
+
+
+class _Stream(io.RawIOBase):
+    def __init__(self, source: ByteSource) -> None:
+        self._source, self._position = source, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        count = self._source.pread_into(memoryview(buffer), self._position)
+        self._position += count
+        return count
+
+
+@contextmanager
+def _content(evidence: Evidence, path: str) -> Iterator[io.BufferedIOBase]:
+    """The unpacked bytes of a file. Raises ``OSError``, also for damage."""
+    from inspect_db.sources import archives
+
+    with evidence.open(path) as source:
+        stream = io.BufferedReader(_Stream(source))
+        try:
+            packed = _packing(path)
+            yield archives.OPENERS[packed](stream) if packed else stream
+        except (EOFError, *archives.DAMAGE) as error:
+            raise OSError(str(error)) from None
+
+
+def _unpack(evidence: Evidence, rename: Rename, stack: ExitStack) -> str | None:
+    """Unpack a file into a private folder. The result is ``None`` if that fails."""
+    from inspect_db.sources.extract import private_folder
+
+    with suppress(OSError), _content(evidence, rename.found) as stream:
+        path = os.path.join(stack.enter_context(private_folder()), "unpacked")
+        with open(path, "xb") as file:
+            while file.tell() <= _LARGEST and (data := stream.read(_CHUNK)):
+                file.write(data)
+            return path if file.tell() <= _LARGEST else None
+    return None
+
+
+# -- the directory as it would be ------------------------------------------------------------
+
+
+class _Undone:
+    """Implements ``Evidence``. With ``entries``, it has only these."""
+
+    def __init__(
+        self,
+        evidence: Evidence,
+        renames: Sequence[Rename],
+        unpacked: Mapping[Rename, str],
+        entries: Sequence[Entry] | None = None,
+    ) -> None:
+        self._real = evidence
+        self.log_dir, self.in_use = evidence.log_dir, evidence.in_use
+        self._unpacked = {item.original: path for item, path in unpacked.items()}
+        self._sources: dict[str, str] = {}
+        originals = {item.found: item.original for item in renames}
+        kept, moved = {}, {}
+        for entry in evidence.entries if entries is None else entries:
+            top = entry.path
+            while top and top not in originals:
+                top = os.path.dirname(top)
+            if not top:
+                kept[entry.path] = entry
+                continue
+            path = originals[top] + entry.path[len(top) :]
+            self._sources[path] = entry.path
+            moved[path] = self._entry(entry, path)
+        self._entries = dict(sorted((kept | moved).items(), key=lambda it: os.fsencode(it[0])))
+        self.entries = list(self._entries.values())
+        self._children: dict[str, list[Entry]] = {}
+        for entry in self.entries:
+            self._children.setdefault(os.path.dirname(entry.path), []).append(entry)
+        self.walk_findings = [
+            *(item for item in evidence.walk_findings if item.code == "file_unreadable"),
+            *findings_of_names(self._entries, self.in_use),
+        ]
+
+    def _entry(self, entry: Entry, path: str) -> Entry:
+        name = layout.classify(tuple(path.split("/")), directory=entry.type == "directory")
+        return replace(
+            entry,
+            path=path,
+            size=os.path.getsize(self._unpacked[path]) if path in self._unpacked else entry.size,
+            kind=name.kind,
+            topic=name.topic,
+            partition=name.partition,
+            base=name.base,
+            number=name.number,
+        )
+
+    def get(self, path: str) -> Entry | None:
+        return self._entries.get(path)
+
+    def children(self, directory: str) -> Sequence[Entry]:
+        return self._children.get(directory, [])
+
+    def open(self, path: str) -> OpenSource:
+        if path in self._unpacked:
+            return open_file(self._unpacked[path])
+        return self._real.open(self._sources.get(path, path))
+
+    def read(self, path: str, limit: int) -> bytes:
+        if path not in self._unpacked:
+            return self._real.read(self._sources.get(path, path), limit)
+        with self.open(path) as source:
+            return source.pread(min(limit + 1, source.size), 0)
+
+    def prefetch(self, segments: Iterable[Entry]) -> None:
+        self._real.prefetch([item for item in segments if item.path not in self._sources])
+
+    def scan(
+        self,
+        segment: SegmentRef,
+        visit: Visit | None = None,
+        index: Prefix | None = None,
+        *,
+        resume_from: SegmentScan | None = None,
+    ) -> SegmentScan:
+        if segment.path not in self._sources:
+            return self._real.scan(segment, visit, index, resume_from=resume_from)
+        try:
+            source = self.open(segment.path)
+        except OSError:  # the real directory reports why
+            real = replace(segment, path=self._sources[segment.path])
+            return replace(self._real.scan(real), segment=segment)
+        with source:
+            return scan_segment(source, segment, visit, index, resume_from=resume_from)

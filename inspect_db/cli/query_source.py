@@ -1,0 +1,67 @@
+"""The database that ``query`` and ``shell`` ask: the named one, or a temporary one."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack
+
+import apsw
+
+from cursus.formats import timestamps
+from inspect_db import sources
+from inspect_db.cli.output import say
+from inspect_db.db.database import is_database_file
+from inspect_db.failure import Failure
+from inspect_db.sources.extract import private_folder
+from inspect_db.sql.notes import MOST_PAYLOAD_BYTES, reads_payloads
+from inspect_db.sql.session import Question, questioned
+
+
+class Asked(ExitStack):
+    """Connections to what the user has named. Leaving the block removes temporary files.
+
+    Payloads would make a temporary database as large as the log directory, so it gets them only
+    when a question reads them. Every method can raise :class:`Failure`.
+    """
+
+    def __init__(self, named: str, evidence: str | None, attached: Mapping[str, str]) -> None:
+        super().__init__()
+        self._named, self._evidence, self._attached = named, evidence, attached
+        self._source: sources.Source | None = None
+        self._connection: apsw.Connection | None = None
+        self._lacks_payloads = False
+
+    def connection(self, question: Question = "") -> apsw.Connection:
+        """A connection that can answer ``question``."""
+        if self._connection is None or (self._lacks_payloads and reads_payloads(question)):
+            path = self._path(payloads=reads_payloads(question))
+            readable = self._source and self._source.kind in {"directory", "topic"}
+            evidence = self._evidence or (self._source if readable else None)
+            self._connection = self.enter_context(questioned(path, evidence, self._attached))
+        return self._connection
+
+    def _path(self, *, payloads: bool) -> str:
+        named = self._named
+        if is_database_file(named) or not (os.path.exists(named) or sources.archive_on(named)):
+            return named
+        source = self._source = self._source or self.enter_context(sources.opened(named))
+        if source.kind == "database":
+            return source.location.path
+        from inspect_db.load import BuildError, BuildOptions, build
+
+        if sys.stderr is not None and sys.stderr.isatty():
+            what = "a temporary database" + " with payloads" * payloads
+            say(f"building {what}; `inspect-db build` makes one to keep")
+        path = os.path.join(self.enter_context(private_folder()), "temporary.db")
+        now = timestamps.from_unix_ns(time.time_ns())
+        try:
+            built = build(source, path, BuildOptions(now, "all", MOST_PAYLOAD_BYTES * payloads))
+        except BuildError as error:
+            raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
+        if built.changed:
+            say("warning: files changed while they were read, so the answers mix two moments")
+        self._lacks_payloads = not payloads
+        return path

@@ -1,0 +1,322 @@
+"""Turn a request for one of our pages into a response.
+
+A template turns the JSON document for a page into HTML. Clients can also request the document
+itself. One connection reads the whole document, so all of it comes from the same file, even if the
+database is being replaced.
+
+Our pages need no scripts, and their content security policy forbids scripts. They have a separate
+template environment, so that the templates of other plugins cannot change them. This environment
+escapes every text automatically.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, nullcontext, suppress
+from functools import cache
+from typing import Any, Final
+from urllib.parse import parse_qsl, urlencode
+
+import msgspec
+from datasette import Forbidden
+from datasette.utils import tilde_decode
+from datasette.utils.asgi import Response
+from jinja2 import Environment, PackageLoader, StrictUndefined, UndefinedError
+
+from cursus import __version__
+from cursus.console.display import safe_text, strict_json
+from inspect_db.datasette import databases, markup, permissions
+from inspect_db.datasette.connections import EvidenceDatabase
+from inspect_db.datasette.filters import FILTERS, finalize, short
+from inspect_db.datasette.urls import Addresses, addresses_in, decode, typed_name
+from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.pages import Object, lacks_manifest, partial_note
+from inspect_db.pages.legacy_keys import add_old_keys
+from inspect_db.pages.pagination import Choice, ChoiceError
+from inspect_db.pages.suggestions import nearest
+from inspect_db.schema.coverage import lacking
+from inspect_db.values import DIGITS, SqlName, from_name
+
+HEADERS: Final = {
+    "content-security-policy": (
+        "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; "
+        "base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
+    "cache-control": "no-cache",
+}
+_STYLES: Final = ("theme.css", "cursus.css")
+_LOG: Final = logging.getLogger(__name__)
+
+
+class Absent(Exception):
+    """The page does not exist. The message says why.
+
+    ``offers`` has the name and URL of each page that the reader may have meant.
+    """
+
+    def __init__(
+        self, message: str, status: int = 404, offers: Iterable[tuple[str, str]] = ()
+    ) -> None:
+        super().__init__(message)
+        self.status = status
+        self.offers = list(offers)
+
+
+@cache
+def environment() -> Environment:
+    """The environment of our templates. :func:`show.finalize` escapes every text."""
+    found = Environment(
+        loader=PackageLoader("inspect_db.datasette", "templates/cursus"),
+        autoescape=True,
+        finalize=finalize,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    found.filters.update(FILTERS)
+    found.globals.update(markup.GLOBALS)
+    return found
+
+
+class Page:
+    """A request for a page of one database, with a connection to it."""
+
+    #: May the user view the tables that this page can do without?
+    shows_optional = False
+
+    def __init__(
+        self, datasette: Any, database: Any, request: Any, rows: Rows, reader: EvidenceReader | None
+    ) -> None:
+        self.reader = reader
+        self.query = dict(parse_qsl(request.query_string, errors="surrogateescape"))
+        self.addresses = addresses_in(datasette, database)
+        self.datasette = datasette
+        self.database = database
+        self.rows = rows
+        self.given: dict[str, str] = request.url_vars
+        self.request_path = "/-/cursus" + str(request.path).partition("/-/cursus")[2]
+        self.json = bool(self.given.get("json"))
+
+    def name(self, kind: str, part: str) -> Any:
+        """Decode a name in the URL to its stored form."""
+        found = decode(self.rows, kind, self.given[part])
+        if found is None:
+            raise Absent(f"no {kind} of this name is in the database")
+        return found
+
+    def number(self, part: str) -> int:
+        """Parse a number in the URL."""
+        text = self.given[part]
+        if len(text) > DIGITS or int(text) >= 1 << 64:
+            raise Absent("no number in the database is that large")
+        return int(text)
+
+    def asked_name(self, parameter: str) -> SqlName | None:
+        """A name that the reader has typed into a form, or ``None`` for an empty field."""
+        text = self.query.get(parameter)
+        return typed_name(text) if text else None
+
+    def asked_number(self, parameter: str) -> int | None:
+        """A number in the query string. It can have separators, as our pages print them."""
+        text = self.query.get(parameter, "").replace(",", "").strip()
+        if not text:
+            return None
+        if not (text.isascii() and text.isdigit()) or len(text) > DIGITS or int(text) >= 1 << 64:
+            raise ChoiceError(f"{parameter} must be a number from 0 to {(1 << 64) - 1:,}")
+        return int(text)
+
+    @property
+    def choice(self) -> Choice:
+        """How the reader wants a list to be filtered and sorted, and which page of it."""
+        get = self.query.get
+        page = self.asked_number("page") or 1
+        return Choice(self.asked_name("q") or "", get("only", ""), get("sort", ""), page)
+
+    def unknown(self, kind: str, wanted: SqlName, address: Callable[[str], str]) -> Absent:
+        """The error for a name that the database does not have. It offers similar names."""
+        return Absent(
+            f'the database has no {kind} "{short(from_name(wanted), 80)}"',
+            offers=((found, address(found)) for found in nearest(self.rows, kind, wanted)),
+        )
+
+    def changed(self, **values: object) -> str:
+        """The URL of this page with other parameters. ``None`` removes a parameter."""
+        query = {key: value for key, value in (self.query | values).items() if value is not None}
+        path = str(self.datasette.urls.path(self.request_path))
+        return f"{path}?{urlencode(query, errors='surrogateescape')}" if query else path
+
+    def answer(self, template: str, document: Object | None, status: int = 200, **more: Any) -> Any:
+        """Return the document as an HTML page or as JSON."""
+        if document is None:
+            raise Absent("nothing in the database has this URL")
+        document |= partial_note(self.rows)
+        if self.json:
+            add_old_keys(self.rows, template.removesuffix(".html"), document)
+            return json_answer(document, status)
+        return html_answer(
+            self.datasette,
+            template,
+            status,
+            at=self.addresses,
+            doc=document,
+            twin=self._twin(),
+            changed=self.changed,
+            asked=self.query,
+            lacks_manifest=cache(lambda: lacks_manifest(self.rows)),
+            **more,
+        )
+
+    def _twin(self) -> str:
+        """The URL of the JSON version of this page."""
+        path = str(self.datasette.urls.path(self.request_path))
+        # Not by the whole path: a name with a dot can be typed with or without its encoding.
+        page = self.request_path.removeprefix("/-/cursus/").partition("/")[2].rstrip("/")
+        # `inventory.json` is the report of `cursus-storage`.
+        other = {"": "/overview", "inventory": "/inventory/page"}
+        if page in other:
+            path = self.addresses.home + other[page]
+        _, mark, query = self.changed().partition("?")
+        return f"{path}.json{mark}{query}"
+
+
+def html_answer(datasette: Any, template: str, status: int = 200, **values: Any) -> Any:
+    """Create an HTML response."""
+    urls = datasette.urls
+    text = (
+        environment()
+        .get_template(template)
+        .render(
+            styles=[str(urls.static_plugins(databases.PLUGIN, name)) for name in _STYLES],
+            instance=str(urls.instance()),
+            list=str(urls.path("/-/cursus")),
+            version=__version__,
+            **values,
+        )
+    )
+    return Response.html(text, status=status, headers=dict(HEADERS))
+
+
+def json_answer(document: Any, status: int = 200) -> Any:
+    """Create a JSON response. In names, bytes that are not valid UTF-8 become lone surrogates."""
+    return json_text(f"{_indented(document)}\n", status)
+
+
+def _indented(document: Any) -> str:
+    """``json.dumps(document, indent=2)``, but several times faster if all names are UTF-8."""
+    text = strict_json(document)
+    try:
+        return msgspec.json.format(text, indent=2)
+    except msgspec.DecodeError:  # the text has a lone surrogate
+        return strict_json(document, indent=2)
+
+
+def json_text(text: str, status: int = 200) -> Any:
+    """Create a response with text that is JSON already."""
+    return Response(
+        text, status=status, headers=dict(HEADERS), content_type="application/json; charset=utf-8"
+    )
+
+
+# -- request handling ------------------------------------------------------------------------
+
+View = Callable[[Page], Any]
+#: What a view or its template raises for rows that are missing or have the wrong type.
+_IMPOSSIBLE: Final = (
+    ArithmeticError,
+    AttributeError,
+    LookupError,
+    TypeError,
+    UndefinedError,
+    ValueError,
+)
+
+
+def on_database(
+    view: View, *, evidence: bool = False, optional: Sequence[str] = ()
+) -> Callable[..., Any]:
+    """Create the request handler for a view of one database.
+
+    The handler finds the database, and calls the view with a connection that has a time limit.
+    With ``evidence``, the view also gets a reader for the log directory. It learns whether it may
+    read the ``optional`` tables, because a user who may not view them still gets the page.
+    """
+
+    async def handle(datasette: Any, request: Any) -> Any:
+        at, shows_optional = None, False
+
+        def show(connection: Rows) -> Any:
+            reader = databases.reader_of(datasette, database.name) if evidence else None
+            with nullcontext() if reader is None else closing(reader):
+                page = Page(datasette, database, request, connection, reader)
+                page.shows_optional = shows_optional
+                return view(page)
+
+        try:
+            database = _database(datasette, tilde_decode(request.url_vars["database"]))
+            unchecked = not isinstance(database, EvidenceDatabase)
+            if unchecked or (evidence and databases.evidence_of(datasette, database.name)):
+                await permissions.require(datasette, database.name, [permissions.EVIDENCE])
+            if optional:
+                with suppress(Forbidden):
+                    await permissions.require(datasette, database.name, optional)
+                    shows_optional = True
+            at = addresses_in(datasette, database)
+            return await database.execute_fn(show)
+        except Absent as absent:
+            return refusal(datasette, request.path, str(absent), absent.status, at, absent.offers)
+        except ChoiceError as error:
+            return refusal(datasette, request.path, str(error), 400, at)
+        except sqlite3.Error as error:
+            if lacked := lacking(error):
+                return refusal(datasette, request.path, lacked, 404, at)
+            late = str(error) == "interrupted"
+            message = "this took too long and was ended" if late else f"SQLite says: {error}"
+            return refusal(datasette, request.path, message, 503, at)
+        except _IMPOSSIBLE:
+            # Either another program has changed the database, or this is a bug of ours.
+            _LOG.exception("%s cannot be shown", safe_text(request.path, 200))
+            message = (
+                "the database probably contains a value that a build never writes; build the "
+                "database again. If the error remains, it is a bug, and the server's log has the "
+                "details"
+            )
+            return refusal(datasette, request.path, message, 500, at)
+
+    return handle
+
+
+def _database(datasette: Any, route: str) -> Any:
+    try:
+        database = datasette.get_database(route=route)
+    except KeyError:
+        raise Absent("there is no database of this name") from None
+    version = databases.database_version(database.path)
+    if version is None:
+        raise Absent("this database is not a database made by `inspect-db build`")
+    if not databases.is_ours(datasette, database.name):
+        raise Absent(
+            f"this database has schema version {version}, which this release does not read; "
+            "build it again: inspect-db build LOG_DIR -o DATABASE"
+        )
+    return database
+
+
+def refusal(
+    datasette: Any,
+    path: str,
+    message: str,
+    status: int,
+    at: Addresses | None = None,
+    offers: Iterable[tuple[str, str]] = (),
+) -> Any:
+    """Create a response that explains why the page cannot be shown."""
+    if path.endswith(".json"):
+        similar = {"nearest": [name for name, _ in offers]} if offers else {}
+        return json_answer({"ok": False, "error": message, **similar}, status)
+    return html_answer(
+        datasette, "absent.html", status, at=at, message=message, status_code=status, offers=offers
+    )

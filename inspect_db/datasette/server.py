@@ -1,0 +1,147 @@
+"""Serve a database read-only with Datasette."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import re
+import socket
+import sqlite3
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from typing import Any, Final
+
+from cursus.formats import timestamps
+from cursus.replay.partial import REPORTS
+from cursus.system import UNIX
+from inspect_db import sources
+from inspect_db.bootstrap.steps import quote
+from inspect_db.db.database import built_from, open_database, reading
+from inspect_db.db.record_reader import open_directory
+from inspect_db.failure import Failure
+
+#: Datasette's default is one second, which is too short for queries that read all records.
+TIME_LIMIT_MS: Final = 5000
+#: Maximum memory in bytes that SQLite may use for all queries together.
+MEMORY: Final = 128 << 20
+#: Environment variable with the path of the log directory from which records are read.
+EVIDENCE: Final = "CURSUS_EVIDENCE"
+
+
+def check(database: str, evidence: str | None) -> None:
+    """Check that the database and the log directory can be opened. Raises :class:`Failure`."""
+    open_database(database).close()
+    if evidence is not None:
+        open_directory(sources.kept(evidence).files(), walk=False).close()
+
+
+def has_records(named: Sequence[str]) -> bool:
+    """Is this one source from which records can be read? Raises :class:`Failure`."""
+    return len(named) == 1 and sources.kept(named[0]).kind in {"directory", "topic"}
+
+
+@contextmanager
+def database_of(named: Sequence[str], evidence: str | None) -> Iterator[str]:
+    """The path of the named database, or of a temporary one. Raises :class:`Failure`."""
+    with ExitStack() as until_end:
+        with ExitStack() as until_built:
+            if list(named) == [evidence]:
+                source = sources.kept(named[0])  # unpack an archive only once
+            else:
+                source = until_built.enter_context(sources.opened(named))
+            path = named[0] if source.kind == "database" else _built(source, until_end)
+        yield path
+
+
+def _built(source: sources.Source, stack: ExitStack) -> str:
+    from inspect_db.load import BuildError, BuildOptions, build
+    from inspect_db.sources.extract import private_folder
+
+    # Datasette puts the name of the file into every URL.
+    stem = os.path.basename(source.archive or source.name).lstrip(".").partition(".")[0]
+    name = re.sub(r"[^A-Za-z0-9-]+", "-", stem)[:60].strip("-") or "evidence"
+    path = os.path.join(stack.enter_context(private_folder()), f"{name}.db")
+    try:
+        build(source, path, BuildOptions(timestamps.from_unix_ns(time.time_ns())))
+    except BuildError as error:
+        raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
+    return path
+
+
+def evidence_option(database: str) -> str | None:
+    """The option that shows the payloads of a database, if its evidence is on this machine."""
+    log_dir = built_from(database) if UNIX else None
+    if log_dir is None or not (os.path.isdir(log_dir) or sources.archive_on(log_dir)):
+        return None
+    with reading(database) as rows:
+        of_reports = rows.execute("select 1 from findings where code = ?", (REPORTS,)).fetchall()
+    return None if of_reports else f"--evidence {quote(log_dir)}"
+
+
+def require_datasette() -> None:
+    """Raise :class:`Failure` if Datasette is missing."""
+    if importlib.util.find_spec("datasette") is None:
+        raise Failure(
+            "Datasette is not installed; install this program with its extra 'serve': "
+            "pip install '/path/to/checkout[serve]'"
+        )
+
+
+def limit_memory() -> None:
+    """Limit the memory that SQLite can use in this process."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.execute(f"pragma hard_heap_limit = {MEMORY}")
+
+
+def instance(database: str, evidence: str | None, base_url: str = "/") -> Any:
+    """Create a Datasette application that serves one database. Raises :class:`Failure`.
+
+    Datasette shows every visitor the path in ``database``, and the configuration of its plugins.
+    The path in ``evidence`` is stored in an environment variable, so that Datasette shows only the
+    name of the variable.
+    """
+    require_datasette()
+    application = importlib.import_module("datasette.app")
+    from inspect_db.datasette.databases import PLUGIN
+
+    plugins = {}
+    if evidence is not None:
+        os.environ[EVIDENCE] = os.path.abspath(evidence)
+        plugins = {PLUGIN: {"evidence": {"$env": EVIDENCE}}}
+    return application.Datasette(
+        files=[database],
+        metadata={"title": "Cursus storage", "plugins": plugins},
+        settings={
+            "base_url": base_url,
+            "sql_time_limit_ms": TIME_LIMIT_MS,
+            "suggest_facets": False,
+            "allow_download": False,
+        },
+    )
+
+
+def home(datasette: Any) -> str:
+    """Path of the first page of the database."""
+    from inspect_db.datasette import databases
+    from inspect_db.datasette.urls import addresses_in
+
+    return next(addresses_in(datasette, item).home for _, item in databases.ours(datasette))
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Open a listening socket. Raises :class:`Failure`."""
+    try:
+        family, kind, protocol, _, address = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
+        found = socket.socket(family, kind, protocol)
+        if UNIX:  # on Windows, this option takes a port away from a running server
+            found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        found.bind(address)
+        found.listen(128)
+    except OSError as error:
+        reason = error.strerror or str(error)
+        raise Failure(f"cannot listen on {host} port {port}: {reason}") from None
+    return found

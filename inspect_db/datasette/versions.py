@@ -1,0 +1,91 @@
+"""Handle differences between releases of Datasette: metadata and named queries.
+
+Datasette 0.65 calls plugins whenever it needs metadata or queries. Datasette 1.0 stores both in
+tables, which plugins fill at startup.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from inspect_db.datasette import databases, metadata, permissions
+from inspect_db.datasette.connections import current_cost
+from inspect_db.datasette.urls import Addresses, query_name
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.sql.catalogue import NamedQuery, deprecated_queries, named_queries
+
+
+def stores_metadata(datasette: Any) -> bool:
+    """Does this release store metadata in tables?"""
+    return hasattr(datasette, "set_database_metadata")
+
+
+async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
+    """The named queries in the form that Datasette 0.65 expects."""
+    with permissions.visiting(None):  # Datasette asks on pages that show no query, too
+        found = await datasette.get_database(database).execute(
+            "select records, payload_bytes, schema_version from build"
+        )
+        coverage = await datasette.get_database(database).execute_fn(coverage_of)
+    records, payload_bytes, version = found.first()
+    if databases.evidence_of(datasette, database):
+        payload_bytes = payload_bytes or 1  # a search then reads the files
+    more = _deprecated(datasette)
+    return metadata.queries(records, payload_bytes, version=version, more=more, coverage=coverage)
+
+
+def _deprecated(datasette: Any) -> list[NamedQuery]:
+    """The deprecated queries to offer.
+
+    Datasette lists every query that it is given. So Datasette 0.65 gets a deprecated query only
+    during a request for it, and deprecated columns only for JSON and CSV.
+    """
+    if stores_metadata(datasette):
+        return list(deprecated_queries().values())
+    request = current_cost()
+    return [
+        query
+        for name, query in deprecated_queries().items()
+        if request is not None and request.table == query_name(name)
+        if request.export or name not in named_queries()
+    ]
+
+
+async def describe(datasette: Any, addresses: Addresses, database: str) -> None:
+    """Store the descriptions and queries of a database. Existing metadata is not replaced.
+
+    This function uses one transaction for each metadata table. The methods of Datasette would use
+    one transaction for every column.
+    """
+    store = datasette.get_internal_database().execute_write_many
+    tables = {name: entry for name, entry in metadata.tables().items() if "columns" in entry}
+    await store(
+        "insert or ignore into metadata_databases (database_name, key, value) values (?, ?, ?)",
+        [(database, "description_html", metadata.description_in(addresses))],
+    )
+    await store(
+        "insert or ignore into metadata_resources (database_name, resource_name, key, value) "
+        "values (?, ?, 'description', ?)",
+        [(database, name, entry["description"]) for name, entry in tables.items()],
+    )
+    await store(
+        "insert or ignore into metadata_columns "
+        "(database_name, resource_name, column_name, key, value) "
+        "values (?, ?, ?, 'description', ?)",
+        [
+            (database, name, column, meaning)
+            for name, entry in tables.items()
+            for column, meaning in entry["columns"].items()
+        ],
+    )
+    for name, query in (await queries(datasette, database)).items():
+        await datasette.add_query(
+            database,
+            name,
+            query["sql"],
+            title=query["title"],
+            description_html=query["description_html"],
+            parameters=query["params"],
+            hide_sql=True,
+            is_trusted=True,
+        )

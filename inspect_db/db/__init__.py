@@ -1,0 +1,1 @@
+"""Open a built database, and read the records that it points to."""

@@ -1,0 +1,137 @@
+"""A digest of a database, to compare two databases by their content.
+
+Every table is exported with paths instead of file IDs, in an order that does not depend on the
+build. The digest ignores values that can differ between two builds or two copies of a directory:
+details of the build, modification times, inodes, devices, modes, sizes of directories, and values
+that depend on the clock. Each table has its own digest, so a comparison shows which tables differ.
+
+The digest also covers payloads that are not in the database, because ``files.content`` is a digest
+of each log.
+
+A database of an earlier release has the digest that its release printed, so a digest that was
+written down still identifies it.
+
+Source: docs/design.md, principle 9.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import apsw
+
+from cursus.catalogue import Trait, codes_with
+from cursus.console.progress import tick
+from inspect_db.db.database import as_stored
+from inspect_db.schema import PACKED_TABLES, described, schema_objects
+from inspect_db.schema.columns import NOT_IN_DIGEST
+from inspect_db.schema.coverage import lacking
+from inspect_db.values import SqlValue
+
+_NOT_EVIDENCE: Final = {
+    *("build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"),
+    *("incidents", "impact", "way_out", "orphan_contents"),
+}
+#: Row IDs, which can differ between databases. They are used only for sorting.
+_ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id", "index_finding_id"}
+_CONDITIONS: Final = {
+    "findings": f"code not in ({', '.join(map(repr, sorted(codes_with(Trait.NOT_IN_DIGEST))))})",
+    "recovery_actions": "kind <> 'expire_transaction'",
+}
+
+
+def table_digests(connection: apsw.Connection) -> Iterator[tuple[str, int, str]]:
+    """The name, number of rows and digest of each table, sorted by name."""
+    with as_stored(connection) as stored:
+        for table, columns in sorted(_covered(stored).items()):
+            try:
+                yield (table, *_digest(stored, table, columns))
+            except apsw.SQLError as error:
+                if lacking(error) is None:  # otherwise, the evidence had nothing for this view
+                    raise
+
+
+def _covered(connection: apsw.Connection) -> dict[str, list[str]]:
+    """The tables that the digest covers, with their columns. The file itself tells which."""
+    rows = connection.execute(
+        "select type, name, sql from sqlite_schema where name not like 'sqlite_%'"
+    )
+    statements = {
+        str(name): str(sql)
+        for kind, name, sql in rows
+        if (kind == "table" or name in {"records", *PACKED_TABLES}) and name not in _NOT_EVIDENCE
+    }
+    if connection.pragma("user_version") == 2:
+        names = "select name from pragma_table_info(?)"
+        found = {
+            table: [str(column) for (column,) in connection.execute(names, (table,))]
+            for table in statements
+        }
+        found["record_rows"] = found.pop("records", [])
+        return found
+    found = {
+        table: list(described(sql).columns)
+        for table, sql in statements.items()
+        if table in schema_objects()
+    }
+    # The files that the broker writes at startup include the current time.
+    if "recovery_actions" in found:
+        found["recovery_actions"].remove("detail")
+    return found
+
+
+def digest(connection: apsw.Connection) -> str:
+    """One digest for the whole database (SHA-256, hexadecimal)."""
+    whole = hashlib.sha256()
+    for table, rows, value in table_digests(connection):
+        whole.update(f"{table} {rows} {value}\n".encode())
+    return whole.hexdigest()
+
+
+def _digest(connection: apsw.Connection, table: str, columns: list[str]) -> tuple[int, str]:
+    value = hashlib.sha256()
+    count = 0
+    of_records = table in {"records", "record_rows"}
+    rows = _records(connection, columns) if of_records else _rows(connection, table, columns)
+    for row in rows:
+        value.update(repr(row).encode("utf-8", "surrogatepass"))
+        count += 1
+        if not count % 1024:
+            tick()
+    return count, value.hexdigest()
+
+
+def _records(connection: apsw.Connection, columns: list[str]) -> Iterator[tuple[SqlValue, ...]]:
+    """All records, sorted by the path of their file, without file IDs."""
+    shown = ", ".join(column for column in columns if column != "file_id")
+    files = connection.execute("select file_id from files order by cast(path as blob)").fetchall()
+    for file_id in files:
+        yield from connection.execute(
+            f"select {shown} from records where file_id = ? order by position", file_id
+        )
+
+
+def _rows(
+    connection: apsw.Connection, table: str, columns: list[str]
+) -> Iterable[tuple[SqlValue, ...]]:
+    left_out = NOT_IN_DIGEST.get(table, set()) | _ROW_NUMBERS
+    wanted = [column for column in columns if column not in left_out]
+    shown = [_shown(table, column) for column in wanted]
+    if table == "files":
+        shown.append("case type when 'file' then size end")
+    ordered = [column for column in columns if column in _ROW_NUMBERS]
+    by_key = ", ".join(ordered) if ordered else ", ".join(str(n + 1) for n in range(len(shown)))
+    condition = _CONDITIONS.get(table, "1")
+    return connection.execute(
+        f"select {', '.join(shown)} from {table} as t where {condition} order by {by_key}"
+    )
+
+
+def _shown(table: str, column: str) -> str:
+    if column == "file_id":
+        if table == "files":
+            return "path"
+        return "(select f.path from files as f where f.file_id = t.file_id)"
+    return f"t.{column}"

@@ -1,0 +1,1 @@
+"""List and decode the files of a log directory."""

@@ -1,0 +1,534 @@
+"""Decode one file of a log directory, record by record.
+
+The file name determines the kind of file, unless ``--as`` sets it. Each row has a byte position and
+a length. Segments are scanned in the same way as for a verdict, so records that follow a damaged
+part of the file are also shown. They are marked as unreachable. Only regular files are opened, and
+only for reading.
+
+Each line of ``--jsonl`` is an object with ``position``, ``length``, ``type``, ``reachable``, and
+the fields of that type. Bytes that are not UTF-8 are written as ``{"hex": "…"}``. Each problem is
+reported as a line of type ``finding``, with the same fields as in ``verdict --json``. The
+``offset`` of a record is null if it is unknown, as in release 0.1.0 after a loss.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from cursus import layout
+from cursus.catalogue import FINDINGS
+from cursus.console.display import safe_bytes, safe_text
+from cursus.console.terminal import counted
+from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
+from cursus.evidence.fs.lock_probe import is_path_in_use
+from cursus.evidence.scan.vectorized import scan_segment
+from cursus.findings import Finding, FormatError, finding
+from cursus.formats import timestamps
+from cursus.formats.consumer_offsets import later_records as later_consumers
+from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.json import canonical as canonical_json
+from cursus.formats.json.schema import written
+from cursus.formats.metadata import aggregate_files, checkpoints, later_manifest, later_snapshots
+from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.metadata.journal import Transaction
+from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
+from cursus.formats.segment import compaction_marker, offset_index
+from cursus.formats.segment import older_records as record_older
+from cursus.layout import DECODED_KINDS, FileKind
+from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
+from cursus.replay.checks.transactions import problem_finding
+from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.survey.numbered import with_bases
+from inspect_db.db.record_reader import read_fully
+from inspect_db.failure import Failure
+
+#: Maximum size in bytes of files that are read all at once, such as checkpoints.
+MAX_WHOLE_FILE: Final = 256 << 20
+_SHOWN: Final = 60
+
+_SAME: Final = {
+    FileKind.DELETED_LOG: FileKind.SEGMENT_LOG,
+    FileKind.DELETED_INDEX: FileKind.SEGMENT_INDEX,
+    FileKind.TOPIC_MANIFEST_TEMP: FileKind.TOPIC_MANIFEST,
+    FileKind.JOURNAL_COMPACTION_TEMP: FileKind.JOURNAL,
+    FileKind.HWM_TEMP: FileKind.HWM,
+    FileKind.AGGREGATE_SNAPSHOTS_TEMP: FileKind.AGGREGATE_SNAPSHOTS,
+    FileKind.PRODUCERS_TEMP: FileKind.PRODUCERS,
+    FileKind.LIFECYCLE_EPOCH_TEMP: FileKind.LIFECYCLE_EPOCH,
+}
+
+
+class DumpError(Failure):
+    """The file cannot be dumped. The message is one line for the user."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A decoded part of the file. ``reachable`` is true if a broker would read it."""
+
+    position: int
+    length: int
+    type: str
+    values: Mapping[str, Any]
+    reachable: bool = True
+
+    def json(self) -> dict[str, Any]:
+        """The line that ``--jsonl`` prints for this row."""
+        head = {
+            "position": self.position,
+            "length": self.length,
+            "type": self.type,
+            "reachable": self.reachable,
+        }
+        return head | {name: plain(value) for name, value in self.values.items()}
+
+    def line(self) -> str:
+        """The line that a terminal shows for this row. Empty and zero values are omitted."""
+        mark = " " if self.reachable else "!"
+        parts = [f"{self.position:>12}{mark} {self.length:>8}  {self.type}"]
+        for name, value in self.values.items():
+            if value in ("", b"", None) or (value == 0 and name not in _KEPT):
+                continue
+            parts.append(f"{name}={_shown(value)}")
+        return " ".join(parts)
+
+
+_KEPT: Final = {"offset", "partition", "value", "version", "epoch"}
+
+
+def plain(value: Any) -> Any:
+    """Convert a value to types that JSON supports."""
+    if isinstance(value, bytes):
+        try:
+            return value.decode("utf-8")
+        except UnicodeDecodeError:
+            return {"hex": value.hex()}
+    if isinstance(value, canonical_json.Number):
+        return str(value)
+    if isinstance(value, Mapping):
+        return {str(name): plain(item) for name, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [plain(item) for item in value]
+    return value
+
+
+def _shown(value: Any) -> str:
+    if isinstance(value, bytes):
+        tail = f" ({len(value)} bytes)" if len(value) > _SHOWN else ""
+        return f'"{safe_bytes(value[:_SHOWN])}"{"…" if tail else ""}{tail}'
+    if isinstance(value, str):
+        return safe_text(value, _SHOWN)
+    if isinstance(value, (Mapping, list, tuple)):
+        text = canonical_json.compact(plain(value)).decode("utf-8", "surrogateescape")
+        return safe_text(text, 400)
+    return str(value)
+
+
+Emit = Callable[[Row | Finding], None]
+
+
+def kind_of(path: Path) -> tuple[FileKind, layout.Name]:
+    """The kind of a file, derived from its name and the name of its directory.
+
+    Raises :class:`DumpError` if the name does not belong to a file that can be decoded.
+    """
+    if os.path.isdir(path):
+        raise DumpError(f"{path} is a directory; name one file in it")
+    whole = Path(os.path.abspath(path))
+    name, parent = whole.name, whole.parent
+    for parts in ((parent.parent.name, parent.name, name), (parent.name, name), (name,)):
+        found = layout.classify(parts, directory=False)
+        kind = _SAME.get(found.kind, found.kind)
+        if kind is FileKind.NONCANONICAL_LOG and layout.numbered_segment(name):
+            kind = FileKind.SEGMENT_LOG
+        if kind in DECODED_KINDS:
+            return kind, found
+    if layout.is_earliest_log(name):
+        raise DumpError(f"{path}: an older release wrote this log, in a format that is not known")
+    known = ", ".join(kind.value for kind in DECODED_KINDS)
+    raise DumpError(
+        f"{path}: the name does not say what this file is; use --as with one of {known}"
+    )
+
+
+def dump(
+    path: Path, emit: Emit, *, kind: FileKind | None = None, start: int = 0, strict: bool = False
+) -> int:
+    """Decode ``path`` and pass rows and findings to ``emit``. Return the number of problems.
+
+    Rows that begin before byte ``start`` are omitted. With ``strict``, everything after the first
+    damaged part of the file is omitted. Raises :class:`DumpError`, for example if there is nothing
+    to show.
+    """
+    if not os.path.lexists(path):
+        raise DumpError(f"{path} does not exist")
+    chosen = kind is not None
+    if kind is None:
+        kind, name = kind_of(path)
+    else:
+        name = layout.classify((path.absolute().parent.name, path.name), directory=False)
+    problems = rows = 0
+    last: int | None = None
+
+    def give(item: Row | Finding) -> None:
+        nonlocal problems, rows, last
+        if isinstance(item, Finding):
+            problems += item.severity != "info"
+        else:
+            last = item.position
+            if last < start or (strict and not item.reachable):
+                return
+            rows += 1
+        emit(item)
+
+    with _open(path) as source:
+        if start and start >= source.size:
+            raise DumpError(f"{path} has only {counted(source.size, 'byte')}")
+        if kind is FileKind.SEGMENT_LOG:
+            _segment(source, path, name, give)
+        elif kind is FileKind.JOURNAL:
+            _journal(source, path, give)
+        else:
+            _whole(source, path, kind, give)
+        # A valid checkpoint or index may have no entries.
+        empty = kind not in {FileKind.SEGMENT_LOG, FileKind.JOURNAL} and not (chosen and problems)
+        if source.size and last is None and not strict and not empty:
+            raise DumpError(f"{path}: nothing in this file can be read as {kind.value}")
+        if start and not rows:
+            raise DumpError(f"{path}: nothing begins after byte {last}; use --from {last}")
+    return problems
+
+
+def _open(path: Path) -> EvidenceFile:
+    try:
+        return open_file(str(path))
+    except (OSError, ValueError) as error:
+        raise DumpError(f"{path}: {getattr(error, 'strerror', None) or error}") from None
+
+
+# -- kinds ---------------------------------------------------------------------------
+
+
+def _segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emit) -> None:
+    ref = _as_older(source, path, _reference(path, name, source.size))
+
+    def visit(batch: RecordBatch) -> None:
+        for item in batch:
+            values = _record_values(item.record)
+            if batch.estimated:
+                values["offset"] = None
+            if ref.internal:
+                values |= _consumer_values(item.record)
+            emit(Row(item.position, item.length, "record", values, batch.reachable))
+
+    for item in scan_segment(source, ref, visit).findings:
+        emit(item)
+
+
+def _reference(path: Path, name: layout.Name, size: int) -> SegmentRef:
+    """Describe a segment, using the other files in its directory.
+
+    With this description, a scan gives the same result as the scan that the verdict is based on.
+    """
+    topic = name.topic or path.absolute().parent.name
+    deleted = name.kind is FileKind.DELETED_LOG
+    following = None if deleted or name.base is None else _following(path, name)
+    marker = path.with_name(layout.compaction_marker(path.name, size))
+    # A renamed segment may come from a compacted log, which has gaps.
+    gaps = name.base is None or (following is not None and marker.is_file())
+    return SegmentRef(
+        path=path.name,
+        topic=topic,
+        partition=name.partition or 0,
+        base=name.base or 0,
+        size=size,
+        active=following is None and not deleted,
+        deleted=deleted,
+        gaps_allowed=gaps,
+        internal=topic == layout.INTERNAL_TOPIC,
+        in_use=is_path_in_use(str(path.absolute().parent.parent)),
+        following=following,
+        later_formats=True,
+    )
+
+
+def _as_older(source: EvidenceFile, path: Path, ref: SegmentRef) -> SegmentRef:
+    """Complete the description of a segment if an older release wrote it."""
+    head = source.pread(8, 0)
+    if head[4:7] == b"CDM":
+        return ref
+    length = min(int.from_bytes(head[:4], "big"), OLDER_MAX_RECORD_BYTES)
+    first = record_older.decode_alone(read_fully(source, length, 4))
+    named = layout.numbered_segment(path.name)
+    if first is not None:
+        # Older records are recognised by their address, and the folder may have been renamed.
+        ref = replace(ref, topic=first[1].topic.decode(), partition=first[1].partition)
+    if named is None:
+        renamed = first is not None and first[0] == record_older.A
+        return replace(ref, number=0, estimated=True) if renamed else ref
+    ref = replace(ref, partition=named[0], number=named[1], gaps_allowed=False)
+    return _counted(path, ref)
+
+
+def _counted(path: Path, ref: SegmentRef) -> SegmentRef:
+    """Find the first offset of a numbered segment from the files before it."""
+    refs, active = [ref], True
+    with suppress(PermissionError):
+        for name in names_in(str(path.absolute().parent)):
+            named, other = layout.numbered_segment(name), path.with_name(name)
+            if named and named[0] == ref.partition and name != path.name and other.is_file():
+                refs.append(replace(ref, path=name, number=named[1], size=other.stat().st_size))
+            active &= name != layout.segment_log(ref.partition, 0)
+    refs.sort(key=lambda item: item.number or 0)
+    refs = [replace(item, active=active and item is refs[-1]) for item in refs]
+
+    def read(other: SegmentRef) -> SegmentScan:
+        with _open(path.with_name(other.path)) as source:
+            return scan_segment(source, other)
+
+    return next(item for item in with_bases(refs, read) if item.path == ref.path)
+
+
+def _following(path: Path, name: layout.Name) -> int | None:
+    """The base offset of the next live segment, or ``None`` if no such segment is known."""
+    try:
+        names = names_in(str(path.absolute().parent))
+    except PermissionError:
+        return None
+    found = (layout.classify((name.topic or "topic", other), directory=False) for other in names)
+    bases = [
+        item.base
+        for item in found
+        if item.kind is FileKind.SEGMENT_LOG and item.partition == name.partition
+    ]
+    return min((base for base in bases if base and base > (name.base or 0)), default=None)
+
+
+def _record_values(record: Record) -> dict[str, Any]:
+    order = ["offset", "topic", "partition"]
+    names = order + [name for name in record.__struct_fields__ if name not in order]
+    values = {name: getattr(record, name) for name in names if name != "payload"}
+    return values | {"payload": record.payload}
+
+
+def _later_consumer_values(stored: Record) -> dict[str, Any]:
+    """The members of a record of versions 2 to 7, or nothing for any other record."""
+    try:
+        record = later_consumers.decode(stored.payload)
+    except FormatError:
+        return {}
+    problem = later_consumers.broken_rule(record, stored.key)
+    return {"consumer": json.loads(stored.payload), "consumer_problem": problem}
+
+
+def _consumer_values(stored: Record) -> dict[str, Any]:
+    try:
+        record = consumer_metadata.decode(stored.payload)
+    except FormatError as error:
+        refusal = {"consumer_code": error.code, "consumer_message": error.message}
+        return refusal | _later_consumer_values(stored)
+    return {
+        "consumer": {
+            "type": record.type,
+            "group": record.group,
+            "epoch": record.epoch,
+            "topic": record.topic,
+            "partition_count": record.partition_count,
+            "revision": record.revision,
+            "offsets": {str(item.partition): item.offset for item in record.offsets},
+        }
+    }
+
+
+def _journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
+    scan = scan_journal(source, source.size, "A")
+    if scan.problem is not None and scan.problem.code == "journal_version_unsupported":
+        emit(replace(problem_finding(scan), path=path.name))
+        scan = scan_journal(source, source.size, "B")
+    last = {position: scan.latest[name] for name, position in scan.positions.items()}
+    for frame in (*scan.frames, *scan.salvage):
+        emit(_frame_row(frame, last.get(frame.position)))
+    if scan.problem is not None:
+        emit(replace(problem_finding(scan), path=path.name))
+
+
+def _frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
+    """Create the row of a journal frame.
+
+    If this is the last frame of a transaction, ``state`` is the transaction. The row then includes
+    the records of the transaction, because they may exist only in this frame.
+    """
+    values: dict[str, Any] = {
+        "version": frame.version,
+        "kind": frame.kind,
+        "transactional_id": frame.transactional_id,
+        "state": frame.state,
+        "epoch": frame.epoch,
+        "revision": frame.revision,
+        "updated_at": _moment(frame.updated_at),
+    }
+    if state is not None and state.messages:
+        values["records"] = [
+            {
+                "topic": item.topic,
+                "partition": item.partition,
+                "key": item.message.key,
+                "payload": item.message.payload,
+            }
+            for item in state.messages
+        ]
+    return Row(frame.position, frame.length, "frame", values, not frame.salvage)
+
+
+def _moment(value: int) -> str:
+    try:
+        return timestamps.canonical(value)
+    except ValueError:
+        return str(value)
+
+
+def _whole(source: EvidenceFile, path: Path, kind: FileKind, emit: Emit) -> None:
+    if source.size > MAX_WHOLE_FILE:
+        raise DumpError(
+            f"{path} has {source.size:,} bytes, which is too much for this kind of file"
+        )
+    data = read_fully(source, source.size, 0)
+    try:
+        _READERS[kind](data, path, emit)
+    except FormatError as error:
+        emit(_problem(error.code, path, error.position, error.message))
+
+
+def _problem(code: str, path: Path, position: int | None, message: str) -> Finding:
+    if code not in FINDINGS:  # this code belongs to a parser error, not to a finding
+        return finding("file_unreadable", path.name, position=position, message=message)
+    return finding(code, path.name, position=position, message=message)
+
+
+def _index(data: bytes, path: Path, emit: Emit) -> None:
+    prefix = offset_index.valid_prefix(data)
+    size = offset_index.ENTRY_BYTES
+    for at, (offset, position) in enumerate(zip(prefix.offsets, prefix.positions, strict=True)):
+        emit(Row(at * size, size, "index_entry", {"offset": offset, "log_position": position}))
+    if prefix.not_increasing is not None:
+        text = "the offsets do not ascend here, so this entry and all later ones are ignored"
+        emit(_problem("index_entry_not_increasing", path, prefix.not_increasing, text))
+    if prefix.stray is not None:
+        text = "there are bytes after the last entry"
+        emit(_problem("index_stray_entry", path, prefix.stray, text))
+    if len(data) % size:
+        text = f"its size of {len(data):,} bytes is not a multiple of {size}"
+        emit(_problem("index_size_unaligned", path, len(data) - len(data) % size, text))
+
+
+def _manifest(data: bytes, path: Path, emit: Emit) -> None:
+    if topic_manifest.later_format(data):
+        later = later_manifest.decode(data)
+        head = {"version": later.version, "retention_time": later.retention_time}
+        emit(Row(0, len(data), "manifest", head))
+        topics = [(topic.definition, topic.additions()) for topic in later.topics.values()]
+    else:
+        topics = [(item, {}) for item in topic_manifest.decode(data).definitions]
+    for item, additions in topics:
+        policy = written(item.policy, topic_manifest.POLICY)
+        values = {
+            "name": item.name,
+            "revision": item.revision,
+            "lifecycle_epoch": item.lifecycle_epoch,
+            "partitions": item.partitions,
+            "replication_factor": item.replication_factor,
+            "idempotent": item.idempotent,
+            "event_sourcing": item.event_sourcing,
+            "policy": policy,
+        }
+        emit(Row(0, len(data), "topic", values | additions))
+
+
+def _hwm(data: bytes, path: Path, emit: Emit) -> None:
+    emit(Row(0, len(data), "high_watermark", {"value": checkpoints.decode_any_hwm(data)}))
+
+
+def _lifecycle(data: bytes, path: Path, emit: Emit) -> None:
+    value = checkpoints.decode_lifecycle_epoch(data)
+    emit(Row(0, len(data), "lifecycle_epoch", {"value": value}))
+
+
+def _producers(data: bytes, path: Path, emit: Emit) -> None:
+    checkpoint = checkpoints.decode_producers(data)
+    for name, entry in checkpoint.producers.items():
+        values = {"producer": name, "epoch": entry.epoch, "sequence": entry.sequence}
+        if entry.offset is not None:
+            values["offset"] = entry.offset
+        emit(Row(0, len(data), "producer", values | {"form": checkpoint.form}))
+
+
+def _marker(data: bytes, path: Path, emit: Emit) -> None:
+    emit(Row(0, len(data), "compaction_marker", {"content": data[:64]}))
+    if not compaction_marker.is_valid(data):
+        text = f"the compaction marker does not hold its {compaction_marker.SIZE} bytes"
+        emit(_problem("compaction_marker_invalid", path, 0, text))
+
+
+def _aggregate_index(data: bytes, path: Path, emit: Emit) -> None:
+    entries, end = aggregate_files.decode_index(data)
+    size = aggregate_files.INDEX_ENTRY_BYTES
+    for at, entry in enumerate(entries):
+        values = {
+            "key_hash": f"{entry.key_hash:016x}",
+            "version": entry.version,
+            "offset": entry.offset,
+            "log_position": entry.position,
+        }
+        emit(Row(at * size, size, "aggregate_index_entry", values))
+    _unfinished(data, end, emit)
+
+
+def _aggregate_keys(data: bytes, path: Path, emit: Emit) -> None:
+    keys, end = aggregate_files.decode_keys(data)
+    for key in keys:
+        values = {"key_hash": f"{key.key_hash:016x}", "key": key.key}
+        emit(Row(key.at, 10 + len(key.key), "aggregate_key", values))
+    _unfinished(data, end, emit)
+
+
+def _aggregate_snapshots(data: bytes, path: Path, emit: Emit) -> None:
+    snapshots, end = aggregate_files.decode_snapshots(data)
+    for item in snapshots:
+        values = {"key": item.key, "version": item.version, "payload": item.payload}
+        emit(Row(item.at, item.length, "aggregate_snapshot", values))
+    _unfinished(data, end, emit)
+
+
+def _later_snapshots(data: bytes, path: Path, emit: Emit) -> None:
+    found = later_snapshots.read(lambda at, length: data[at : at + length], len(data))
+    for item in found:
+        if isinstance(item, FormatError):
+            emit(_problem(item.code, path, item.position, item.message))
+        else:
+            values = {"key": item.key, "version": item.version, "payload": item.payload}
+            emit(Row(item.at, item.length, "aggregate_snapshot", values))
+
+
+def _unfinished(data: bytes, end: int, emit: Emit) -> None:
+    if end < len(data):
+        emit(Row(end, len(data) - end, "unfinished", {"bytes": data[end : end + 64]}, False))
+
+
+_READERS: Final[Mapping[FileKind, Callable[[bytes, Path, Emit], None]]] = {
+    FileKind.SEGMENT_INDEX: _index,
+    FileKind.TOPIC_MANIFEST: _manifest,
+    FileKind.HWM: _hwm,
+    FileKind.LIFECYCLE_EPOCH: _lifecycle,
+    FileKind.PRODUCERS: _producers,
+    FileKind.COMPACTION_MARKER: _marker,
+    FileKind.AGGREGATE_INDEX: _aggregate_index,
+    FileKind.AGGREGATE_KEYS: _aggregate_keys,
+    FileKind.AGGREGATE_SNAPSHOTS: _aggregate_snapshots,
+    FileKind.AGGREGATE_SNAPSHOTS_V2: _later_snapshots,
+}

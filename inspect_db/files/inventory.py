@@ -1,0 +1,120 @@
+"""The inventory of a log directory as flat rows, from the directory or from a database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final
+
+from cursus.evidence.directory import LogDirectory
+from cursus.layout import INTERNAL_TOPIC, FileKind, file_class
+from inspect_db import sources
+from inspect_db.db.database import reading
+from inspect_db.db.record_reader import Rows, open_directory
+from inspect_db.failure import Failure
+from inspect_db.values import DIGITS, from_name, from_number, from_number_or_none
+
+if TYPE_CHECKING:
+    from inspect_db.sources.reports import Reports
+
+COLUMNS: Final = (
+    *("path", "type", "kind", "class", "size", "mtime_ns", "mode"),
+    *("topic", "partition", "base_offset"),
+)
+_WITHOUT_RECORDS: Final = b'\n  "consumer_metadata_records": null'
+
+
+def inventory(path: sources.Named | sources.Source) -> list[dict[str, Any]]:
+    """The inventory of any evidence, or of a database. Raises :class:`Failure`.
+
+    JSON reports list only segments, and not their modes.
+    """
+    with sources.opened(path) as source:
+        if source.kind == "database":
+            with reading(source.name) as rows:
+                return list(stored_entries(rows))
+        if source.reports is not None:
+            return _reported_entries(source.reports)
+        with open_directory(source.location) as evidence:
+            return list(entries(evidence))
+
+
+def _reported_entries(reports: Reports) -> list[dict[str, Any]]:
+    if not reports.has_inventory:
+        raise Failure("the files are listed in the output of `cursus-storage manifest inspect`")
+    found = []
+    for topic, partition in reports.partitions():
+        for item in partition.all_segments:
+            kind = FileKind.DELETED_LOG if item.state == "deleted" else FileKind.SEGMENT_LOG
+            file = (item.path, "file", kind.value, file_class(kind).value, item.size)
+            rest = (item.modified_unix_nano, None, topic, partition.id, item.base_offset)
+            found.append(dict(zip(COLUMNS, file + rest, strict=True)))
+    return sorted(found, key=itemgetter("path"))
+
+
+def entries(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
+    """One row for each entry below the log directory, sorted by path."""
+    for entry in evidence.entries:
+        known = entry.kind is not FileKind.UNKNOWN
+        yield {
+            "path": entry.path,
+            "type": entry.type,
+            "kind": entry.kind.value,
+            "class": file_class(entry.kind).value,
+            "size": entry.size,
+            "mtime_ns": entry.mtime_ns,
+            "mode": f"{entry.mode:04o}",
+            "topic": entry.topic if known else None,
+            "partition": entry.partition,
+            "base_offset": entry.base,
+        }
+
+
+def stored_entries(rows: Rows) -> Iterator[dict[str, Any]]:
+    """The same rows as :func:`entries`, but from a database."""
+    for path, type_, kind, class_, size, mtime, mode, topic, partition, base in rows.execute(
+        "select path, type, kind, class, size, mtime_ns, mode, topic, partition, base_offset "
+        "from files order by cast(path as blob)"
+    ):
+        yield {
+            "path": from_name(path),
+            "type": type_,
+            "kind": kind,
+            "class": class_,
+            "size": size,
+            "mtime_ns": from_number_or_none(mtime),
+            "mode": None if mode is None else f"{mode:04o}",
+            "topic": from_name(topic) if topic is not None and kind != "unknown" else None,
+            "partition": _name_number(partition),
+            "base_offset": _name_number(base),
+        }
+
+
+def _name_number(value: int | str | None) -> int | None:
+    """A number from a file name. It can have any number of digits."""
+    if value is None or isinstance(value, int):
+        return value
+    return int(value) if len(value) > DIGITS else from_number(value)
+
+
+def reference_inventory(rows: Rows, *, most: int | None = None) -> bytes | None:
+    """The output of ``cursus-storage manifest inspect``, or ``None`` if that command fails.
+
+    Raises :class:`Failure` if ``__consumer_offsets`` has more than ``most`` bytes of records that
+    the stored document lacks.
+    """
+    found: bytes | None = rows.execute("select inventory from build").fetchone()[0]
+    if not isinstance(found, bytes) or _WITHOUT_RECORDS not in found:
+        return found
+    sql = "select total(record_bytes) from segments where topic = ?"
+    if most is not None and rows.execute(sql, (INTERNAL_TOPIC,)).fetchone()[0] > most:
+        raise Failure(
+            f"the inventory is too large, because {INTERNAL_TOPIC} has more than {most >> 20} MiB; "
+            "`cursus-storage manifest inspect` prints it"
+        )
+    from inspect_db.load.tables.stored_inventory import completed  # imports the whole loader
+
+    try:
+        return completed(rows, found)
+    except (ValueError, TypeError, AttributeError, LookupError) as error:
+        raise Failure(f"the stored inventory is damaged ({error})") from None

@@ -1,0 +1,247 @@
+"""What to correct although the files are fine: permissions, a full disk, an interrupted command.
+
+These are facts about this account and this machine. An investigator's read-only copy is normal, so
+they are offers, which change no verdict and are never stored. Nothing is written to find them.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from cursus import layout
+from cursus.console.name_lists import listed
+from cursus.console.shell import quote
+from cursus.console.terminal import counted
+from cursus.formats.recovery import replace_record
+from cursus.host import access
+from cursus.host.access import WRITE, WRITE_IN, Account
+from cursus.host.room import Room, mib
+from cursus.layout import FileClass, FileKind
+from cursus.replay.interfaces import Entry, Evidence, UnreadableError
+from cursus.replay.plan import Plan
+from inspect_db.check.assessment import Assessment, Incident, Offer, Step
+
+KINDS: Final = frozenset({"permissions", "space", "unfinished_replace"})
+#: A broker opens these files for writing. It replaces its other files, or only reads them.
+_OPENED: Final = frozenset(
+    {
+        FileKind.LOG_DIR_LOCK,
+        FileKind.PARTITION_LOCK,
+        FileKind.JOURNAL,
+        FileKind.AGGREGATE_INDEX,
+        FileKind.AGGREGATE_KEYS,
+        FileKind.AGGREGATE_SNAPSHOTS,
+    }
+)
+_SEGMENTS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX})
+#: With less, even a broker without a reserve cannot write the checkpoints of its startup.
+_LEAST_BYTES: Final = 1 << 16
+_LEAST_FILES: Final = 16
+#: Up to this many files are corrected by name.
+_NAMED: Final = 3
+_FULL, _NEARLY_FULL = "The disk is full", "The disk is nearly full"
+_HEADLINES: Final = {
+    _FULL: "THE DISK IS FULL: a broker cannot write, and may fail to start.",
+    _NEARLY_FULL: "THE DISK IS NEARLY FULL: a broker refuses writes.",
+}
+
+
+def offers(
+    evidence: Evidence, plan: Plan, settings: Mapping[str, Any], config: str | None = None
+) -> Iterator[Offer]:
+    """What to correct before a broker starts. ``settings`` are from its file ``config``."""
+    try:
+        root = os.path.realpath(evidence.log_dir)
+        disk, room = os.statvfs(root), Room.at(root)
+    except OSError:
+        return
+    if disk.f_flag & os.ST_RDONLY:
+        text = "The file system is read-only. If a broker is to run here, mount it for writing."
+        yield Offer("permissions", text, None)
+        return
+    if shortage := _describe_shortage(disk, room, room.reserve(settings)):
+        yield _offer_room(root, *shortage, room, evidence, plan, settings)
+    yield from _permissions(root, access.broker_account(root), evidence, plan)
+    yield from _unarmed_guard(evidence, plan, config)
+
+
+def announce_shortage(found: Sequence[Offer]) -> Iterator[str]:
+    """The lines before the headline, which is only about the files."""
+    for item in found:
+        if item.kind == "space":
+            yield _HEADLINES[item.text.partition(":")[0]]
+            yield "Gain room as shown below, and delete no file of the broker. With enough room:"
+            yield ""
+
+
+def explain_denial(plan: Plan, found: Assessment, here: Sequence[Offer]) -> Assessment | None:
+    """The assessment if the broker's own account may not read its files, or else ``None``.
+
+    Everything else that was concluded is then wrong, because it takes these files for missing.
+    """
+    repair = next((it for it in here if it.kind == "permissions" and it.command), None)
+    if repair is None or repair.command is None:
+        return None
+    root = os.path.realpath(plan.log_dir)
+    account = access.broker_account(root)
+    names = [
+        name
+        for name, needed in _list_unreadable(root, plan)
+        if not account.may(os.path.join(root, name), needed & ~os.W_OK)
+    ]
+    if not names:
+        return None
+    tops = listed(dict.fromkeys(name.partition("/")[0] for name in names))
+    text = f"The account {account.name} may not read all of {tops}, as after a copy by root."
+    as_root = " as root" * repair.command.startswith("chown")
+    steps = (
+        Step(f"If {account.name} is the broker's account, run{as_root}:", repair.command),
+        Step("Run `inspect-db verdict` again, because it could not check these files."),
+    )
+    return Assessment((Incident("permissions", text),), found.impact, steps)
+
+
+def _list_unreadable(root: str, plan: Plan) -> Iterator[tuple[str, int]]:
+    """The files and folders of a broker that this process may not read, as in :func:`_needs`."""
+    for item in plan.findings:
+        if item.code == "file_unreadable" and item.effect == "unknown":
+            yield item.path or ".", WRITE_IN if os.path.isdir(f"{root}/{item.path}") else os.R_OK
+
+
+def _unarmed_guard(evidence: Evidence, plan: Plan, config: str | None) -> Iterator[Offer]:
+    """A replacement that ended before it moved the first file, or after the last.
+
+    A broker may have used the directory since, so only a person knows if it is still wanted.
+    """
+    path, segment = (
+        layout.topic_file(layout.GUARD, name)
+        for name in (layout.GUARD_RECORD, layout.GUARD_SEGMENT)
+    )
+    if plan.in_use or evidence.get(path) is None or evidence.get(segment) is not None:
+        return
+    with suppress(UnreadableError):
+        record = replace_record.decode(evidence.read(path, replace_record.MAX_BYTES))
+        if record is not None and record.role == "log_dir":
+            text = (
+                "A `cursus replace` was interrupted, but no file is half moved. If no broker has "
+                "run here since, repeat it, and continue with the steps that came after it "
+                "instead of any way out below:"
+            )
+            yield Offer("unfinished_replace", text, record.command(evidence.log_dir, config))
+
+
+def _describe_shortage(disk: os.statvfs_result, room: Room, reserve: int) -> tuple[str, str] | None:
+    """A sentence, and the option of ``df`` that shows it."""
+    if not room.holds(_LEAST_BYTES):
+        return f"{_FULL}: it has {counted(room.free, 'byte')} free.", "-h"
+    if disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
+        return f"{_FULL}: it has no inodes for new files.", "-i"
+    if not room.holds(reserve):
+        return f"{_NEARLY_FULL}: it has {room.free:,} bytes free, and needs {reserve:,}.", "-h"
+    return None
+
+
+def _offer_room(
+    root: str,
+    fact: str,
+    option: str,
+    room: Room,
+    evidence: Evidence,
+    plan: Plan,
+    settings: Mapping[str, Any],
+) -> Offer:
+    from inspect_db.incident import output_folder  # a healthy directory does not need it
+
+    size, look = output_folder.size_of(evidence), f"df {option} {quote(root)}"
+    if 2 * size < room.total - room.free:
+        advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
+        return Offer("space", f"{fact} {advice}", look)
+    text = f"{fact} The broker's own data takes {mib(size)} of {mib(room.total)}."
+    if fact.startswith(_NEARLY_FULL) and (topic := _find_largest_deleting(evidence, plan)):
+        text += (
+            f" To give up the oldest records of {topic}, also unread ones, lower its "
+            "--retention-bytes with `cursus topic alter` while the broker runs."
+        )
+    text += " To lose nothing, enlarge the disk. Or stop the broker, copy its directory to a larger"
+    text += " disk, and set log_dir to the copy"
+    if not plan.in_use:
+        with suppress(output_folder.NoPlace):
+            folder = output_folder.choose(root, output_folder.Need(size, reserve=True), settings)
+            target = os.path.join(folder, f"{os.path.basename(root)}-moved")
+            if not os.path.lexists(target):
+                command = f"cursus backup --log-dir {quote(root)} -o {quote(target)}"
+                return Offer("space", f"{text}:", command)
+    return Offer("space", f"{text}. Make the copy with `cursus backup`.", look)
+
+
+def _find_largest_deleting(evidence: Evidence, plan: Plan) -> str | None:
+    """The largest topic from which retention may delete."""
+    sizes: Counter[str] = Counter()
+    for entry in evidence.entries:
+        topic = plan.manifest.by_name.get(entry.topic or "")
+        if topic and entry.kind is FileKind.SEGMENT_LOG and topic.name != layout.INTERNAL_TOPIC:
+            deletes = topic.policy.cleanup_policy == "delete" and not topic.event_sourcing
+            sizes[topic.name] += entry.size * deletes
+    return next((name for name, size in sizes.most_common(1) if size), None)
+
+
+def _permissions(root: str, account: Account, evidence: Evidence, plan: Plan) -> Iterator[Offer]:
+    # A broker at work has opened its files. It needs the directory itself only later.
+    unreadable = dict(_list_unreadable(root, plan))
+    needs = {".": WRITE_IN} | unreadable | dict(() if plan.in_use else _needs(evidence, plan))
+    paths = {name: os.path.normpath(os.path.join(root, name)) for name in needs}
+    denied = [name for name, needed in needs.items() if not account.may(paths[name], needed)]
+    if not denied:
+        return
+    if denied == ["."] and (warning := access.directory_warning(root, account)):
+        text, command = warning
+        yield Offer("permissions", f"{text} If that is the broker's account, run as root:", command)
+        return
+    from cursus.evidence.ownership import forbidden_place  # a healthy directory does not need it
+
+    first = "the log directory" if denied[0] == "." else denied[0]
+    more = f" and {counted(len(denied) - 1, 'more file')}" * (len(denied) > 1)
+    text = (
+        f"The account {account.name} cannot write {first}{more}, so a broker would fail under it."
+    )
+    # An unreadable file or folder hides what else is wrong.
+    if len(denied) <= _NAMED and unreadable.keys().isdisjoint(denied):
+        option, targets = "", " ".join(quote(paths[name]) for name in denied)
+    elif forbidden_place(root):
+        yield Offer("permissions", text, None)
+        return
+    else:
+        option, targets = " -R", quote(root)
+    command = f"chmod{option} u+rwX {targets}"
+    foreign = any(_owner(paths[name]) not in {None, account.uid} for name in denied)
+    if foreign:
+        command = f"chown{option} -h {quote(account.name)} {targets} && {command}"
+    then = f"If that is the broker's account, run{' as root' * foreign}:"
+    yield Offer("permissions", f"{text} {then}", command)
+
+
+def _needs(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, int]]:
+    """The files and folders of a broker, each with the access that it needs."""
+    logs = (item.log for item in plan.partitions.values())
+    active = {(log.topic, log.partition, log.active.segment.base) for log in logs if log.active}
+    topics = {topic for topic, _ in plan.partitions}
+    for entry in evidence.entries:
+        if entry.type == "directory" and entry.topic in topics and _is_known(entry):
+            yield entry.path, WRITE_IN
+        elif entry.type == "file" and _is_known(entry):
+            last = entry.kind in _SEGMENTS and (entry.topic, entry.partition, entry.base) in active
+            yield entry.path, WRITE if last or entry.kind in _OPENED else os.R_OK
+
+
+def _is_known(entry: Entry) -> bool:
+    return layout.file_class(entry.kind) not in {FileClass.FOREIGN, FileClass.TEMPORARY}
+
+
+def _owner(path: str) -> int | None:
+    with suppress(OSError):
+        return os.lstat(path).st_uid
+    return None

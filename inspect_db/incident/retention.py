@@ -1,0 +1,81 @@
+"""The topics whose records have outlived their limits, because a segment was never closed.
+
+The birth time of a file is a fact about this machine, like a full disk. So these are offers, which
+change no verdict and are never stored.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from cursus.console.terminal import counted
+from cursus.formats import timestamps
+from cursus.host.birth import read_birth_ns
+from cursus.replay.finding_limits import listed
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
+from cursus.replay.retention_rules import ActiveLog, Segment, describe_overdue
+from cursus.settings.logs import LogSettings, topic_settings
+from inspect_db.check.assessment import Offer
+
+KIND: Final = "overdue_segment"
+ADVICE: Final = (
+    "A broker closes these segments, and by default first checks after five minutes. To keep their "
+    "records, start it with `log_segment_roll_ms: 0` in its configuration file, and change the "
+    "topics with `cursus topic alter`. The times above assume the defaults, unless --config names "
+    "that file. Segments younger than twice the roll time (14 days) are not listed, but expire too."
+)
+_KEYS: Final = ("log_segment_roll_ms", "log_retention_hours", "log_retention_bytes")
+
+
+def offers(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> Iterator[Offer]:
+    """One offer for each topic. ``settings`` are from the broker's configuration file."""
+    if plan.after is None:
+        return  # no broker starts here, and a recovery writes new segments
+    now_ns = plan.as_of - timestamps.from_unix_ns(0)
+    for topic, text in describe_overdue(_read_active_logs(evidence, plan, settings), now_ns):
+        yield Offer(KIND, text, None, topic=topic)
+
+
+def _read_active_logs(
+    evidence: Evidence, plan: Plan, settings: Mapping[str, Any]
+) -> Iterator[ActiveLog]:
+    defaults = LogSettings.from_settings({key: settings[key] for key in _KEYS if key in settings})
+    for (topic, _), partition in plan.partitions.items():
+        active, definition = partition.log.active, plan.manifest.by_name.get(topic)
+        if not (partition.live and definition and active and active.record_count):
+            continue
+        if entry := evidence.get(active.segment.path):
+            born_ns = read_birth_ns(os.path.join(evidence.log_dir, entry.path))
+            segment = Segment(entry.size, entry.mtime_ns, born_ns)
+            yield ActiveLog(topic, topic_settings(defaults, definition), segment)
+
+
+# The groups whose next records are gone from the start of a log.
+#
+# Retention leaves the same files as a person who deletes old segments, and only a backup tells them
+# apart. So this is an offer, which changes no verdict and is never stored.
+
+
+def offer_backup(plan: Plan, *, has_config: bool) -> Iterator[Offer]:
+    """At most one offer, for all such groups."""
+    groups, gone = set[str](), dict[str, int]()
+    for item in plan.findings if plan.after else ():
+        if item.code == "committed_offset_out_of_range":
+            count = int(str(item.detail["log_start"])) - int(str(item.detail["offset"]))
+            if count > 0:
+                groups.add(str(item.detail["group"]))
+                log = f"{item.detail['topic']}/{item.detail['partition']}"
+                gone[log] = max(count, gone.get(log, 0))
+    if groups:
+        config = "" if has_config else "with --config, and "
+        yield Offer(
+            "overtaken_groups",
+            f"{'Groups' if len(groups) > 1 else 'Group'} {listed(sorted(groups))} will miss up to "
+            f"{counted(sum(gone.values()), 'unread record')} of {listed(sorted(gone))}. Retention "
+            "may have removed them. If somebody has deleted segments, repeat this verdict before "
+            f"consumers start, {config}with --fill-from for a backup that has them.",
+            None,
+        )

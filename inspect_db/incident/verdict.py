@@ -1,0 +1,284 @@
+"""The verdict with its incident, as JSON for programs and as text for people.
+
+The JSON format is stable::
+
+    {"log_dir", "as_of", "verdict", "in_use", "release",
+     "steps": [{"step", "name", "outcome", "findings": […]}],
+     "actions": [{"step", "kind", "path", "position", "message",
+                  "files": [{"path", "keeps", "written", "sha256", "size"}]}],
+     "findings": [{"code", "severity", "effect", "step", "path", "position", "length",
+                   "message", "lost": {"bytes", "records", "first_offset", "last_offset"} | null,
+                   "action"}],
+     "incidents": [{"kind", "text"}],
+     "impact": [{"topic", "partition", "group", "aggregate", "measure", "records", "precision"}],
+     "way_out": [{"text", "command", "owner", "without"}],
+     "data_may_be_missing",
+     "offers": [{"kind", "text", "command", "copy", "topic", "group", "records"}]}
+
+``findings`` at the top level lists the findings of all steps, then the findings without a step.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+import msgspec
+
+from cursus.console.display import safe_text
+from cursus.console.progress import stage
+from cursus.console.terminal import fits_one_screen
+from cursus.evidence.directory import LogDirectory
+from cursus.findings import Finding, Lost
+from cursus.formats import timestamps
+from cursus.replay import verdict_text
+from cursus.replay.openings import Action, FileOutcome
+from cursus.replay.partial import is_incremental
+from cursus.replay.plan import Plan
+from cursus.replay.release import Release
+from cursus.replay.startup_config import StartupConfig
+from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
+from inspect_db.check.judgement import Judgement, examined, judge
+from inspect_db.failure import Failure
+from inspect_db.incident import causes, conflicts, host_checks, retention, text
+from inspect_db.sources import Source
+
+EXIT_CODES: Final[Mapping[str, int]] = {
+    "starts_clean": 0,
+    "starts_with_repairs": 3,
+    "starts_with_damage": 4,
+    "refuses": 5,
+    "undetermined": 6,
+}
+#: The advice of a finding is also shown elsewhere, so it sends its reader to this command.
+_REFERRAL: Final = re.compile(r"([Ff]ollow the) way out that `inspect-db verdict` prints[^.]*")
+UNEXPLAINED: Final = "the verdict has no explanation"
+
+
+def assessed(
+    source: Source,
+    config: StartupConfig | None = None,
+    as_of: int = 0,
+    *,
+    settings: Mapping[str, Any] | None = None,
+    fill_from: Sequence[str] = (),
+    config_file: str | None = None,
+) -> Judgement:
+    """Like :func:`inspect_db.check.judgement.judge`, with the assessment. Raises :class:`Failure`.
+
+    ``settings`` are from the broker's ``config_file``. ``fill_from`` names backups.
+    """
+    if source.kind in {"database", "reports"}:
+        if fill_from:
+            raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
+        return judge(source, config, as_of)
+    with examined(source.log_directory(), config, as_of) as (evidence, plan):
+        if is_incremental(plan):
+            return Judgement.of(plan)  # files are missing from the archive, not from the broker
+        found, offers, behind = _explained(
+            evidence, plan, config, settings or {}, fill_from, config_file
+        )
+        if not (found.impact or offers):  # which would say more about the same records
+            offers = tuple(retention.offer_backup(plan, has_config=bool(config_file)))
+        if not evidence.location.is_copy:
+            here = list(host_checks.offers(evidence, plan, settings or {}, config_file))
+            if denial := host_checks.explain_denial(plan, found, here):
+                found, offers, behind = denial, (), False
+            offers = (*here, *offers, *retention.offers(evidence, plan, settings or {}))
+        return replace(Judgement.of(plan), assessment=found, offers=offers, behind_copy=behind)
+
+
+def assessment(evidence: LogDirectory, plan: Plan, config: StartupConfig | None) -> Assessment:
+    """The incident, the impact and the way out. If nothing has happened, no log is read."""
+    return _explained(evidence, plan, config, {}, (), None)[0]
+
+
+def _explained(
+    evidence: LogDirectory,
+    plan: Plan,
+    config: StartupConfig | None,
+    settings: Mapping[str, Any],
+    fill_from: Sequence[str],
+    config_file: str | None,
+) -> tuple[Assessment, tuple[Offer, ...], bool]:
+    try:
+        if not (
+            fill_from or causes.incidents_of(plan, ()) or conflicts.named_like_copies(evidence)
+        ):
+            return Assessment(), (), False
+        from inspect_db.incident.assess import assess
+        from inspect_db.incident.way_out import CommandContext
+
+        at = CommandContext(
+            plan.log_dir, settings, fill_from, evidence.location.is_copy, config_file
+        )
+        with stage("counting the loss"):
+            return assess(evidence, plan, config, at)
+    except Failure:
+        raise
+    except Exception as error:  # a bug in the explanation must not cost the verdict
+        # The tests turn this warning into an error.
+        warnings.warn(f"{UNEXPLAINED}: {error!r:.200}", RuntimeWarning, stacklevel=1)
+        said = f"A bug has prevented the incident, the impact and the way out: {error!r:.200}"
+        unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
+        incident = Incident("unknown", f"{said}. Please report it.")
+        return Assessment((incident,), (unknown,)), (), False
+
+
+# -- JSON ----------------------------------------------------------------------------
+
+
+def lost_json(lost: Lost | None) -> dict[str, int | None] | None:
+    """The data loss of a finding as a JSON object, or ``None`` if no data was lost."""
+    if lost is None:
+        return None
+    return {
+        "bytes": lost.bytes,
+        "records": lost.records,
+        "first_offset": lost.first_offset,
+        "last_offset": lost.last_offset,
+    }
+
+
+def finding_json(item: Finding) -> dict[str, Any]:
+    """One finding as a JSON object."""
+    return {
+        "code": item.code,
+        "severity": item.severity,
+        "effect": item.effect,
+        "step": item.step,
+        "path": item.path,
+        "position": item.position,
+        "length": item.length,
+        "message": item.message,
+        "lost": lost_json(item.lost),
+        "action": item.action,
+    }
+
+
+FINDING_COLUMNS: Final = (
+    *("code", "severity", "effect", "step", "path", "position", "length", "message"),
+    *("lost_bytes", "lost_records", "lost_first_offset", "lost_last_offset", "action"),
+)
+
+
+def finding_row(item: Finding) -> dict[str, Any]:
+    """One finding as a flat row with the columns of :data:`FINDING_COLUMNS`."""
+    row = finding_json(item)
+    lost = row.pop("lost") or {}
+    row |= {f"lost_{name}": value for name, value in lost.items()}
+    return {name: row.get(name) for name in FINDING_COLUMNS}
+
+
+def action_json(action: Action) -> dict[str, Any]:
+    """One startup action as a JSON object."""
+    return {
+        "step": action.step,
+        "kind": action.kind,
+        "path": action.path,
+        "position": action.position,
+        "message": action.message,
+        "files": [outcome_json(outcome) for outcome in action.files],
+    }
+
+
+def outcome_json(outcome: FileOutcome) -> dict[str, Any]:
+    """The result of an action for one file, as a JSON object."""
+    return {
+        "path": outcome.path,
+        "keeps": outcome.keeps,
+        "written": outcome.written,
+        "sha256": outcome.sha256,
+        "size": outcome.size,
+    }
+
+
+def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
+    """The whole verdict as a JSON object."""
+    judged = Judgement.of(judged) if isinstance(judged, Plan) else judged
+    return {
+        "log_dir": judged.log_dir,
+        "as_of": timestamps.canonical(judged.as_of),
+        "verdict": judged.verdict,
+        "in_use": judged.in_use,
+        "release": Release.of(judged.findings).age,
+        "steps": [
+            {
+                "step": step.step,
+                "name": step.name,
+                "outcome": step.outcome,
+                "findings": [finding_json(item) for item in step.findings],
+            }
+            for step in judged.steps
+        ],
+        "actions": [action_json(action) for action in judged.actions],
+        "findings": [finding_json(item) for item in judged.findings],
+        **assessment_json(judged.assessment),
+        "data_may_be_missing": judged.data_may_be_missing,
+        "offers": list(map(msgspec.structs.asdict, judged.offers)),
+    }
+
+
+def assessment_json(found: Assessment | None) -> dict[str, Any]:
+    """The members ``incidents``, ``impact`` and ``way_out``. They are null if they are unknown."""
+    return {
+        name: None if found is None else list(map(msgspec.structs.asdict, getattr(found, name)))
+        for name in Assessment.__struct_fields__
+    }
+
+
+# -- the page --------------------------------------------------------------------------
+
+
+def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
+    """The verdict as lines of text. If they do not fit a small terminal, they end with the answer.
+
+    If the verdict comes from a database, the first line says when the database was built.
+    """
+    lines, found = list(_lines(judged, everything=everything)), judged.assessment
+    yield from lines
+    if not fits_one_screen(lines):
+        yield ""
+        answer = verdict_text.answer(judged, may_lack=judged.data_may_be_missing)
+        cost = text.answer(found) if found else ""
+        yield f"{answer.partition(':')[0]}. {cost}" if cost else answer
+        if reminder := text.reminder(judged.offers):
+            yield reminder
+
+
+def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
+    if judged.built_at is not None:
+        log_dir = safe_text(judged.log_dir)
+        yield f"From a database that was built at {judged.built_at} from {log_dir}."
+        yield "The directory may be different now."
+        yield ""
+    found = judged.assessment
+    yield from host_checks.announce_shortage(judged.offers)
+    yield from verdict_text.opening(judged, may_lack=judged.data_may_be_missing)
+    if found is None:
+        yield from verdict_text.details(judged, everything=everything)
+        if judged.built_at is not None and judged.verdict != "starts_clean":
+            yield from ("", text.NOT_STORED)
+        return
+    numbered = {step.command for step in found.way_out if step.command}
+    first = [
+        it for it in judged.offers if it.kind in host_checks.KINDS and it.command not in numbered
+    ]
+    late = [item for item in judged.offers if item.kind == retention.KIND]
+    section = text.of_overdue(late, retention.ADVICE, everything=everything)
+    yield from text.lines(found, everything=everything, first=first, overdue=section)
+    others = [
+        item for item in judged.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
+    ]
+    yield from text.of_offers(others, everything=everything)
+    if everything or any(item.kind == "unknown" for item in found.incidents):
+        for line in verdict_text.details(judged, everything=everything):
+            yield _REFERRAL.sub(r"\1 way out above", line) if found.way_out else line
+    else:
+        told = " ".join(item.text for item in found.incidents)
+        for line in verdict_text.briefly(judged):
+            code, _, where = line.partition(" in ")
+            yield code if where and ", " not in code and f" {where}:" in told else line

@@ -1,0 +1,1 @@
+"""Scan segments, in one process or several, and cache the results."""

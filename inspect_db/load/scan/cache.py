@@ -1,0 +1,300 @@
+"""Store the results of scans in the database for the next update.
+
+A build first scans all segments. The results are a report and a summary of each segment, and the
+rows that the replay needs from each batch. ``build --update`` uses the stored results of unchanged
+segments, so it has the same result as a full build.
+
+The column ``_scans.scan`` contains a :class:`CachedScan`, and ``_batches.data`` a
+:class:`CachedRows`. ``msgspec`` checks every type when it decodes them, because a database can come
+from an untrusted source. The first byte of a stored value shows whether the other bytes are
+compressed.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final, TypeVar, get_args
+
+import apsw
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch, SegmentRef, SegmentScan
+from cursus.replay.rows.completed_transactions import NONE_SETTLED, Settled
+from cursus.replay.rows.records import (
+    AggregateEvents,
+    ProducerRuns,
+    TransactionRow,
+)
+from cursus.replay.rows.snapshot_runs import ConsumerBatch
+from cursus.replay.scan import Scanned, SegmentReport
+from cursus.replay.survey.partition_files import SegmentFiles
+from inspect_db.offsets.offset_runs import OffsetRuns
+
+#: Maximum size in bytes of decompressed data. No batch is larger.
+_MAX_UNPACKED: Final = 512 << 20
+#: Data with fewer bytes than this is not compressed.
+_COMPRESSED_FROM: Final = 512
+#: Shorter arrays are stored as they are.
+_STEPS_FROM: Final = 64
+Cached = TypeVar("Cached")
+_PLAIN, _COMPRESSED = b"\0", b"\1"
+
+
+class CacheError(ValueError):
+    """The stored results of a segment are unreadable, so it has to be scanned again."""
+
+
+class LargeRecord(msgspec.Struct, frozen=True, array_like=True):
+    """One of the largest records of a segment. Sizes are in bytes."""
+
+    length: int
+    position: int
+    offset: int | None
+    payload: int
+
+
+class Summary(msgspec.Struct, eq=False):
+    """Totals for a segment, its largest records, and its runs of offsets.
+
+    ``bytes`` includes the length field of each record. ``unreachable_sequences`` has the producer
+    runs after damage, which the batches lack. It is empty for compacted and deleted segments.
+    """
+
+    runs: OffsetRuns
+    unreachable_sequences: list[ProducerRuns] = []
+    largest: list[LargeRecord] = []
+    records: int = 0
+    bytes: int = 0
+    payload_bytes: int = 0
+    keyed: int = 0
+    transactional: int = 0
+    control: int = 0
+
+
+class CachedScan(msgspec.Struct, frozen=True, eq=False):
+    """The scan of a segment. ``indexed`` is true if the segment had an offset index.
+
+    A ``doubtful`` scan is never reused, because its file changed while it was read.
+    """
+
+    files: SegmentRef
+    report: SegmentReport
+    indexed: bool
+    aggregates: bool
+    summary: Summary
+    doubtful: bool = False
+
+
+class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):
+    """A :class:`RowBatch` without its segment."""
+
+    reachable: bool
+    count: int
+    consumers: ConsumerBatch | None
+    transactions: tuple[TransactionRow, ...]
+    producers: ProducerRuns
+    aggregates: AggregateEvents
+    unreachable_markers: int = 0
+    settled: Settled = NONE_SETTLED
+
+
+def _to_bytes(value: object) -> bytes:
+    if isinstance(value, np.ndarray):
+        return value.tobytes()
+    raise TypeError(f"{type(value).__name__} cannot be cached")
+
+
+def _to_steps(value: object) -> bytes | msgspec.msgpack.Ext:
+    """Encode a long array as its first value and its steps, in the narrowest type for them.
+
+    Offsets, positions and epochs grow in small steps. An update unpacks all of them.
+    """
+    if not isinstance(value, np.ndarray) or len(value) < _STEPS_FROM or value.itemsize < 4:
+        return _to_bytes(value)
+    numbers = value.astype(np.int64)  # this and the steps may overflow, which decoding reverses
+    steps = np.diff(numbers, prepend=numbers[:1])
+    kind = np.min_scalar_type(min(int(steps.min()), -1 - int(steps.max())))
+    return msgspec.msgpack.Ext(kind.itemsize, numbers[:1].tobytes() + steps.astype(kind).tobytes())
+
+
+def _to_array(wanted: type, value: object) -> object:
+    if wanted is object:  # a value from the details of a finding
+        return value
+    kind = get_args(get_args(wanted)[1])[0]
+    if isinstance(value, msgspec.msgpack.Ext):
+        data = bytes(value.data)
+        numbers = np.frombuffer(data, f"i{value.code}", offset=8).astype(np.int64)
+        numbers[:1] = np.frombuffer(data, np.int64, 1)
+        return np.cumsum(numbers, out=numbers).astype(kind, copy=False)
+    if not isinstance(value, bytes):
+        raise TypeError("an array is not bytes")
+    return np.frombuffer(value, kind)
+
+
+_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_to_steps)
+#: Earlier releases read the batches of ``__consumer_offsets`` in a database of this schema.
+_INTERNAL_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_to_bytes)
+_SCANS: Final = msgspec.msgpack.Decoder(CachedScan, dec_hook=_to_array)
+_ROWS: Final = msgspec.msgpack.Decoder(CachedRows, dec_hook=_to_array)
+
+
+def encode_scan(cached: CachedScan) -> bytes | None:
+    """Encode a scan. Return ``None`` if decoding the result would not restore the same report."""
+    try:
+        data = _ENCODER.encode(cached)
+        same = _SCANS.decode(data).report == cached.report
+    except (TypeError, ValueError, OverflowError):
+        return None
+    return _pack(data) if same else None
+
+
+def decode_scan(data: object) -> CachedScan:
+    """Decode a scan. Raises :class:`CacheError`."""
+    return _read(_SCANS, data)
+
+
+def encode_rows(batch: RowBatch) -> bytes:
+    """Encode the rows of a batch."""
+    rows = CachedRows(
+        batch.reachable,
+        batch.count,
+        batch.consumers,
+        batch.transactions,
+        batch.producers,
+        batch.aggregates,
+        batch.unreachable_markers,
+        batch.settled,
+    )
+    return _pack((_INTERNAL_ENCODER if batch.segment.internal else _ENCODER).encode(rows))
+
+
+def decode_rows(segment: SegmentRef, data: object) -> RowBatch:
+    """Decode a batch. Raises :class:`CacheError`."""
+    rows = _read(_ROWS, data)
+    runs, events = rows.producers, rows.aggregates
+    if not (
+        _lead(runs.producer, runs.producers)
+        and _lead(events.key, events.keys)
+        and rows.settled.is_valid()
+        and np.all(runs.first_sequence <= runs.last_sequence)
+        and np.all(runs.last_sequence - runs.first_sequence < np.uint64(max(rows.count, 0)))
+    ):
+        raise CacheError("cached runs lead nowhere")
+    return RowBatch(segment, *(getattr(rows, name) for name in CachedRows.__struct_fields__))
+
+
+def _lead(numbers: NDArray[np.int64], names: Sequence[bytes]) -> bool:
+    """Is every element of ``numbers`` a valid index into ``names``?"""
+    return not len(numbers) or bool(numbers.min() >= 0 and numbers.max() < len(names))
+
+
+def _pack(data: bytes) -> bytes:
+    if len(data) < _COMPRESSED_FROM:
+        return _PLAIN + data
+    compressed = zlib.compress(data, 1)
+    # Long runs of snapshots are compressed already. Every update would unpack them for nothing.
+    return _COMPRESSED + compressed if len(compressed) < 0.75 * len(data) else _PLAIN + data
+
+
+def _read(decoder: msgspec.msgpack.Decoder[Cached], data: object) -> Cached:
+    try:
+        if not isinstance(data, bytes):
+            raise TypeError("not bytes")
+        return decoder.decode(_unpacked(data[1:]) if data[:1] == _COMPRESSED else data[1:])
+    except (ValueError, TypeError, zlib.error) as error:
+        raise CacheError(f"cached data cannot be read: {error}") from None
+
+
+def _unpacked(data: bytes) -> bytes:
+    inflater = zlib.decompressobj()
+    body = inflater.decompress(data, _MAX_UNPACKED)
+    if not inflater.eof:
+        raise ValueError("it does not end, or is larger than any batch")
+    return body
+
+
+class KnownSegments:
+    """The scan results of every segment, so that the segments need not be scanned again."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self.connection = connection
+        self.summaries: dict[str, Summary] = {}
+        self._known: dict[str, tuple[int, SegmentFiles, SegmentReport]] = {}
+
+    def add(
+        self, file_id: int, files: SegmentFiles, report: SegmentReport, summary: Summary
+    ) -> None:
+        """Add the scan result of a segment."""
+        if report.scan.segment != files.ref:
+            report = replace(report, scan=replace(report.scan, segment=files.ref))
+        self._known[files.ref.path] = (file_id, files, report)
+        self.summaries[files.ref.path] = summary
+
+    @property
+    def internal_bytes(self) -> int:
+        """The size of all segments of ``__consumer_offsets``."""
+        return sum(files.ref.size for _, files, _ in self._known.values() if files.ref.internal)
+
+    def report(self, files: SegmentFiles) -> SegmentReport:
+        """The report of one segment."""
+        return self._known[files.ref.path][2]
+
+    def scans(self, segments: Iterable[SegmentFiles]) -> Iterator[Scanned]:
+        """The scan results of ``segments``. Reading their rows can raise :class:`CacheError`."""
+        for files in segments:
+            file_id, _, report = self._known[files.ref.path]
+            yield Scanned(report, self.rows(file_id, files.ref))
+
+    def rows(self, file_id: int, ref: SegmentRef, first: int = 0) -> Iterator[RowBatch]:
+        """The batches of a segment from number ``first`` onwards. Raises :class:`CacheError`."""
+        rows = self.connection.execute(
+            "select data from _batches where file_id = ? and batch >= ? order by batch",
+            (file_id, first),
+        )
+        for (data,) in rows:
+            yield decode_rows(ref, data)
+
+    def producer_runs(self, ref: SegmentRef) -> Iterator[ProducerRuns]:
+        """The runs of producer sequences that a broker reads in a segment, batch by batch."""
+        return (batch.producers for batch in self.rows(self._known[ref.path][0], ref))
+
+    def scan_for_inventory(
+        self, evidence: Evidence
+    ) -> Callable[[SegmentRef, Callable[[RecordBatch], None] | None], SegmentScan]:
+        """Return the function that scans segments for the inventory.
+
+        The function uses the stored results of clean and of damaged segments. These results include
+        only the records of ``__consumer_offsets``, because the inventory lists no other records.
+        """
+
+        def scan(ref: SegmentRef, visit: Callable[[RecordBatch], None] | None) -> SegmentScan:
+            known = self._known.get(ref.path)
+            if known is None:
+                return evidence.scan(ref, visit)
+            file_id, files, report = known
+            clean = report.scan.end == "clean" and not report.scan.findings
+            alike = (ref.size, ref.deleted) == (files.ref.size, files.ref.deleted)
+            clean &= ref.gaps_allowed or not files.ref.gaps_allowed
+            if not (alike and (clean or _has_same_damage(report.scan, ref))):
+                return evidence.scan(ref, visit)
+            if visit is not None:
+                for batch in self.rows(file_id, ref):
+                    visit(batch)
+            return replace(report.scan, segment=ref)
+
+        return scan
+
+
+def _has_same_damage(scan: SegmentScan, ref: SegmentRef) -> bool:
+    """Would a scan of ``ref``, which ends at the records of other releases, find the same?"""
+    own = scan.segment
+    foreign = any("decoded" in item.detail for item in scan.findings)  # of each other format
+    same_role = all(
+        getattr(own, name) == getattr(ref, name)
+        for name in ("base", "active", "in_use", "gaps_allowed", "number")
+    )
+    return scan.end == "damaged" and same_role and not foreign

@@ -1,0 +1,175 @@
+"""Scan one segment and write the results to the database.
+
+One scan produces the rows of the records, the digests of the blocks, a summary, and the data for
+the replay (``scan_cache``). The replay runs later, possibly in another process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import apsw
+import msgspec
+import numpy as np
+
+from cursus.formats.segment.columns import RecordColumns
+from cursus.replay.interfaces import Entry, RecordBatch, SegmentScan
+from cursus.replay.rows import records as replay_rows
+from cursus.replay.scan import SegmentReport, scan_segment
+from cursus.replay.survey.partition_files import SegmentFiles
+from inspect_db.load.options import BuildOptions
+from inspect_db.load.scan.cache import LargeRecord, Summary, encode_rows
+from inspect_db.load.scan.digests import Blocks, DigestingDirectory
+from inspect_db.load.scan.records import RecordHeaders, insert_rows
+from inspect_db.offsets.offset_runs import RunCollector
+
+#: For each segment, this many of the largest records are stored.
+LARGEST: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class ResumePoint:
+    """The state from which the scan of a segment continues after the segment has grown.
+
+    ``known`` has the digests of all bytes that the scan skips (``BlockDigester.so_far``). These
+    bytes are the same as in the earlier scan.
+    """
+
+    scan: SegmentScan
+    known: tuple[bytes, ...]
+    summary: Summary
+    batches: int
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """A segment to scan. If ``resume`` is ``None``, the scan begins at the first byte."""
+
+    file_id: int
+    files: SegmentFiles
+    entry: Entry
+    resume: ResumePoint | None = None
+
+    @property
+    def bytes(self) -> int:
+        """The number of bytes to scan."""
+        before = self.resume.scan.end_position if self.resume is not None else 0
+        return self.files.ref.size - before
+
+
+@dataclass(slots=True)
+class ScannedItem:
+    """The result of a scan. ``blocks`` is ``None`` if the segment was not read completely."""
+
+    item: Item
+    report: SegmentReport
+    summary: Summary
+    blocks: Blocks | None
+
+
+class _Summariser:
+    """Computes the summary of one segment."""
+
+    def __init__(self, item: Item) -> None:
+        before = item.resume.summary if item.resume is not None else None
+        self._runs = RunCollector(before.runs if before else None)
+        self._sums = msgspec.structs.replace(before) if before else Summary(self._runs.runs())
+        self._sums.largest = list(self._sums.largest)
+        self._sums.unreachable_sequences = list(self._sums.unreachable_sequences)
+        # Compaction causes gaps between sequences, so compacted segments are omitted.
+        self._with_sequences = not (item.files.ref.gaps_allowed or item.files.ref.deleted)
+
+    def take(self, batch: RecordBatch, columns: RecordColumns) -> None:
+        """Add the records of a batch."""
+        sums = self._sums
+        sums.records += len(columns)
+        sums.bytes += int(columns.length.sum())
+        sums.payload_bytes += int(columns.payload.length.sum())
+        sums.keyed += int(np.count_nonzero(columns.key.length))
+        sums.transactional += int(np.count_nonzero(columns.transactional_id.length))
+        control = columns.control_type.length + columns.transaction_marker.length
+        sums.control += int(np.count_nonzero(control))
+        self._look_at_sizes(columns, estimated=batch.estimated)
+        self._runs.take(columns.by_offset() if batch.older else columns, reachable=batch.reachable)
+        if self._with_sequences and not batch.reachable:
+            sums.unreachable_sequences.append(replay_rows.producer_runs(columns))
+
+    def close(self) -> Summary:
+        """Return the summary. Call this method after you have added all records."""
+        self._sums.runs = self._runs.runs()
+        return self._sums
+
+    def _look_at_sizes(self, columns: RecordColumns, *, estimated: bool) -> None:
+        """Remember the largest records. Of records with the same size, prefer the first one."""
+        held, length = self._sums.largest, columns.length
+        least = held[-1].length if len(held) == LARGEST else -1
+        if int(length.max()) <= least:
+            return
+        rows = np.flatnonzero(length > least)
+        rows = rows[np.argsort(-length[rows], kind="stable")[:LARGEST]]
+        found: tuple[Any, ...] = (
+            length,
+            columns.position,
+            np.full(len(length), None) if estimated else columns.offset,
+            columns.payload.length,
+        )
+        held += map(LargeRecord, *(column[rows].tolist() for column in found))
+        held.sort(key=lambda item: (-item.length, item.position))
+        del held[LARGEST:]
+
+
+@dataclass(slots=True)
+class SegmentLoader:
+    """Scans segments and writes the results to a database.
+
+    The function ``advanced`` is called with the size of each batch. This function may replace
+    ``connection``.
+    """
+
+    connection: apsw.Connection
+    evidence: DigestingDirectory
+    options: BuildOptions
+    headers: RecordHeaders
+    advanced: Callable[[int], None] | None = None
+    _batches: int = 0
+
+    def load(self, item: Item) -> ScannedItem:
+        """Scan one segment."""
+        summary, resume = _Summariser(item), item.resume
+        self._batches = resume.batches if resume is not None else 0
+        if resume is not None:
+            self.evidence.known = resume.known
+        report = scan_segment(
+            self.evidence,
+            item.files,
+            lambda batch: self._take(item, batch, summary),
+            resume.scan if resume is not None else None,
+        )
+        return ScannedItem(item, report, summary.close(), self.evidence.blocks)
+
+    def _take(self, item: Item, batch: RecordBatch, summary: _Summariser) -> None:
+        if not len(batch):
+            return
+        columns, options = batch.columns(), self.options
+        replay = batch.to_rows(aggregates=item.files.aggregates)
+        summary.take(batch, columns)
+        if options.records == "all" or (options.records == "internal" and batch.segment.internal):
+            insert_rows(
+                self.connection,
+                self.headers,
+                item.file_id,
+                batch.segment,
+                columns,
+                options.payload_bytes,
+                estimated=batch.estimated,
+            )
+        if not replay.is_empty:
+            self.connection.execute(
+                "insert into _batches (file_id, batch, data) values (?, ?, ?)",
+                (item.file_id, self._batches, encode_rows(replay)),
+            )
+            self._batches += 1
+        if self.advanced is not None:
+            self.advanced(int(columns.length.sum()))

@@ -1,0 +1,164 @@
+"""A worker process of ``pool``, which scans segments.
+
+The parent starts a new interpreter and does not fork, because it may have threads and has an open
+database. The worker writes rows to *shards*, which are small databases with the same tables. The
+parent copies the shards to its database and deletes them.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from typing import Final
+
+import apsw
+
+from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.fs.location import Location
+from cursus.evidence.gc_tuning import collect_rarely
+from cursus.host.processes import Channel, connect_to_parent
+from inspect_db.load.options import BuildOptions
+from inspect_db.load.scan.digests import DigestingDirectory
+from inspect_db.load.scan.records import RecordHeaders
+from inspect_db.load.scan.segment_loader import Item, ScannedItem, SegmentLoader
+from inspect_db.load.writer import open_for_writing
+from inspect_db.schema import empty_database
+
+#: A worker begins a new shard after it has scanned this many bytes.
+SHARD_BYTES: Final = 48 << 20
+#: Tables of a shard. They have the same columns as in the database.
+TABLES: Final = ("_record_headers", "_record_rows", "_later_records", "_batches")
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The first order to a worker.
+
+    ``shards`` is the prefix of the path of each shard. ``handles`` has the paths through which a
+    worker can open the files that the parent keeps open.
+    """
+
+    log_dir: Location
+    shards: str
+    options: BuildOptions
+    first_header: int
+    step: int
+    handles: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Advanced:
+    """The worker has scanned this number of additional bytes."""
+
+    bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Shard:
+    """A shard is complete."""
+
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    """A segment was scanned, and all of its shards are complete."""
+
+    scanned: ScannedItem
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """The worker has failed. ``kind`` is ``database``, ``evidence``, ``system`` or ``other``."""
+
+    kind: str
+    name: str
+    message: str
+    errno: int | None = None
+
+
+Answer = Advanced | Shard | Done | Failed
+
+
+class _Worker:
+    def __init__(self, setup: Setup, parent: Channel) -> None:
+        self.setup = setup
+        self.parent = parent
+        self.headers = RecordHeaders(setup.first_header, setup.step)
+        self._shards = 0
+        self._in_shard = 0
+        self._path = ""
+
+    def carry_out(self, item: Item) -> None:
+        entries = [item.entry, *([item.files.index] if item.files.index is not None else [])]
+        options = self.setup.options
+        with DigestingDirectory.at(self.setup.log_dir, walk=False) as evidence:
+            evidence.know(entries, self.setup.handles)
+            evidence.hashes = options.hashes
+            loader = SegmentLoader(self._new_shard(), evidence, options, self.headers)
+
+            def advanced(size: int) -> None:
+                self.parent.send(Advanced(size))
+                self._in_shard += size
+                if self._in_shard >= SHARD_BYTES:
+                    self._hand_over(loader.connection)
+                    loader.connection = self._new_shard()
+
+            loader.advanced = advanced
+            try:
+                scanned = loader.load(item)
+                self._hand_over(loader.connection)
+            finally:
+                loader.connection.close()
+        self.parent.send(Done(scanned))
+
+    def _new_shard(self) -> apsw.Connection:
+        self._shards += 1
+        self._in_shard = 0
+        self._path = f"{self.setup.shards}-{self._shards}"
+        os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        connection = open_for_writing(self._path)
+        for statement in _shard_tables():
+            connection.execute(statement)
+        connection.execute("begin")
+        return connection
+
+    def _hand_over(self, connection: apsw.Connection) -> None:
+        connection.execute("commit")
+        connection.close()
+        self.parent.send(Shard(self._path))
+
+
+@cache
+def _shard_tables() -> tuple[str, ...]:
+    """The statements that create the tables of a shard."""
+    with empty_database() as empty:
+        statements = dict(empty.execute("select name, sql from sqlite_schema"))
+    return tuple(str(statements[table]) for table in TABLES)
+
+
+def _failure(error: BaseException) -> Failed:
+    name, message = type(error).__name__, str(error)
+    if isinstance(error, apsw.Error):
+        return Failed("database", name, message)
+    if isinstance(error, LogDirectoryError):
+        return Failed("evidence", name, message)
+    if isinstance(error, OSError):
+        return Failed("system", name, error.strerror or message, error.errno)
+    return Failed("other", name, message)
+
+
+def main() -> None:
+    """Scan the segments that the parent sends."""
+    collect_rarely()
+    parent = connect_to_parent()
+    try:
+        worker = _Worker(parent.receive(), parent)
+        while True:
+            worker.carry_out(parent.receive())
+    except BaseException as error:
+        with suppress(BrokenPipeError):  # the error may be that the parent has exited
+            parent.send(_failure(error))
+    os._exit(1)

@@ -1,0 +1,119 @@
+"""Load aggregates and checkpoints, and compare the checkpoints with the logs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from cursus import layout
+from cursus.layout import FileKind
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
+from inspect_db.check.aggregate_gaps import Examined, examined
+from inspect_db.load.writer import Row, Writer
+from inspect_db.values import difference
+
+
+def load_checkpoints(writer: Writer, judged: Plan) -> None:
+    """Write the checkpoints."""
+    writer.insert(
+        "checkpoints",
+        (
+            row | {"file_id": row["path"]}
+            for row in (*_partitions(judged), *_topics(writer, judged))
+        ),
+    )
+
+
+def _partitions(judged: Plan) -> Iterator[dict[str, object]]:
+    for partition in judged.partitions.values():
+        if not partition.live:
+            continue
+        hwm, producers = partition.hwm, partition.producers
+        common = {"topic": hwm.topic, "partition": hwm.partition}
+        yield {
+            **common,
+            "path": hwm.path,
+            "kind": "hwm",
+            "present": hwm.present,
+            **_compared(hwm.written, hwm.effective),
+        }
+        checkpoint = producers.checkpoint
+        yield {
+            **common,
+            "path": producers.path,
+            "kind": "producers",
+            "present": producers.present,
+            "form": checkpoint.form if checkpoint else None,
+            "stored": checkpoint.covered_offset if checkpoint else None,
+        }
+
+
+def _topics(writer: Writer, judged: Plan) -> Iterator[dict[str, object]]:
+    definitions = judged.manifest.by_name
+    for topic in judged.topics.topics.values():
+        path = layout.topic_file(topic.name, layout.LIFECYCLE_EPOCH)
+        if path not in writer.ids and topic.marker_epoch is None:
+            continue
+        definition = definitions.get(topic.name)
+        yield {
+            "path": path,
+            "kind": "lifecycle_epoch",
+            "topic": topic.name,
+            "present": path in writer.ids,
+            **_compared(topic.marker_epoch, definition.lifecycle_epoch if definition else None),
+        }
+
+
+def _compared(stored: int | None, actual: int | None) -> Row:
+    if stored is None or actual is None:
+        return {"stored": stored, "actual": actual}
+    return {"stored": stored, "actual": actual, "difference": difference(stored, actual)}
+
+
+def load_aggregates(writer: Writer, evidence: Evidence, judged: Plan) -> None:
+    """Write the aggregates of event-sourcing topics, their gaps, and their snapshots."""
+    held = [item.aggregates for item in judged.partitions.values() if item.live]
+    troubled = {(item.topic, item.partition): item for item in examined(evidence, judged)}
+    writer.insert(
+        "aggregates",
+        (
+            {"topic": item.topic, "partition": item.partition, "key": key, "version": version}
+            for item in held
+            for key, version in troubled.get((item.topic, item.partition), item).versions.items()
+        ),
+    )
+    writer.insert("aggregate_gaps", _gaps(troubled.values()))
+    writer.insert(
+        "aggregate_snapshots",
+        (
+            {
+                "topic": item.topic,
+                "partition": item.partition,
+                "key": row.key,
+                "version": row.version,
+                "payload_bytes": row.payload_bytes,
+                "current": row.current,
+                "file_id": row.later_path
+                or layout.aggregate_path(item.topic, item.partition, FileKind.AGGREGATE_SNAPSHOTS),
+                "position": row.position,
+                "length": row.length,
+            }
+            for item in held
+            for row in item.snapshots
+        ),
+    )
+
+
+def _gaps(troubled: Iterable[Examined]) -> Iterator[Row]:
+    gaps = ((item, gap) for item in troubled for gap in item.gaps)
+    for number, (item, gap) in enumerate(gaps, 1):
+        yield {
+            "gap_id": number,
+            "topic": item.topic,
+            "partition": item.partition,
+            "key": gap.key,
+            "expected": gap.first,
+            "found": min(gap.last + 1, layout.MAX_OFFSET),
+            "file_id": gap.path,
+            "position": gap.position,
+        }

@@ -1,0 +1,384 @@
+"""Load the result of replaying ``__consumer_offsets``: dispositions, groups and offsets.
+
+The snapshots themselves are already in the database (:mod:`inspect_db.load.tables.snapshots`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+
+from cursus.formats.consumer_offsets.keys import REGISTRATION, TOMBSTONE
+from cursus.formats.consumer_offsets.records import ConsumerRecord
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_state import (
+    ConsumerResult,
+    ConsumerRow,
+    GroupState,
+    Snapshots,
+)
+from cursus.replay.checks.later_groups import LaterReplay, LaterResult
+from cursus.replay.survey.survey import Survey
+from inspect_db.load.scan.cache import KnownSegments
+from inspect_db.load.tables.commit_history import Commits, Summaries, summarise
+from inspect_db.load.tables.later_consumers import load_later
+from inspect_db.load.tables.logs import Logs
+from inspect_db.load.tables.snapshots import content_digest, stored_name
+from inspect_db.load.writer import Row, Writer
+from inspect_db.offsets.partition_offsets import NO_LOG, PartitionOffsets, Reached
+
+
+def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> ConsumerResult:
+    """Replay every record of ``__consumer_offsets`` on disk.
+
+    A broker does not read records in undeclared directories, or records that follow a damaged part
+    of a file. So ``judged`` does not include these records, but an investigator needs them. If
+    there are no such records, the result is ``judged``.
+    """
+    partitions = [item for item in survey.partitions if item.internal]
+    reports = [known.report(files) for item in partitions for files in item.segments]
+    if all(item.live for item in partitions) and not any(r.scan.unreachable for r in reports):
+        return judged
+    replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
+    replay.refused = isinstance(judged, LaterResult)
+    for scanned in known.scans(files for item in partitions for files in item.segments):
+        for batch in scanned.rows:
+            replay.visit(replace(batch, reachable=True))
+    replay.adopt(judged.adopted)
+    return replace(replay.finish(), status=judged.status, failure=judged.failure)
+
+
+@dataclass(frozen=True, slots=True)
+class _Read:
+    """A decoded registration or tombstone. ``content`` is its digest."""
+
+    row: ConsumerRow
+    record: ConsumerRecord
+    state: str
+    content: int
+
+
+def load_consumers(
+    writer: Writer,
+    result: ConsumerResult,
+    logs: Logs,
+    doubts: Mapping[str, str] = MappingProxyType({}),
+) -> None:
+    """Write the result of the replay, and the records that are not snapshots."""
+    read = [
+        _Read(row, row.decoded, _state(row, logs.reached), _digest(row.decoded))
+        for row in result.others
+        if row.decoded is not None
+    ]
+    on_disk = [item for item in read if item.state != "deleted"]
+    summaries = summarise(result.snapshots, _registered(on_disk))
+    _load_recovery(writer, result)
+    _load_dispositions(writer, result.snapshots, summaries)
+    rows = (_consumer_row(row, _state(row, logs.reached)) for row in result.others)
+    writer.insert("consumer_records", rows)
+    if isinstance(result, LaterResult):
+        load_later(writer, result.later, lambda row: _state(row, logs.reached))
+    writer.insert("lifecycle_records", map(_lifecycle_row, read))
+    writer.insert("initial_offsets", (row for item in read for row in _initial(item)))
+    writer.insert(
+        "historical_offsets",
+        (
+            {"group_name": group, **_compared(topic, partition, offset, logs.offsets)}
+            for (group, topic, partition), offset in sorted(result.historical.items())
+        ),
+    )
+    disputed = summaries.two_histories
+    _load_groups(writer, result, {group for group, _ in disputed}, _contradicted(on_disk), doubts)
+    writer.insert("group_lives", _lives(on_disk, summaries))
+    writer.insert("offset_losses", _losses(summaries))
+    writer.insert("committed_offsets", _committed(result, disputed, logs.offsets))
+
+
+def _state(row: ConsumerRow, reached: Mapping[str, Reached]) -> str:
+    if row.state == "deleted":
+        return "deleted"
+    return "live" if row.position < reached[row.path].bytes else "unreachable"
+
+
+def _digest(record: ConsumerRecord) -> int:
+    # The group, epoch and revision are compared separately.
+    content = (record.type, record.topic, record.partition_count)
+    return content_digest((*content, record.offsets, record.initial_offsets))
+
+
+def _load_recovery(writer: Writer, result: ConsumerResult) -> None:
+    status, failure = result.status, result.failure
+    told = {name: value for name, value in status.as_dict().items() if name != "failure"}
+    writer.insert(
+        "consumer_recovery",
+        [
+            told
+            | {
+                "failure": status.failure or None,
+                "failure_code": failure.code if failure else None,
+            }
+        ],
+    )
+
+
+# -- records -------------------------------------------------------------------------------
+
+
+def _address(row: ConsumerRow) -> dict[str, object]:
+    return {"file_id": row.path, "position": row.position}
+
+
+def _consumer_row(row: ConsumerRow, state: str) -> Row:
+    known = row.decoded
+    kind = known.type if known else row.later.type if row.later else None
+    return {
+        **_address(row),
+        "length": row.length,
+        "log_partition": row.log_partition,
+        "log_offset": row.log_offset,
+        "state": state,
+        "disposition": row.disposition,
+        "code": row.code,
+        "type": kind or None,
+        "generation": f"version {row.later.version}" if row.later else row.form,
+        "key": row.key or None,
+        "payload": row.payload or None if known is None else None,
+    }
+
+
+def _lifecycle_row(item: _Read) -> Row:
+    return {
+        **_address(item.row),
+        "group_name": item.record.group,
+        "topic": item.record.topic,
+        "epoch": item.record.epoch,
+        "state": item.state,
+        "disposition": item.row.disposition,
+        "code": item.row.code,
+        "content": item.content,
+        "type": item.record.type,
+        "partition_count": item.record.partition_count,
+        "written_at": item.record.timestamp,
+    }
+
+
+def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summaries) -> None:
+    """Mark the snapshots. An update first removes what the previous replay has written."""
+    connection = writer.connection
+    connection.execute(
+        "delete from _consumer_records where history_id is null;"
+        "update _consumer_records indexed by _consumer_records_own "
+        "set disposition = null, code = null where disposition is not null;"
+        "update _consumer_records indexed by _consumer_records_disputed "
+        "set disputed = 0 where disputed = 1;"
+        "delete from _histories as h "
+        "where not exists (select 1 from _consumer_records where history_id = h.history_id)"
+    )
+    connection.executemany(
+        "update _histories set disposition = ? where (group_name, topic, epoch) = (?, ?, ?)",
+        ((usual, *stored_name(history)) for history, usual in snapshots.usual.items()),
+    )
+    ids = [writer.ids[segment.path] for segment in snapshots.segments]
+    connection.executemany(
+        "update _consumer_records set disposition = ?, code = ? where file_id = ? and position = ?",
+        ((*own, ids[segment], position) for (segment, position), own in snapshots.own.items()),
+    )
+    connection.executemany(
+        "update _consumer_records set disputed = 1 where file_id = ? and position = ?",
+        ((ids[segment], position) for segment, position in summaries.disputed),
+    )
+
+
+def _initial(item: _Read) -> Iterator[Row]:
+    for held in item.record.initial_offsets:
+        common = _address(item.row) | {"topic": held.topic, "revision": held.revision}
+        if not held.offsets:
+            yield common | {"partition": -1}
+        for offset in held.offsets:
+            yield common | {"partition": offset.partition, "committed_offset": offset.offset}
+
+
+# -- groups --------------------------------------------------------------------------------
+
+
+def _registered(read: Iterable[_Read]) -> dict[str, int]:
+    """The epoch of each group whose highest lifecycle record is a registration."""
+    highest: dict[str, tuple[int, bool]] = {}
+    for item in read:
+        life = (item.record.epoch, item.record.type == REGISTRATION)
+        highest[item.record.group] = max(highest.get(item.record.group, life), life)
+    return {group: epoch for group, (epoch, lives) in highest.items() if lives}
+
+
+def _contradicted(read: Iterable[_Read]) -> set[tuple[str, int]]:
+    """Groups and epochs with two different lifecycle records."""
+    seen: dict[tuple[str, int], int] = {}
+    return {
+        (item.record.group, item.record.epoch)
+        for item in read
+        if seen.setdefault((item.record.group, item.record.epoch), item.content) != item.content
+    }
+
+
+def _load_groups(
+    writer: Writer,
+    result: ConsumerResult,
+    disputed: set[str],
+    contradicted: set[tuple[str, int]],
+    doubts: Mapping[str, str],
+) -> None:
+    def common(group: str, epoch: int, state: str) -> dict[str, object]:
+        return {
+            "group_name": group,
+            "epoch": epoch,
+            "state": "conflict" if (group, epoch) in contradicted else state,
+            "disputed": group in disputed,
+            "next_epoch": result.floors.get(group),
+            "doubt": doubts.get(group),
+        }
+
+    writer.insert(
+        "consumer_groups",
+        (
+            common(group.name, group.epoch, "live")
+            | {"topic": group.topic, "partition_count": group.partition_count}
+            for group in result.groups.values()
+        ),
+    )
+    writer.insert(
+        "consumer_groups",
+        (common(group, epoch, "deleted") for group, epoch in result.deleted.items()),
+    )
+
+
+def _committed(
+    result: ConsumerResult,
+    two_histories: set[tuple[str, str]],
+    offsets: Mapping[PartitionKey, PartitionOffsets],
+) -> Iterator[Row]:
+    """Compare the committed offsets of live groups with the logs."""
+    written = result.snapshots.committed_at
+    for group, topic, partition, offset in _offsets(result.groups.values()):
+        yield {
+            "group_name": group.name,
+            **_compared(topic, partition, offset, offsets),
+            "epoch": group.epoch,
+            "revision": group.revisions[topic],
+            "committed_at": written.get((group.name, topic)),
+            "disputed": (group.name, topic) in two_histories,
+            "log_start": offsets.get((topic, partition), NO_LOG).base,
+        }
+
+
+def _compared(
+    topic: str, partition: int, offset: int, offsets: Mapping[PartitionKey, PartitionOffsets]
+) -> Row:
+    log = offsets.get((topic, partition), NO_LOG)
+    return {
+        "topic": topic,
+        "partition": partition,
+        "committed_offset": offset,
+        "place": log.place(offset),
+        "unread": log.unread(offset),
+        "unreachable": log.unreachable(offset),
+        "log_end": None if log.base is None else log.log_end,
+    }
+
+
+def _offsets(groups: Iterable[GroupState]) -> Iterator[tuple[GroupState, str, int, int]]:
+    for group in groups:
+        for topic, held in group.offsets.items():
+            for partition, offset in held.items():
+                yield group, topic, partition, offset
+
+
+# -- lives ---------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Life:
+    """A summary of the records of one group and epoch. Times are in nanoseconds."""
+
+    topic: str | None = None
+    began: int | None = None
+    last_commit: int | None = None
+    commits: int = 0
+    content: int | None = None
+    conflict: bool = False
+
+    def take(self, item: _Read) -> None:
+        record = item.record
+        if record.type == REGISTRATION:
+            self.topic = self.topic or record.topic
+            began = self.began
+            self.began = record.timestamp if began is None else min(began, record.timestamp)
+        if self.content is None:
+            self.content = item.content
+        self.conflict |= self.content != item.content
+
+    def add(self, commits: Commits) -> None:
+        self.commits += commits.count
+        self.conflict |= commits.disputed
+        times = (self.last_commit, commits.last)
+        self.last_commit = max((time for time in times if time is not None), default=None)
+
+
+def _lives(read: Iterable[_Read], summaries: Summaries) -> Iterator[Row]:
+    """One row for each group and epoch that has a registration or a snapshot.
+
+    A tombstone proves that the group also existed in the previous epoch.
+    """
+    lives: dict[tuple[str, int], _Life] = {}
+    highest: dict[str, int] = {}
+    ended: dict[tuple[str, int], int] = {}
+    for item in read:
+        record = item.record
+        lives.setdefault((record.group, record.epoch), _Life()).take(item)
+        highest[record.group] = max(highest.get(record.group, 0), record.epoch)
+        if record.type == TOMBSTONE:
+            key = (record.group, record.epoch - 1)
+            ended[key] = min(ended.get(key, record.timestamp), record.timestamp)
+            lives.setdefault(key, _Life())
+    for (group, _, epoch), commits in summaries.commits.items():
+        lives.setdefault((group, epoch), _Life()).add(commits)
+    for (group, epoch), life in lives.items():
+        if life.began is None and not life.commits and (group, epoch) not in ended:
+            continue  # the epoch has only a tombstone
+        state = "unregistered"
+        if life.conflict:
+            state = "conflict"
+        elif highest.get(group, 0) > epoch:
+            state = "over"
+        elif life.content is not None:
+            state = "current"
+        yield {
+            "group_name": group,
+            "epoch": epoch,
+            "topic": life.topic,
+            "state": state,
+            "began": life.began,
+            "ended": ended.get((group, epoch)),
+            "last_commit": life.last_commit,
+            "commits": life.commits,
+        }
+
+
+# -- losses --------------------------------------------------------------------------------
+
+
+def _losses(summaries: Summaries) -> Iterator[Row]:
+    """Pairs of consecutive commits whose second offset is lower than the first, or missing."""
+    for (group, topic), losses in summaries.losses.items():
+        for partition, before, after in losses:
+            yield {
+                "group_name": group,
+                "topic": topic,
+                "partition": partition,
+                "epoch_before": before.epoch,
+                "offset_before": before.offset,
+                "committed_before": before.at,
+                "epoch_after": after.epoch,
+                "offset_after": after.offset,
+                "committed_after": after.at,
+            }

@@ -1,0 +1,91 @@
+"""Load the entries of the log directory, and digests of their content."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from cursus.evidence.directory import LogDirectory
+from cursus.formats import timestamps
+from cursus.layout import JOURNAL, FileClass, file_class
+from cursus.replay.interfaces import Entry
+from inspect_db.load.scan.digests import read_blocks
+from inspect_db.load.writer import Row, Writer
+
+_HASHED_CLASSES: Final = {FileClass.AUTHORITATIVE, FileClass.DERIVED, FileClass.CLIENT_DATA}
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """Digests of a file.
+
+    ``sha256`` is the digest of the whole file. It is computed only with ``--hash``.
+    """
+
+    content: bytes | None = None
+    sha256: bytes | None = None
+
+
+def load_files(
+    writer: Writer, evidence: LogDirectory, known: Mapping[str, Content], *, hashes: bool
+) -> None:
+    """Write a row for every entry. A file is read only if its digests are not in ``known``."""
+    contents = {
+        entry.path: known[entry.path]
+        if entry.path in known
+        else _read(writer, evidence, entry, hashes)
+        for entry in evidence.entries
+        if entry.type == "file"
+    }
+    writer.insert("files", _rows(evidence, contents))
+
+
+def _rows(evidence: LogDirectory, contents: Mapping[str, Content]) -> Iterator[Row]:
+    nothing = Content()
+    for entry in evidence.entries:
+        content = contents.get(entry.path, nothing)
+        yield dict(
+            file_id=entry.path,
+            path=entry.path,
+            kind=entry.kind.value,
+            **{"class": file_class(entry.kind).value},
+            type=entry.type,
+            topic=entry.topic,
+            partition=entry.partition,
+            base_offset=entry.base,
+            marker_bytes=entry.number,
+            size=entry.size,
+            modified_at=timestamps.from_unix_ns(entry.mtime_ns),
+            mtime_ns=entry.mtime_ns,
+            changed_at=timestamps.from_unix_ns(entry.ctime_ns),
+            ctime_ns=entry.ctime_ns,
+            mode=entry.mode,
+            device=entry.dev,
+            inode=entry.ino,
+            content=content.content,
+            sha256=content.sha256,
+            changed=False,
+        )
+
+
+def _read(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: bool) -> Content:
+    wanted = file_class(entry.kind) in _HASHED_CLASSES
+    if not (wanted or hashes):
+        return Content()
+    blocks = read_blocks(evidence, entry, whole=hashes)
+    if blocks is None:
+        return Content()
+    # Without digests, a later read would compare the inode, which every unpacked copy changes.
+    # The journal has payloads, so it must be as readable in a copy as the logs are.
+    if hashes or evidence.location.is_copy or entry.path == JOURNAL:
+        writer.insert("_file_blocks", blocks.rows(entry.path))
+    return Content(blocks.content if wanted else None, blocks.whole)
+
+
+def stamp(entry: Entry) -> tuple[object, ...]:
+    """The values that show whether a file has changed.
+
+    The modification time alone is not enough, because programs can set it.
+    """
+    return (entry.type, entry.dev, entry.ino, entry.size, entry.mtime_ns, entry.ctime_ns)

@@ -1,0 +1,299 @@
+"""Load topics, partitions and segments, and the offsets that consumers do not receive."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from cursus import layout
+from cursus.findings import Finding
+from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.checkpoints import judge_hwm
+from cursus.replay.checks.segments import CheckedLog
+from cursus.replay.interfaces import Evidence, SegmentScan
+from cursus.replay.losses import keeps_head
+from cursus.replay.plan import Partition, Plan
+from cursus.replay.survey.topics import TopicStorage
+from inspect_db.load.scan.cache import Summary
+from inspect_db.load.scan.segment_loader import LARGEST
+from inspect_db.load.writer import Row, Writer
+from inspect_db.offsets.partition_offsets import (
+    LiveSegment,
+    PartitionOffsets,
+    Reached,
+    partition_offsets,
+    reached,
+)
+
+_SEAMS: Final = {
+    "segment_offsets_gap": "gap",
+    "segment_offsets_overlap": "overlap",
+    "segment_first_offset_mismatch": "misnamed",
+}
+
+
+def load_topics(writer: Writer, judged: Plan) -> None:
+    """Write the topics that are in the manifest or have a directory."""
+    definitions, storage = judged.manifest.by_name, judged.topics.topics
+    known = judged.manifest.definitions is not None
+    later = judged.manifest.later.topics if judged.manifest.later else {}
+    writer.insert(
+        "topics",
+        (
+            {
+                **_topic(topic, definitions.get(topic), storage.get(topic), known=known),
+                **(later[topic].additions() if topic in later else {}),
+            }
+            for topic in sorted({*definitions, *storage})
+        ),
+    )
+
+
+def _topic(
+    topic: str, definition: TopicDefinition | None, storage: TopicStorage | None, *, known: bool
+) -> Row:
+    parts = storage.partitions if storage is not None else {}
+    on_disk = {number for number, files in parts.items() if files.logs}
+    declared = definition.partitions if definition is not None else 0
+    expected = sum(1 for number in on_disk if number < declared)
+    row: dict[str, object] = {
+        "topic": topic,
+        "declared": definition is not None if known else None,
+        "state": _state(storage, known=known, declared=definition is not None),
+        "partitions_on_disk": len(on_disk),
+        "missing_partitions": declared - expected if known else None,
+        "undeclared_partitions": len(on_disk) - expected if known else None,
+        "segments": sum(len(files.logs) + len(files.deleted) for files in parts.values()),
+        "marker_epoch": storage.marker_epoch if storage is not None else None,
+    }
+    if definition is not None:
+        policy = definition.policy
+        row |= {
+            "declared_partitions": declared,
+            "lifecycle_epoch": definition.lifecycle_epoch,
+            "revision": definition.revision,
+            "replication_factor": definition.replication_factor,
+            "idempotent": definition.idempotent,
+            "event_sourcing": definition.event_sourcing,
+            "cleanup_policy": policy.cleanup_policy,
+            "partitioner": policy.partitioner,
+            "auth_policy": policy.auth_policy,
+            "retention_hours": policy.retention_hours,
+            "retention_bytes": policy.retention_bytes,
+        }
+    return row
+
+
+def _state(storage: TopicStorage | None, *, known: bool, declared: bool) -> str:
+    if not known:
+        return "unknown"
+    if not declared:
+        return "undeclared"
+    return storage.state if storage is not None else "live"
+
+
+@dataclass(frozen=True, slots=True)
+class Logs:
+    """The combined result for all segments of a directory.
+
+    ``offsets`` has the offsets of each partition, and ``hwm`` has the high watermark from its
+    checkpoint. ``reached`` maps the path of each segment to the part that a broker can read.
+    """
+
+    offsets: dict[PartitionKey, PartitionOffsets] = field(default_factory=dict)
+    hwm: dict[PartitionKey, int | None] = field(default_factory=dict)
+    reached: dict[str, Reached] = field(default_factory=dict)
+
+
+def judge_logs(evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary]) -> Logs:
+    """Find the offsets that each partition lacks.
+
+    ``summaries`` maps the path of each segment to its summary.
+    """
+    logs = Logs()
+    for key, partition in judged.partitions.items():
+        log, hwm = partition.log, partition.hwm
+        if not partition.live:
+            # The broker does not open this partition, but its checkpoint may be readable.
+            hwm = judge_hwm(evidence, log, openable=False)
+        logs.hwm[key] = hwm.written
+        live = [LiveSegment.of(scan, summaries[scan.segment.path].runs) for scan in log.segments]
+        logs.reached.update((item.scan.segment.path, item.reached) for item in live)
+        logs.offsets[key] = partition_offsets(
+            live,
+            keeps_head=_keeps_head(log, judged.manifest.by_name.get(log.topic)),
+            hwm=hwm.written,
+        )
+    return logs
+
+
+def _keeps_head(log: CheckedLog, definition: TopicDefinition | None) -> bool:
+    # Releases with numbered segments had no retention.
+    numbered = bool(log.segments) and log.segments[0].segment.number is not None
+    return numbered or keeps_head(definition, internal=log.internal)
+
+
+def load_partitions(
+    writer: Writer, judged: Plan, logs: Logs, summaries: Mapping[str, Summary]
+) -> None:
+    """Write partitions, their segments, and the offsets that consumers do not receive."""
+    writer.insert(
+        "partitions",
+        (_partition(key, part, logs, summaries) for key, part in judged.partitions.items()),
+    )
+    writer.insert(
+        "segments",
+        (
+            row
+            for partition in judged.partitions.values()
+            for row in _segments(partition.log, logs, summaries)
+        ),
+    )
+    writer.insert(
+        "damage",
+        (
+            {
+                "topic": topic,
+                "partition": partition,
+                "kind": kind,
+                "first_offset": first,
+                "last_offset": last,
+                "records": last - first + 1,
+            }
+            for (topic, partition), offsets in logs.offsets.items()
+            for kind, first, last in offsets.damage
+        ),
+    )
+
+
+def _partition(
+    key: PartitionKey, partition: Partition, logs: Logs, summaries: Mapping[str, Summary]
+) -> Row:
+    log, offsets = partition.log, logs.offsets[key]
+    paths = [scan.segment.path for scan in log.segments]
+    reachable = sum(logs.reached[path].records for path in paths)
+    start = log.first_offset
+    if start is None:
+        start = log.segments[-1].segment.base if log.segments else 0
+    return {
+        "topic": log.topic,
+        "partition": log.partition,
+        "base_offset": offsets.base,
+        "log_start": start,
+        "log_end": offsets.log_end,
+        "next_offset": log.next_offset,
+        "hwm_checkpoint": logs.hwm[key],
+        "hwm_effective": partition.hwm.effective,
+        "live_segments": len(log.segments),
+        "deleted_segments": len(log.deleted),
+        "live_records": reachable,
+        "unreachable_records": sum(summaries[path].records for path in paths) - reachable,
+        "missing_offsets": offsets.count("missing"),
+        "damaged_offsets": offsets.count("damaged"),
+        "cut_position": log.cut[1] if log.cut else None,
+        "readable": log.readable,
+        "data_records": offsets.unread(0),
+        "unreachable_data_records": offsets.unreachable(0),
+    }
+
+
+def _segments(log: CheckedLog, logs: Logs, summaries: Mapping[str, Summary]) -> Iterator[Row]:
+    before: SegmentScan | None = None
+    unknown = False
+    found = {item.path: item for item in log.findings if item.code in _SEAMS}
+    for scan in log.segments:
+        path = scan.segment.path
+        seam = _seam(scan, before, unknown, found.get(path))
+        yield {
+            **_segment(scan, summaries[path], logs.reached[path]),
+            "seam": seam,
+            "previous_last": before.last_offset if before else None,
+        }
+        if scan.end == "unreadable" or seam == "misnamed":
+            before, unknown = None, True
+        elif scan.last_offset is not None:
+            before, unknown = scan, False
+    for scan in log.deleted:
+        summary = summaries[scan.segment.path]
+        yield _segment(scan, summary, reached(scan, summary.runs)) | {"seam": "deleted"}
+
+
+def _segment(scan: SegmentScan, summary: Summary, reach: Reached) -> dict[str, object]:
+    ref = scan.segment
+    return {
+        "file_id": ref.path,
+        "topic": ref.topic,
+        "partition": ref.partition,
+        "base_offset": ref.base,
+        "state": "deleted" if ref.deleted else "live",
+        "active": ref.active,
+        "compacted": ref.gaps_allowed,
+        "size": ref.size,
+        "first_offset": scan.first_offset,
+        "last_offset": scan.last_offset,
+        "records": summary.records,
+        "record_bytes": summary.bytes,
+        "reachable_records": reach.records,
+        "reachable_bytes": reach.bytes,
+        "ends": scan.end,
+        "end_position": scan.end_position,
+        "payload_bytes": summary.payload_bytes,
+        "largest_record": summary.largest[0].length if summary.largest else 0,
+        "keyed_records": summary.keyed,
+        "transactional_records": summary.transactional,
+        "control_records": summary.control,
+    }
+
+
+def _seam(
+    scan: SegmentScan, before: SegmentScan | None, unknown: bool, judged: Finding | None
+) -> str:
+    """The column ``seam``: is there a gap or an overlap after the previous segment?"""
+    if judged is not None:
+        return _SEAMS[judged.code]
+    if scan.end == "unreadable" and scan.first_offset is None:
+        return "unknown"
+    if scan.first_offset is None:
+        return "empty"
+    if before is None or before.last_offset is None:
+        return "unknown" if unknown else "first"
+    # The records of older releases are not in order, so only a finding shows a gap.
+    unordered = scan.layouts and before.end == "clean" and not before.segment.gaps_allowed
+    if scan.first_offset == before.last_offset + 1 or (unordered and not scan.segment.gaps_allowed):
+        return "contiguous"
+    return "damaged" if before.end == "damaged" else "compacted"
+
+
+# Load the largest records of a directory, using the largest records of each segment.
+
+
+def load_largest(writer: Writer, summaries: Mapping[str, Summary]) -> None:
+    """Write the largest records. Records of equal size are sorted by path and position."""
+    found = heapq.nsmallest(
+        LARGEST,
+        (
+            (-item.length, path.encode("utf-8", "surrogateescape"), item.position, path, item)
+            for path, summary in summaries.items()
+            for item in summary.largest
+        ),
+        key=lambda row: row[:3],
+    )
+    rows = []
+    for rank, (_, _, _, path, item) in enumerate(found, 1):
+        name = layout.classify(tuple(path.split("/")), directory=False)
+        rows.append(
+            {
+                "rank": rank,
+                "topic": name.topic,
+                "partition": name.partition,
+                "record_offset": item.offset,
+                "length": item.length,
+                "payload_bytes": item.payload,
+                "file_id": path,
+                "position": item.position,
+            }
+        )
+    writer.insert("largest_records", rows)

@@ -1,0 +1,158 @@
+"""Write the runs of offset snapshots of a segment, as soon as the segment is scanned.
+
+These rows depend only on the segment, so an update keeps them. What the replay decides about the
+snapshots is added later (:mod:`inspect_db.load.tables.consumers`).
+
+Only the first snapshot of a run has rows for its offsets. Each later snapshot has ``moves``: for
+each partition that moves in the run, a fixed number of digits with the distance from that first
+offset. So a view finds any offset with one ``substr``::
+
+    _base_offsets       partition 0: 500, partition 1: 70 (digits 1-2), partition 2: 9 (digit 3)
+    moves = '034'       partition 0: 500, partition 1: 73,              partition 2: 13
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, repeat
+from operator import itemgetter
+from typing import Any, Final
+
+import apsw
+import msgspec
+
+from cursus.formats import timestamps
+from cursus.formats.consumer_offsets.fast_decoder import Item
+from cursus.formats.consumer_offsets.keys import SNAPSHOT, offset_key
+from cursus.replay.checks.consumer_history import HistoryName
+from cursus.replay.interfaces import SegmentRef
+from cursus.replay.rows.snapshot_runs import Run
+from inspect_db.values import SqlValue, name, number, time_text
+
+#: Maximum length of ``moves``. SQLite may copy the whole value for each partition that it reads.
+MAX_DIGITS: Final = 16_384
+
+_INSERT: Final = (
+    "insert into _consumer_records (position, length, log_offset, revision, committed_at, content, "
+    "base, moves, last_revision, history_id, state, file_id, log_partition) "
+    "values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+)
+_INSERT_OFFSETS: Final = (
+    "insert into _base_offsets (file_id, position, partition, committed_offset, first_digit, "
+    "digits) values (?, ?, ?, ?, ?, ?)"
+)
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def content_digest(content: tuple[object, ...]) -> int:
+    """The digest of the type, topic, partition count, offsets and initial offsets of a record."""
+    digest = hashlib.blake2b(_encode(content), digest_size=8).digest()
+    return int.from_bytes(digest, "big", signed=True)
+
+
+def stored_name(history: HistoryName) -> tuple[SqlValue, ...]:
+    """The group, topic and epoch as the database stores them."""
+    group, topic, epoch = history
+    return name(group), name(topic), number(epoch)
+
+
+class SnapshotLoader:
+    """Writes snapshots to a database that may already contain others."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self.connection = connection
+        self._ids: dict[HistoryName, int] = {}
+
+    def insert(self, file_id: int, segment: SegmentRef, runs: Iterable[Run], reached: int) -> None:
+        """Write the runs of one batch. A broker reads the segment up to byte ``reached``."""
+        rows: list[tuple[Any, ...]] = []
+        for whole in runs:
+            history = self._history((whole.group, whole.topic, whole.epoch))
+            digits = _digits(whole)
+            narrow = sum(digits.values()) <= MAX_DIGITS
+            for run in (whole,) if narrow else whole.singles():
+                moving = digits if narrow else {}
+                self.connection.executemany(_INSERT_OFFSETS, _base_offsets(file_id, run, moving))
+                positions, *columns = _columns(run, moving)
+                states = _states(segment, positions, reached)
+                common = (repeat(history), states, repeat(file_id), repeat(segment.partition))
+                rows += zip(positions, *columns, *common, strict=False)
+        rows.sort(key=itemgetter(0))  # appended rows fill the pages of the table completely
+        self.connection.executemany(_INSERT, rows)
+
+    def _history(self, history: HistoryName) -> int:
+        found = self._ids.get(history)
+        if found is None:
+            ((stored,),) = self.connection.execute(
+                "insert into _histories (group_name, topic, epoch, key) values (?, ?, ?, ?) "
+                "on conflict do update set key = excluded.key returning history_id",
+                (*stored_name(history), offset_key(*history[:2])),
+            )
+            found = self._ids[history] = int(str(stored))
+        return found
+
+
+def _digits(run: Run) -> dict[int, int]:
+    """The number of digits for each offset that moves, by its index in the snapshot."""
+    if run.count == 1:
+        return {}
+    pairs = enumerate(zip(run.first, run.last, strict=True))
+    return {at: len(str(last - first)) for at, (first, last) in pairs if last != first}
+
+
+def _base_offsets(file_id: int, run: Run, digits: dict[int, int]) -> Iterator[tuple[Any, ...]]:
+    position, first_digit = run.address.position, 1
+    for at, (partition, offset) in enumerate(zip(run.partitions, run.first, strict=True)):
+        width = digits.get(at)
+        yield file_id, position, partition, number(offset), width and first_digit, width
+        first_digit += width or 0
+
+
+def _columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], ...]:
+    """The first nine columns of :data:`_INSERT`, with one value for each snapshot."""
+    start, later = run.address, run.count - 1
+    if not later:
+        revision, time = number(run.revision), _stored_time(run.time)
+        row = (start.position, start.length, number(start.offset), revision, time)
+        (content,) = _contents(run, [list(map(Item, run.partitions, run.first))])
+        return tuple([value] for value in (*row, content, None, None, revision))
+    steps, width = run.steps(), len(run.first)
+    items = (
+        map(Item, repeat(partition), accumulate(steps.moves[at::width], initial=first))
+        if at in digits
+        else repeat(Item(partition, first), run.count)
+        for at, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True))
+    )
+    form = b"".join(b"%%0%dd" % count for count in digits.values())
+    distances = zip(*(accumulate(steps.moves[at::width]) for at in digits), strict=True)
+    return (
+        list(accumulate(steps.positions, initial=start.position)),
+        [start.length, *steps.lengths],
+        list(map(number, accumulate(steps.offsets, initial=start.offset))),
+        range(run.revision, run.revision + run.count),
+        list(map(_stored_time, [run.time, *steps.times])),
+        _contents(run, zip(*items, strict=True)),
+        [None, *[start.position] * later],
+        [None, *(map(form.__mod__, distances) if digits else [None] * later)],
+        [run.last_revision, *[None] * later],
+    )
+
+
+def _contents(run: Run, snapshots: Iterable[Sequence[Item]]) -> list[int]:
+    return [content_digest((SNAPSHOT, run.topic, 0, items, ())) for items in snapshots]
+
+
+def _stored_time(text: str) -> str | None:
+    """The stored form of a valid timestamp. One in UTC only needs its nine digits."""
+    if text[19:20] == "." and text[-1] == "Z":
+        return f"{text[:-1]:0<29.29}Z"
+    return time_text(timestamps.parse(text) if text else timestamps.ZERO)
+
+
+def _states(segment: SegmentRef, positions: Sequence[int], reached: int) -> Iterable[str | None]:
+    if segment.deleted:
+        return repeat("deleted")
+    if positions[-1] < reached:
+        return repeat(None)
+    return [None if position < reached else "unreachable" for position in positions]

@@ -1,0 +1,71 @@
+"""Find the rows of transactions and producers that an update must write again.
+
+``transaction_partitions`` and ``producer_runs`` grow with every transaction, so an update keeps
+most of their rows. A row depends only on the records and the journal state of its name and epoch.
+It is *outdated* if a discarded scan, a new scan, the old journal or the new journal mentions that
+name with this epoch or a lower one. Epochs usually rise, so few rows are outdated, and the primary
+keys find them. If epochs fall, more rows are written again than necessary.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import ItemsView, Iterable, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.formats.segment.text_column import Int64s, Mask
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import RowBatch
+from inspect_db.offsets.offset_runs import OffsetRuns
+from inspect_db.values import SIGNED_MAX, SqlName, name
+
+
+class LowestEpochs:
+    """For each name in its stored form, the epoch from which its rows are outdated."""
+
+    def __init__(self) -> None:
+        self._lowest: dict[SqlName, int] = {}
+
+    def items(self) -> ItemsView[SqlName, int]:
+        """The pairs of name and epoch."""
+        return self._lowest.items()
+
+    def add(self, stored: SqlName, epoch: int) -> None:
+        """Add one name and epoch."""
+        self._lowest[stored] = min(epoch, self._lowest.get(stored, SIGNED_MAX))
+
+    def add_columns(self, names: Sequence[bytes], codes: NDArray[Any], epochs: Int64s) -> None:
+        """Add ``names[codes[i]]`` with ``epochs[i]`` for each ``i``."""
+        lowest = np.full(len(names), SIGNED_MAX, np.int64)
+        np.minimum.at(lowest, codes, epochs)
+        for code in np.flatnonzero(np.bincount(codes)).tolist():
+            self.add(name(names[code]), lowest.item(code))
+
+    def covers(self, names: Sequence[bytes], codes: NDArray[Any], epochs: Int64s) -> Mask:
+        """For each ``i``, is the row of ``names[codes[i]]`` and ``epochs[i]`` outdated?"""
+        found = [self._lowest.get(name(item)) for item in names]
+        mentioned = np.array([epoch is not None for epoch in found], np.bool_)
+        lowest = np.array([epoch or 0 for epoch in found], np.int64)
+        covered: Mask = mentioned[codes] & (epochs >= lowest[codes])
+        return covered
+
+
+class Outdated:
+    """The outdated rows of transactional IDs, and those of the producers of each partition."""
+
+    def __init__(self) -> None:
+        self.transactions = LowestEpochs()
+        self.producers: defaultdict[PartitionKey, LowestEpochs] = defaultdict(LowestEpochs)
+
+    def add(self, runs: OffsetRuns, batches: Iterable[RowBatch], old_runs: int = 0) -> None:
+        """Add what a scan has found. A continued scan has inherited the first ``old_runs`` runs."""
+        new = slice(max(old_runs - 1, 0), None)  # the last old run may have become longer
+        names = [kind.transactional_id for kind in runs.kinds]
+        self.transactions.add_columns(names, runs.kind[new], runs.epoch[new])
+        for batch in batches:
+            if len(found := batch.producers):
+                lowest = self.producers[batch.segment.topic, batch.segment.partition]
+                lowest.add_columns(found.producers, found.producer, found.epoch)

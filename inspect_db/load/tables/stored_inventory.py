@@ -1,0 +1,78 @@
+"""The output of ``cursus-storage manifest inspect`` in a database.
+
+This document lists every record of ``__consumer_offsets``, so it is larger than that log. For a
+large log, ``build.inventory`` has ``null`` instead of the list, and the list is made on request
+from the stored scans.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from cursus.evidence.inventory import (
+    ConsumerEntry,
+    InventoryError,
+    decoded_records,
+    in_inventory_order,
+    take_inventory,
+)
+from cursus.evidence.inventory_json import consumer_entry, inventory_document
+from cursus.formats.consumer_offsets.records import ConsumerRecord
+from cursus.formats.json import canonical as canonical_json
+from cursus.layout import INTERNAL_TOPIC
+from cursus.replay.interfaces import Evidence, SegmentRef
+from inspect_db.db.record_reader import Rows
+from inspect_db.load.scan.cache import KnownSegments, decode_rows
+from inspect_db.values import from_number
+
+#: The records are stored if the segments of ``__consumer_offsets`` have at most this many bytes.
+LISTED_UP_TO: Final = 4 << 20
+_RECORDS: Final = "consumer_metadata_records"
+
+
+def inventory_to_store(evidence: Evidence, known: KnownSegments) -> tuple[bytes | None, str | None]:
+    """The document, or the reason why there is none."""
+    whole = known.internal_bytes <= LISTED_UP_TO
+    try:
+        found = take_inventory(evidence, known.scan_for_inventory(evidence), with_records=whole)
+    except InventoryError as error:
+        return None, str(error)
+    document = inventory_document(found)
+    if not whole:
+        problems = document.pop("problems", None)
+        document[_RECORDS] = None
+        if problems:
+            document["problems"] = problems
+    return canonical_json.pretty(document), None
+
+
+def completed(rows: Rows, stored: bytes) -> bytes:
+    """Add the consumer records to a stored document that lacks them. Raises ``ValueError``."""
+    document = msgspec.json.decode(stored, type=dict[str, Any])
+    document[_RECORDS] = [
+        msgspec.Raw(canonical_json.compact(consumer_entry(entry)))
+        for entry in in_inventory_order(_entries(rows))
+    ]
+    if not document[_RECORDS]:
+        del document[_RECORDS]
+    return canonical_json.pretty(document)
+
+
+def _entries(rows: Rows) -> Iterator[ConsumerEntry]:
+    for partition, base, state, data in rows.execute(
+        "select s.partition, s.base_offset, s.state, b.data "
+        "from segments as s join _batches as b using (file_id) "
+        "where s.topic = ? order by s.file_id, b.batch",
+        (INTERNAL_TOPIC,),
+    ):
+        place, deleted = (from_number(partition), from_number(base)), state == "deleted"
+        ref = SegmentRef("", INTERNAL_TOPIC, *place, 0, False, deleted, False, True)
+        batch = decode_rows(ref, data)
+        if not batch.reachable or batch.consumers is None:
+            continue
+        for offset, found in decoded_records(batch.consumers):
+            if isinstance(found, ConsumerRecord):
+                yield ConsumerEntry("deleted" if deleted else "active", *place, offset, found)

@@ -1,0 +1,291 @@
+"""Load the outcome of each transaction's records in each partition.
+
+The last journal frame of a transactional ID determines the outcome of its records. If the frame and
+the records have different epochs, the next marker in the partition determines the outcome.
+
+Nearly all transactions of an old log are *plain*: the journal no longer names them, no offset
+occurs twice, and one marker follows their records. Their rows are written by column.
+
+Source: docs/spec/journal.md, section 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.formats.metadata.journal import Transaction
+from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.plan import Plan
+from inspect_db.load.bulk import insert_arrays, store_names
+from inspect_db.load.scan.cache import Summary
+from inspect_db.load.tables.stale_rows import LowestEpochs, Outdated
+from inspect_db.load.writer import Row, Writer
+from inspect_db.offsets.offset_runs import OffsetRuns, RecordKind
+from inspect_db.values import from_name, name, number
+
+_TABLE: Final = "transaction_partitions"
+_Codes = NDArray[np.int32]
+#: A transactional ID and a producer epoch.
+TransactionKey = tuple[str, int]
+#: The numbers of staged records and of staged offsets.
+_Staged = tuple[int, int]
+_NOTHING: Final[_Staged] = (0, 0)
+
+
+def load_written(
+    writer: Writer,
+    states: Mapping[str, Transaction],
+    judged: Plan,
+    summaries: Mapping[str, Summary],
+    outdated: Outdated | None,
+) -> None:
+    """Write the rows of all transactions, or replace only those that are ``outdated``.
+
+    ``states`` has the last state of each ID in the journal. Only one partition is in memory at a
+    time.
+    """
+    changed = None if outdated is None else outdated.transactions
+    if changed is not None:
+        for state in states.values():
+            changed.add(name(state.id), state.epoch)
+        delete = f"delete from {_TABLE} where transactional_id = ? and producer_epoch >= ?"
+        writer.connection.executemany(delete, changed.items())
+    staged = _staged(states.values())
+    for key, partition in judged.partitions.items():
+        segments = (summaries[scan.segment.path] for scan in partition.log.segments)
+        if held := [summary.runs for summary in segments if summary.transactional]:
+            runs = _gather_runs(held, changed)
+            others = _insert_plain(writer, key, runs, states)
+            writer.insert(_TABLE, _other_rows(key, runs, others, states, staged.get(key, {})))
+    writer.insert(
+        _TABLE,
+        (
+            _row((owner, states[owner].epoch), key, "staged", counts)
+            for key, ids in staged.items()
+            for owner, counts in ids.items()
+        ),
+    )
+
+
+class _Runs(NamedTuple):
+    """The runs of the transactions of a partition, in the order of the log.
+
+    Run ``i`` has the kind ``kinds[kind[i]]``, whose transactional ID is ``ids[owners[kind[i]]]``.
+    """
+
+    ids: list[bytes]
+    kinds: list[RecordKind]
+    owners: _Codes
+    kind: _Codes
+    epoch: Int64s
+    first: UInt64s
+    last: UInt64s
+
+
+def _gather_runs(segments: Iterable[OffsetRuns], changed: LowestEpochs | None) -> _Runs:
+    kinds: dict[RecordKind, int] = {}
+    pieces = []
+    for runs in segments:
+        names = [kind.transactional_id for kind in runs.kinds]
+        chosen = np.array([bool(it) for it in names])[runs.kind]
+        if changed is not None:
+            chosen &= changed.covers(names, runs.kind, runs.epoch)
+        codes = np.array([kinds.setdefault(kind, len(kinds)) for kind in runs.kinds], np.int32)
+        pieces.append(
+            (codes[runs.kind[chosen]], runs.epoch[chosen], runs.first[chosen], runs.last[chosen])
+        )
+    ids = sorted({kind.transactional_id for kind in kinds})  # the order of the table
+    places = {owner: at for at, owner in enumerate(ids)}
+    owners = np.array([places[kind.transactional_id] for kind in kinds], np.int32)
+    return _Runs(ids, list(kinds), owners, *map(np.concatenate, zip(*pieces, strict=True)))
+
+
+def _insert_plain(
+    writer: Writer, key: PartitionKey, runs: _Runs, states: Mapping[str, Transaction]
+) -> Iterator[list[int]]:
+    """Write the plain transactions. Return the numbers of the runs of each other transaction."""
+    if not len(runs.kind):
+        return iter(())
+    order = np.lexsort((runs.first, runs.epoch, runs.owners[runs.kind]))
+    kind, epoch = runs.kind[order], runs.epoch[order]
+    first, last = runs.first[order], runs.last[order]
+    owner, control = runs.owners[kind], np.array([it.control for it in runs.kinds])[kind]
+    same = (owner[1:] == owner[:-1]) & (epoch[1:] == epoch[:-1])
+    heads = np.flatnonzero(np.append(True, ~same))
+    tails = np.append(heads[1:], len(order)) - 1
+    odd = np.append(same & (control[:-1] | (first[1:] <= last[:-1])), False)
+    plain = ~np.logical_or.reduceat(odd, heads) & control[tails] & (heads < tails)
+    plain &= ~_is_named(runs.ids, owner[heads], epoch[heads], states)
+    counts = np.add.reduceat((last - first + np.uint64(1)) * ~control, heads)
+    left = np.ones(len(heads), np.bool_)
+    for marker in ("commit", "abort"):
+        chosen = plain & np.array([it.marker == marker.encode() for it in runs.kinds])[kind[tails]]
+        left &= ~chosen
+        begins, ends = heads[chosen], tails[chosen]
+        insert_arrays(
+            writer.connection,
+            _TABLE,
+            len(begins),
+            {
+                "transactional_id": store_names(runs.ids, owner[begins]),
+                "producer_epoch": epoch[begins],
+                "topic": name(key[0]),
+                "partition": number(key[1]),
+                "outcome": _outcome(None, 0, marker),
+                "written_records": counts[chosen],
+                "first_offset": first[begins],
+                "last_offset": last[ends - 1],
+                "marker": marker,
+                "marker_offset": last[ends],
+                "staged_records": 0,
+                "staged_offsets": 0,
+            },
+        )
+    spans = zip(heads[left], tails[left], strict=True)
+    return (sorted(order[head : tail + 1].tolist()) for head, tail in spans)
+
+
+def _is_named(
+    ids: Sequence[bytes], owner: _Codes, epoch: Int64s, states: Mapping[str, Transaction]
+) -> Mask:
+    """For each ID and epoch, does the journal have a state?"""
+    found = (states.get(from_name(it)) for it in ids)
+    epochs = [-1 if state is None else state.epoch for state in found]
+    named: Mask = np.array(epochs, np.int64)[owner] == epoch
+    return named
+
+
+def _other_rows(
+    key: PartitionKey,
+    runs: _Runs,
+    transactions: Iterable[list[int]],
+    states: Mapping[str, Transaction],
+    staged: dict[str, _Staged],
+) -> Iterator[Row]:
+    """The rows of transactions that are not plain. What they report is removed from ``staged``."""
+    for numbers in transactions:
+        records = _Written()
+        for at in numbers:
+            kind = runs.kinds[runs.kind.item(at)]
+            records.add(kind, runs.first.item(at), runs.last.item(at))
+        owner, epoch = from_name(kind.transactional_id), runs.epoch.item(numbers[0])
+        state = states.get(owner)
+        current = state is not None and state.epoch == epoch
+        counts = staged.get(owner, _NOTHING) if current else _NOTHING
+        rows = _written_rows(state, (owner, epoch), key, records, counts)
+        if rows and current:
+            staged.pop(owner, None)
+        yield from rows
+
+
+@dataclass(slots=True)
+class _Written:
+    """The records of a transaction in one partition, and its last marker in that partition.
+
+    ``records`` lists ranges of offsets as (first, last).
+    """
+
+    records: list[tuple[int, int]] = field(default_factory=list)
+    marker: str | None = None
+    marker_offset: int = -1
+
+    def add(self, kind: RecordKind, first: int, last: int) -> None:
+        """Add a run of records or of markers."""
+        if not kind.control:
+            self.records.append((first, last))
+        elif last > self.marker_offset:
+            self.marker, self.marker_offset = from_name(kind.marker), last
+
+    def split(self) -> Iterator[tuple[str | None, list[tuple[int, int]]]]:
+        """Yield the records before the marker, and the records after it, which have no marker."""
+        merged = _merge(self.records)
+        at = self.marker_offset
+        before = [(first, min(last, at - 1)) for first, last in merged if first < at]
+        after = [(max(first, at + 1), last) for first, last in merged if last > at]
+        yield self.marker, before
+        yield None, after
+
+
+def _merge(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """The union of ranges in ascending order."""
+    found: list[tuple[int, int]] = []
+    for first, last in sorted(ranges):
+        if found and first <= found[-1][1] + 1:
+            found[-1] = (found[-1][0], max(found[-1][1], last))
+        else:
+            found.append((first, last))
+    return found
+
+
+def _staged(states: Iterable[Transaction]) -> dict[PartitionKey, dict[str, _Staged]]:
+    """What each transactional ID has staged, by partition."""
+    found: dict[PartitionKey, dict[str, _Staged]] = {}
+    for state in states:
+        for item in state.messages:
+            ids = found.setdefault((item.topic, item.partition), {})
+            records, offsets = ids.get(state.id, _NOTHING)
+            ids[state.id] = records + 1, offsets
+        for held in state.offsets:
+            ids = found.setdefault((held.topic, held.partition), {})
+            records, offsets = ids.get(state.id, _NOTHING)
+            ids[state.id] = records, offsets + 1
+    return found
+
+
+def _written_rows(
+    state: Transaction | None,
+    transaction: TransactionKey,
+    key: PartitionKey,
+    records: _Written,
+    staged: _Staged,
+) -> list[Row]:
+    """One row for each outcome of the records. Only the first row reports what is ``staged``."""
+    outcomes: dict[str, tuple[str | None, list[tuple[int, int]]]] = {}
+    for marker, ranges in records.split():
+        if ranges:
+            outcome = _outcome(state, transaction[1], marker)
+            outcomes.setdefault(outcome, (marker, []))[1].extend(ranges)
+    return [
+        _row(transaction, key, outcome, _NOTHING if at else staged)
+        | {
+            "written_records": sum(last - first + 1 for first, last in ranges),
+            "first_offset": min(first for first, _ in ranges),
+            "last_offset": max(last for _, last in ranges),
+            "marker": marker,
+            "marker_offset": None if marker is None else records.marker_offset,
+        }
+        for at, (outcome, (marker, ranges)) in enumerate(outcomes.items())
+    ]
+
+
+def _row(
+    transaction: TransactionKey, key: PartitionKey, outcome: str, staged: _Staged
+) -> dict[str, object]:
+    return {
+        "transactional_id": transaction[0],
+        "producer_epoch": transaction[1],
+        "topic": key[0],
+        "partition": key[1],
+        "outcome": outcome,
+        "written_records": 0,
+        "staged_records": staged[0],
+        "staged_offsets": staged[1],
+    }
+
+
+def _outcome(state: Transaction | None, epoch: int, marker: str | None) -> str:
+    """The outcome of a transaction's records. ``marker`` is the next marker in their partition."""
+    known = None
+    if state is not None and state.epoch == epoch and not state.expired:
+        known = state.state
+    if marker == "commit" and known in {"committed", None}:
+        return "committed"
+    if known == "aborted" or (known is None and marker == "abort"):
+        return "aborted"
+    return "committing" if known == "committing" else "undecided"

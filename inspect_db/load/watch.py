@@ -1,0 +1,139 @@
+"""Watch a log directory: update its database repeatedly, and print what has changed.
+
+Each round lists the directory. It updates the database only if the size, times or another attribute
+of a file has changed. It prints a line only if the content of the database has changed. If files
+change during an update, the next round updates the database again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, cast
+
+import apsw
+
+from cursus.catalogue import Trait, codes_with
+from cursus.console.display import safe_text
+from cursus.evidence.detect import require_log_directory
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
+from cursus.formats import timestamps
+from inspect_db.db.database import DatabaseFileError, open_database
+from inspect_db.load import BuildError, BuildOptions, build
+from inspect_db.load.tables.files import stamp
+from inspect_db.values import from_name
+
+#: Maximum number of findings or topics to list. The others are only counted.
+NAMED: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """The values of a database that are compared after each update."""
+
+    verdict: str = ""
+    records: Counter[str] = field(default_factory=Counter)
+    files: frozenset[str] = frozenset()
+    findings: Counter[str] = field(default_factory=Counter)
+
+
+def read_state(path: str) -> State:
+    """The state of the database at ``path``."""
+    with closing(open_database(path)) as connection:
+        rows = connection.execute("select verdict from build").fetchall()
+        records = connection.execute(
+            "select topic, sum(records) from segments group by topic"
+        ).fetchall()
+        files = connection.execute("select path from files where type <> 'directory'").fetchall()
+        found = connection.execute(
+            "select code, path, position from findings where severity <> 'info'"
+        ).fetchall()
+    return State(
+        str(rows[0][0]),
+        Counter({safe_text(from_name(cast(Any, topic))): int(str(n)) for topic, n in records}),
+        frozenset(from_name(cast(Any, row[0])) for row in files),
+        Counter(
+            _finding(str(code), from_name(cast(Any, where)), cast(Any, position))
+            for code, where, position in found
+            if code not in codes_with(Trait.TRANSIENT, Trait.BY_CLOCK)
+        ),
+    )
+
+
+def _finding(code: str, path: str, position: int | None) -> str:
+    shown = safe_text(path)
+    return f"{code} at {shown}" + ("" if position is None else f":{position}")
+
+
+def differences(before: State, after: State) -> Iterator[str]:
+    """Describe the differences between two states, line by line."""
+    if before.verdict != after.verdict:
+        yield f"verdict: {before.verdict} → {after.verdict}"
+    new, gone = after.findings - before.findings, before.findings - after.findings
+    for word, found in (("found", new), ("gone", gone)):
+        names = sorted(found)
+        for name in names[:NAMED]:
+            yield f"{word}: {name}"
+        if len(names) > NAMED:
+            yield f"{word}: {len(names) - NAMED} more findings"
+    moved = [
+        (topic, after.records[topic] - before.records[topic])
+        for topic in sorted({*before.records, *after.records})
+    ]
+    moved = [(topic, count) for topic, count in moved if count]
+    if moved:
+        shown = ", ".join(f"{topic} {count:+,}" for topic, count in moved[:NAMED])
+        more = f" and {len(moved) - NAMED} more topics" if len(moved) > NAMED else ""
+        yield f"records: {shown}{more}"
+    added, removed = len(after.files - before.files), len(before.files - after.files)
+    if added or removed:
+        yield f"files: +{added:,} −{removed:,}"
+
+
+def watch(
+    log_dir: str,
+    database: str,
+    options: BuildOptions,
+    say: Callable[[str], None],
+    wait: Callable[[], None],
+) -> None:
+    """Watch a log directory until ``wait`` raises an exception.
+
+    ``say`` is called with each line of output, and ``wait`` after each round. Raises
+    :class:`BuildError` if the first round fails.
+    """
+    state: State | None = None
+    seen: object = None
+    trouble = ""
+    while True:
+        try:
+            stamps = _stamps(log_dir)
+            if stamps != seen or trouble:
+                require_log_directory(log_dir)  # a build would also accept a topic folder
+                moment = timestamps.from_unix_ns(time.time_ns())
+                result = build(log_dir, database, replace(options, as_of=moment, update=True))
+                after = read_state(database)
+                if state is None:
+                    count = sum(after.records.values())
+                    say(f"verdict: {after.verdict}; {count:,} records")
+                for line in differences(state, after) if state is not None else ():
+                    say(line)
+                state = after
+                # If files changed during the build, build again even if nothing has changed since.
+                seen = None if result.changed else stamps
+                trouble = ""
+        except (BuildError, LogDirectoryError, DatabaseFileError, apsw.Error) as error:
+            if state is None:
+                raise BuildError(str(error)) from None
+            if str(error) != trouble:
+                trouble = str(error)
+                say(f"trouble: {safe_text(trouble)}")
+        wait()
+
+
+def _stamps(log_dir: str) -> object:
+    with LogDirectory.at(log_dir) as evidence:
+        return [(entry.path, stamp(entry)) for entry in evidence.entries], evidence.in_use

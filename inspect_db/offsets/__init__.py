@@ -1,0 +1,1 @@
+"""Ranges of offsets, and the gaps between them."""

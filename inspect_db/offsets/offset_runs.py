@@ -1,0 +1,141 @@
+"""The offsets of the records in a segment, stored as runs of consecutive offsets.
+
+A healthy segment usually has one run. A new run begins when an offset is skipped or repeated, when
+the kind of the record changes (ordinary, written in a transaction, control), and after a damaged
+part of the file. So each transaction adds two runs, which is why runs are columns and not objects.
+:mod:`inspect_db.offsets.partition_offsets` uses the runs to find missing offsets without reading the
+records again.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.formats.segment.columns import RecordColumns
+from cursus.formats.segment.text_column import Int64s
+
+_ONE: Final = np.uint64(1)
+#: Index of the kind for records that are not in a transaction and are not control records.
+ORDINARY: Final = 0
+#: The columns of :class:`OffsetRuns`.
+_Piece = tuple[NDArray[Any], ...]
+
+
+class RecordKind(msgspec.Struct, frozen=True, array_like=True):
+    """The properties that all records of a run have in common, apart from their epoch.
+
+    ``marker`` is ``commit`` or ``abort`` for the markers of transactions.
+    """
+
+    control: bool = False
+    transactional_id: bytes = b""
+    marker: bytes = b""
+
+
+class OffsetRuns(msgspec.Struct, frozen=True, eq=False):
+    """The runs of one segment, in file order, as columns.
+
+    Run ``i`` has the offsets ``first[i]`` to ``last[i]``. Its first record begins at byte
+    ``position[i]``, and ``kinds[kind[i]]`` is its kind. ``epoch[i]`` is 0 for ordinary records.
+    ``after_damage[i]`` is true if damaged bytes come before the run. ``end`` is the position after
+    the last record.
+    """
+
+    kinds: list[RecordKind]
+    first: NDArray[np.uint64]
+    last: NDArray[np.uint64]
+    position: NDArray[np.int64]
+    kind: NDArray[np.int32]
+    epoch: NDArray[np.int64]
+    after_damage: NDArray[np.bool_]
+    end: int
+
+    def __len__(self) -> int:
+        return len(self.first)
+
+
+class RunCollector:
+    """Collects the runs of a segment, batch by batch."""
+
+    def __init__(self, before: OffsetRuns | None = None) -> None:
+        """Create a collector. If an earlier scan is continued, ``before`` is its result."""
+        self._kinds = {kind: at for at, kind in enumerate(before.kinds)} if before else {}
+        self._kinds.setdefault(RecordKind(), ORDINARY)
+        self._pieces: list[_Piece] = []
+        if before is not None and len(before):
+            self._pieces.append(msgspec.structs.astuple(before)[1:-1])
+        self._end = before.end if before is not None else 0
+        self._reachable = True
+
+    def take(self, columns: RecordColumns, *, reachable: bool) -> None:
+        """Add the records of a batch."""
+        offset, position = columns.offset, columns.position
+        kinds = self._kinds_of(columns)
+        begins = np.ones(len(offset), np.bool_)
+        # An offset that wraps to 0 does not continue a run.
+        begins[1:] = (offset[1:] != offset[:-1] + _ONE) | (offset[1:] == 0)
+        for column in kinds or ():
+            begins[1:] |= column[1:] != column[:-1]
+        damaged = None
+        if not reachable:
+            ends = np.append(self._end, position[:-1] + columns.length[:-1])
+            damaged = position != ends
+            damaged[0] |= self._reachable
+            begins |= damaged
+        self._reachable = reachable
+        last = int(position.argmax())  # older records are sorted by offset
+        self._end = int(position[last]) + int(columns.length[last])
+        heads = np.flatnonzero(begins)
+        tails = np.append(heads[1:], len(offset)) - 1
+        none = np.zeros(len(heads), np.int64)
+        kind, epoch = (column[heads] for column in kinds) if kinds else (none, none)
+        self._pieces.append(
+            (
+                offset[heads],
+                offset[tails],
+                position[heads],
+                kind.astype(np.int32),
+                epoch,
+                none.astype(np.bool_) if damaged is None else damaged[heads],
+            )
+        )
+
+    def _kinds_of(self, columns: RecordColumns) -> tuple[Int64s, Int64s] | None:
+        """The index of the kind and the epoch of each record, or ``None`` if all are ordinary."""
+        control, ids = columns.control_type.present, columns.transactional_id
+        special = control | ids.present
+        chosen = np.flatnonzero(special)
+        if not len(chosen):
+            return None
+        names, codes = ids.rows(chosen).distinct()
+        markers, marks = columns.transaction_marker.rows(chosen).distinct()
+        combined = (codes * len(markers) + marks) * 2 + control[chosen]
+        _, rows, numbers = np.unique(combined, return_index=True, return_inverse=True)
+        examples = (control[chosen[rows]].tolist(), codes[rows].tolist(), marks[rows].tolist())
+        known = [
+            self._kinds.setdefault(RecordKind(flag, names[name], markers[mark]), len(self._kinds))
+            for flag, name, mark in zip(*examples, strict=True)
+        ]
+        found = np.zeros(len(columns), np.int64)
+        found[chosen] = np.array(known, np.int64)[numbers]
+        return found, np.where(special, columns.epoch, 0)
+
+    def runs(self) -> OffsetRuns:
+        """The runs of all records added so far."""
+        types = (np.uint64, np.uint64, np.int64, np.int32, np.int64, np.bool_)
+        pieces = self._pieces or [tuple(np.empty(0, kind) for kind in types)]
+        first, last, position, kind, epoch, damaged = (
+            pieces[0] if len(pieces) == 1 else tuple(map(np.concatenate, zip(*pieces, strict=True)))
+        )
+        if len(pieces) > 1:
+            # A batch can end in the middle of a run, which then continues in the next batch.
+            begins = np.ones(len(first), np.bool_)
+            begins[1:] = (first[1:] != last[:-1] + _ONE) | (first[1:] == 0)
+            begins[1:] |= (kind[1:] != kind[:-1]) | (epoch[1:] != epoch[:-1]) | damaged[1:]
+            first, position, kind = first[begins], position[begins], kind[begins]
+            last, epoch, damaged = last[np.roll(begins, -1)], epoch[begins], damaged[begins]
+        return OffsetRuns(list(self._kinds), first, last, position, kind, epoch, damaged, self._end)

@@ -1,0 +1,226 @@
+"""Find the offsets of a partition that consumers do not receive.
+
+*Missing* offsets have no record on disk. *Unreachable* offsets have a record that no broker reads,
+because it comes after an error in its file. *Damaged* offsets belong to bytes that cannot be
+decoded. All three are computed from runs of offsets (:mod:`inspect_db.offsets.offset_runs`).
+
+If part of a file is damaged, all offsets between the last record before it and the first record
+after it count as damaged. If no record follows in the file, the damaged offsets end before the base
+offset of the next segment. If there is no next segment, only one offset counts as damaged, because
+the number of records is unknown.
+
+Source: docs/spec/segments.md, sections 11 and 18.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cursus.layout import MAX_OFFSET
+from cursus.replay.interfaces import SegmentScan
+from inspect_db.offsets.intervals import Intervals, Tail
+from inspect_db.offsets.offset_runs import OffsetRuns
+
+Kind = Literal["missing", "unreachable", "damaged"]
+
+
+@dataclass(frozen=True, slots=True)
+class Reached:
+    """The part of a segment that a broker can read. It ends before the first error.
+
+    ``run`` is the index of the first run after this part.
+    """
+
+    bytes: int
+    records: int
+    run: int
+
+
+def reached(scan: SegmentScan, runs: OffsetRuns) -> Reached:
+    """Find the part of a segment before the first error."""
+    at = _first_error(scan, runs)
+    records = int((runs.last[:at] - runs.first[:at]).sum()) + at
+    if at == len(runs):
+        return Reached(runs.end, records, at)
+    # If damaged bytes come before the run, the readable part ends before them.
+    end = scan.end_position if runs.after_damage[at] else int(runs.position[at])
+    return Reached(end, records, at)
+
+
+def _first_error(scan: SegmentScan, runs: OffsetRuns) -> int:
+    """The index of the first run that a broker cannot read."""
+    gaps = scan.segment.gaps_allowed
+    if not len(runs):
+        return 0
+    if scan.layouts:  # older brokers wrote records out of order
+        return int(np.argmax(runs.after_damage)) if runs.after_damage.any() else len(runs)
+    if runs.after_damage[0] or (not gaps and int(runs.first[0]) != scan.segment.base):
+        return 0
+    if len(runs) == 1:
+        return 1
+    before, first = runs.last[:-1], runs.first[1:]
+    wrong = runs.after_damage[1:] | (first <= before)
+    if not gaps:
+        wrong |= first != before + np.uint64(1)
+    found = np.flatnonzero(wrong)
+    return int(found[0]) + 1 if len(found) else len(runs)
+
+
+@dataclass(frozen=True, slots=True)
+class LiveSegment:
+    """A live segment, its offsets, and the part that a broker can read."""
+
+    scan: SegmentScan
+    runs: OffsetRuns
+    reached: Reached
+
+    @classmethod
+    def of(cls, scan: SegmentScan, runs: OffsetRuns) -> LiveSegment:
+        """Find the part of the segment that a broker can read."""
+        return cls(scan, runs, reached(scan, runs))
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionOffsets:
+    """The offsets of the live segments of a partition.
+
+    ``base`` is the base offset of the first live segment, or ``None`` if there is none. ``log_end``
+    is the offset after the last reachable record, or the base offset of the last live segment if
+    that is higher. ``damage`` lists the damaged, missing and unreachable offsets in ascending
+    order, as (kind, first offset, last offset).
+    """
+
+    base: int | None
+    log_end: int
+    damage: tuple[tuple[Kind, int, int], ...]
+    _to_read: Tail
+    _out_of_reach: Tail
+
+    def count(self, kind: Kind) -> int:
+        """The number of missing, unreachable or damaged offsets."""
+        return sum(last - first + 1 for held, first, last in self.damage if held == kind)
+
+    def place(self, committed: int) -> str:
+        """Compare a committed offset with the log.
+
+        The result is ``no_log``, ``below_start``, ``beyond_end`` or ``in_log``.
+        """
+        if self.base is None:
+            return "no_log"
+        if committed < self.base:
+            return "below_start"
+        return "beyond_end" if committed > self.log_end else "in_log"
+
+    def unread(self, committed: int) -> int:
+        """Count the reachable records from offset ``committed`` onwards.
+
+        Control records are not counted.
+        """
+        return self._to_read.count(committed)
+
+    def unreachable(self, committed: int) -> int:
+        """Count the offsets from ``committed`` onwards that have only unreachable records."""
+        return self._out_of_reach.count(committed)
+
+
+#: The offsets of a partition that has no live segment.
+NO_LOG: Final = PartitionOffsets(None, 0, (), *[Tail(Intervals.from_pairs(()))] * 2)
+
+
+def partition_offsets(
+    segments: Sequence[LiveSegment],
+    *,
+    keeps_head: bool,
+    hwm: int | None,
+) -> PartitionOffsets:
+    """Find the missing, unreachable and damaged offsets of a partition.
+
+    ``segments`` are its live segments in the order of their base offsets. ``keeps_head`` means that
+    retention never removes the start of the log, so the log must begin at offset 0. ``hwm`` is the
+    high watermark in the checkpoint.
+    """
+    if not segments:
+        return NO_LOG
+    head = [(item.runs, slice(0, item.reached.run)) for item in segments]
+    tail = [(item.runs, slice(item.reached.run, None)) for item in segments]
+    reachable, behind = _offsets(head), _offsets(tail)
+    unreachable = behind.without(reachable)
+    places = Intervals.from_pairs(_damaged_places(segments))
+    damaged = places.without(Intervals.union(reachable, behind))
+    base, last_base = segments[0].scan.segment.base, segments[-1].scan.segment.base
+    if segments[0].scan.layouts and len(reachable):
+        base = min(base, int(reachable.first[0]))
+    log_end = min(max(_after(reachable), last_base), MAX_OFFSET)
+    ends = [hwm or 0, _after(reachable), _after(behind), _after(damaged)]
+    if not segments[-1].scan.segment.size:
+        ends.append(last_base)
+    start, stop = 0 if keeps_head else base, max(ends)
+    known = Intervals.union(reachable, behind, damaged, Intervals.from_pairs(_compacted(segments)))
+    missing = Intervals.from_pairs([(start, stop - 1)] if start < stop else ()).without(known)
+    found: list[tuple[Kind, int, int]] = [
+        *(("missing", *pair) for pair in missing.pairs()),
+        *(("unreachable", *pair) for pair in unreachable.pairs()),
+        *(("damaged", *pair) for pair in damaged.pairs()),
+    ]
+    return PartitionOffsets(
+        base,
+        log_end,
+        tuple(sorted(found, key=lambda item: item[1])),
+        Tail(_offsets(head, control=False)),
+        Tail(_offsets(tail, control=False).without(reachable)),
+    )
+
+
+def _after(offsets: Intervals) -> int:
+    return int(offsets.last[-1]) + 1 if len(offsets) else 0
+
+
+def _offsets(parts: Iterable[tuple[OffsetRuns, slice]], *, control: bool = True) -> Intervals:
+    """All offsets in the given runs. If ``control`` is false, control records are omitted."""
+    first: list[NDArray[np.uint64]] = []
+    last: list[NDArray[np.uint64]] = []
+    for runs, part in parts:
+        firsts, lasts = runs.first[part], runs.last[part]
+        if not control and len(runs.kinds) > 1:
+            kinds = np.array([kind.control for kind in runs.kinds])
+            chosen = ~kinds[runs.kind[part]]
+            firsts, lasts = firsts[chosen], lasts[chosen]
+        if len(firsts):
+            first.append(firsts)
+            last.append(lasts)
+    if not first:
+        return Intervals.from_pairs(())
+    return Intervals.of(np.concatenate(first), np.concatenate(last))
+
+
+def _damaged_places(segments: Sequence[LiveSegment]) -> Iterator[tuple[int, int]]:
+    """The first and last offset of each damaged range."""
+    following = [item.scan.segment.base for item in segments[1:]]
+    for item, next_base in zip(segments, [*following, None], strict=True):
+        scan, runs = item.scan, item.runs
+        base = scan.segment.base
+        for at in np.flatnonzero(runs.after_damage).tolist():
+            before = int(runs.last[at - 1]) + 1 if at else base
+            if before < int(runs.first[at]):
+                yield before, int(runs.first[at]) - 1
+        if runs.end == scan.segment.size or scan.end == "in_progress":
+            continue
+        before = int(runs.last[-1]) + 1 if len(runs) else base
+        if next_base is None:
+            yield before, before
+        elif before < next_base:
+            yield before, next_base - 1
+
+
+def _compacted(segments: Sequence[LiveSegment]) -> Iterator[tuple[int, int]]:
+    """The offsets from the base offset of each compacted segment up to the next segment."""
+    for item, following in pairwise(segments):
+        base, end = item.scan.segment.base, following.scan.segment.base
+        if item.scan.segment.gaps_allowed and base < end:
+            yield base, end - 1

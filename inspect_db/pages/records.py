@@ -1,0 +1,267 @@
+"""The JSON document that describes a record.
+
+It has the fields and bytes of the record, and the positions of the previous and next records.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from cursus.findings import FormatError
+from cursus.formats import record as codec
+from cursus.formats.segment.later_records import LAYOUTS
+from cursus.formats.segment.versions import decode_any
+from inspect_db.db.record_reader import (
+    DEFAULT_LIMIT,
+    EvidenceReader,
+    Excerpt,
+    ReadRefused,
+    Rows,
+    read,
+    read_frame,
+)
+from inspect_db.pages import Object, findings_where, first, if_known, objects, staged_records
+from inspect_db.pages.record_fields import Field, fields_of
+from inspect_db.sql.functions import as_json, with_counted_offset
+
+#: Number of bytes that are shown if there is no complete record at a position.
+RAW_BYTES: Final = 256
+#: Maximum number of bytes that are shown for a journal frame.
+MAX_RAW_BYTES: Final = 4096
+#: Maximum number of bytes of one field in the document.
+_FIELD_BYTES: Final = DEFAULT_LIMIT
+
+
+def record(
+    rows: Rows, reader: EvidenceReader | None, file_id: int, position: int, item: int = 0
+) -> Object | None:
+    """The JSON document that describes what is at a position in a file.
+
+    The result is ``None`` if the database does not contain the file, or if the position is after
+    the end of the file. The records of a journal frame are listed from the index ``item`` on.
+    """
+    file = first(
+        rows,
+        "select file_id, path, kind, type, size, mtime_ns, topic, partition, base_offset "
+        "from files where file_id = ?",
+        (file_id,),
+    )
+    if file is None or file["type"] != "file" or not 0 <= position <= (file["size"] or 0):
+        return None
+    address = (file_id, position)
+    known = first(rows, "select * from records where file_id = ? and position = ?", address)
+    if known is not None:
+        known.pop("payload", None)
+    frame = None
+    if file["kind"] == "journal":
+        frame = first(
+            rows,
+            "select transactional_id, kind, state, producer_epoch, revision, updated_at, "
+            "after_damage, initialisation, outcome, length, file_id, position "
+            "from journal_frames where file_id = ? and position = ?",
+            address,
+        )
+    if frame is not None:
+        frame["content"] = staged_records.content(rows, reader, frame, start=item)
+    return {
+        "file": file,
+        "position": position,
+        "record": known,
+        "consumer_record": if_known(lambda: _consumer(rows, file_id, position)),
+        "journal_frame": frame,
+        "neighbours": _neighbours(rows, file, position),
+        "bytes": _bytes(rows, reader, file, position, _raw_length(frame)),
+        **findings_where(
+            rows,
+            "f.file_id = ? and f.position <= ? and f.position + max(coalesce(f.length, 1), 1) > ?",
+            (file_id, position, position),
+        ),
+    }
+
+
+def _consumer(rows: Rows, file_id: int, position: int) -> Object | None:
+    """The effect of the record on consumer metadata, or ``None`` if it has none."""
+    address = (file_id, position)
+    found = first(
+        rows,
+        "select log_partition, log_offset, state, disposition, code, generation, length "
+        "from consumer_records where file_id = ? and position = ?",
+        address,
+    )
+    if found is None:
+        return None
+    life = first(
+        rows,
+        "select type, group_name, topic, partition_count, epoch, written_at "
+        "from lifecycle_records where file_id = ? and position = ?",
+        address,
+    )
+    snapshot = first(
+        rows,
+        "select 'offset_snapshot' as type, group_name, topic, epoch, revision, committed_at "
+        "from snapshots "
+        "where file_id = ? and position = ?",
+        address,
+    )
+    return {**found, **(life or snapshot or {})}
+
+
+# -- neighbours ----------------------------------------------------------------------------
+
+
+def _neighbours(rows: Rows, file: Object, position: int) -> Object:
+    """The previous record and the next record. They can be in other segments."""
+    if file["kind"] == "journal":
+        return {
+            "previous": _near(rows, "journal_frames", file["file_id"], position, back=True),
+            "next": _near(rows, "journal_frames", file["file_id"], position, back=False),
+        }
+    return {
+        "previous": _in_partition(rows, file, position, back=True),
+        "next": _in_partition(rows, file, position, back=False),
+    }
+
+
+def _near(rows: Rows, table: str, file_id: int, position: int, *, back: bool) -> Object | None:
+    where, order = ("<", "desc") if back else (">", "asc")
+    return first(
+        rows,
+        f"select file_id, position from {table} where file_id = ? and position {where} ? "
+        f"order by position {order} limit 1",
+        (file_id, position),
+    )
+
+
+def _in_file(rows: Rows, file_id: int, position: int, *, back: bool) -> Object | None:
+    """The nearest record before or after a position in a file."""
+    return _near(rows, "_record_rows", file_id, position, back=back) or if_known(
+        lambda: _near(rows, "consumer_records", file_id, position, back=back)
+    )
+
+
+def _in_partition(rows: Rows, file: Object, position: int, *, back: bool) -> Object | None:
+    """The nearest record before or after a position, in this segment or in another one."""
+    if found := _in_file(rows, file["file_id"], position, back=back):
+        return found
+    edge = 1 << 62 if back else -1
+    for other in _segments(rows, file, back=back):
+        if found := _in_file(rows, other["file_id"], edge, back=back):
+            return found
+    return None
+
+
+def _segments(rows: Rows, file: Object, *, back: bool) -> list[Object]:
+    """The previous or next live segments of the same partition, nearest first."""
+    where, order = ("<", "desc") if back else (">", "asc")
+    return objects(
+        rows,
+        "select o.file_id from segments as s join segments as o on o.topic = s.topic "
+        "and o.partition = s.partition and o.state = 'live' "
+        f"and o.base_offset {where} s.base_offset where s.file_id = ? "
+        f"order by o.base_offset {order} limit 8",
+        (file["file_id"],),
+    )
+
+
+# -- bytes ---------------------------------------------------------------------------------
+
+
+def _raw_length(frame: Object | None) -> int:
+    return RAW_BYTES if frame is None else min(int(frame["length"]), MAX_RAW_BYTES)
+
+
+def _bytes(
+    rows: Rows, reader: EvidenceReader | None, file: Object, position: int, length: int
+) -> Object:
+    """The bytes of the record, or the reason why they are not shown."""
+    if reader is None:
+        return {"state": "no_evidence", "reason": "no directory with the evidence is named"}
+    file_id = file["file_id"]
+    try:
+        frame = read_frame(rows, reader, file_id, position)
+        if frame is not None:
+            return _frame(rows, file, frame)
+        raw = read(rows, reader, file_id, position, DEFAULT_LIMIT)
+    except ReadRefused as error:
+        return {"state": "refused", "reason": str(error)}
+    if raw is None:
+        return {"state": "end", "reason": "the file ends here"}
+    return {
+        "state": "raw",
+        "reason": _why_no_record(raw),
+        "length": len(raw.data),
+        "proven": raw.proven,
+        "grown": raw.grown,
+        "hex": raw.data[:length].hex(),
+        "fields": _fields_begun(raw),
+    }
+
+
+def _fields_begun(raw: Excerpt) -> list[Object]:
+    """The fields of an incomplete record. Empty if the bytes are not the start of a record."""
+    if not raw.file.segment or raw.data[4:8] not in {codec.MAGIC, *LAYOUTS}:
+        return []
+    found = [_field(item, raw.data) for item in fields_of(raw.data)]
+    if len(raw.data) < raw.file.size - raw.position and found[-1]["name"].endswith("cut off"):
+        found.pop()  # the file continues after the end of the excerpt
+    return found
+
+
+def _why_no_record(raw: Excerpt) -> str | None:
+    if not raw.file.segment:
+        return None
+    left = raw.file.size - raw.position
+    if left < 4:
+        return f"only {left} bytes are left, too few for the length of a record"
+    length = int.from_bytes(raw.data[:4], "big")
+    if not length:
+        return "the length of a record cannot be 0"
+    if length > codec.MAX_RECORD_BYTES:
+        return f"{length:,} cannot be the length of a record; {codec.MAX_RECORD_BYTES:,} can"
+    return f"a record of {length:,} bytes was begun, and {left - 4:,} bytes are left"
+
+
+def _frame(rows: Rows, file: Object, frame: Excerpt) -> Object:
+    topic, partition = file["topic"] or "", file["partition"]
+    try:
+        known = decode_any(
+            frame.data[4:],
+            topic.encode("utf-8", "surrogateescape"),
+            partition if isinstance(partition, int) else -1,
+        )
+        generation, decoded, reason = known.generation, known.extended or known.record, None
+    except FormatError as error:
+        generation, decoded, reason = None, None, f"{error.code}: {error}"
+    if decoded is not None:
+        decoded = with_counted_offset(
+            rows, file["file_id"], frame.position, frame.data[4:], decoded
+        )
+    unversioned = generation == "unversioned"
+    return {
+        "state": "record",
+        "reason": reason,
+        "length": len(frame.data),
+        "proven": frame.proven,
+        "grown": frame.grown,
+        "hex": frame.data[:DEFAULT_LIMIT].hex(),
+        "generation": generation,
+        "fields": [
+            _field(item, frame.data) for item in fields_of(frame.data, unversioned=unversioned)
+        ],
+        "decoded": json.loads(as_json(decoded, DEFAULT_LIMIT)) if decoded else None,
+    }
+
+
+def _field(item: Field, frame: bytes) -> Object:
+    value: Any = item.value
+    if isinstance(value, bytes):
+        value = value[:_FIELD_BYTES].decode("utf-8", "surrogateescape")
+    raw = frame[item.start : min(item.end, item.start + _FIELD_BYTES)]
+    return {
+        "name": item.name,
+        "start": item.start,
+        "end": item.end,
+        "raw": raw.hex(),
+        "value": value,
+    }

@@ -1,0 +1,222 @@
+"""Start and stop the private broker, which is ``cursus.server.child_broker`` in a child process."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import secrets
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from msgspec import structs
+
+from cursus.client import Client
+from cursus.client.network.address import Address, dial
+from cursus.client.network.connection import Link
+from cursus.host.threads import call_in_thread
+from cursus.server.child_launcher import (
+    PROCESS_LIMIT,
+    PrivateChild,
+    describe_start_error,
+    encode_order,
+)
+from inspect_db.failure import Failure
+from inspect_db.recovery.work_dir import Workshop
+
+#: What the private broker takes from the configuration: the limits and defaults of its storage.
+TAKEN: Final = (
+    "log_segment_bytes",
+    "log_index_size_bytes",
+    "log_index_interval_bytes",
+    "log_cleanup_policy",
+    "log_retention_hours",
+    "log_retention_bytes",
+    "storage_min_free_bytes",
+    "storage_min_free_percent",
+    "default_replication_factor",
+    "max_topics",
+    "max_partitions_per_topic",
+    "max_partitions",
+    "max_inflight_request_bytes",
+    "max_inflight_response_bytes",
+)
+_NEVER_MS: Final = 1 << 40
+#: Nothing is removed, and a slow disk is no error.
+_PATIENT: Final = (
+    "log_retention_check_interval_ms",
+    "log_compaction_check_interval_ms",
+    "producer_state_ttl_ms",
+    "publish_reply_timeout_ms",
+    "client_idle_timeout_ms",
+    "client_request_timeout_ms",
+    "shutdown_timeout_ms",
+)
+_REQUEST_SECONDS: Final = 600.0
+#: The kernel accepts a local connection at once, however busy the broker is.
+_DIAL_SECONDS, _DIALS = 3.0, 3
+
+
+class PrivateBroker:
+    """A broker on the workshop's log directory. ``settings`` has a value for each of ``TAKEN``.
+
+    Call :meth:`close` at the end. ``failed`` is set if the broker ends although nobody asked it to,
+    reports a problem, or cannot be reached. The client would keep trying for minutes.
+    """
+
+    def __init__(self, workshop: Workshop, settings: Mapping[str, Any]) -> None:
+        self._workshop = workshop
+        self._settings = {
+            **settings,
+            **dict.fromkeys(_PATIENT, _NEVER_MS),
+            "log_dir": workshop.log_dir,
+            # The test commit needs one more topic, with two partitions.
+            "max_topics": settings["max_topics"] + 1,
+            "max_partitions": settings["max_partitions"] + 2,
+            "max_partitions_per_topic": max(settings["max_partitions_per_topic"], 2),
+        }
+        self.principal = f"recover-{secrets.token_hex(8)}"
+        self._token = secrets.token_hex(32)
+        self._child: PrivateChild | None = None
+        self._next: PrivateChild | None = None
+        #: ``None`` unless the broker serves, because another program may get its ports next.
+        self._ports: list[int] | None = None
+        self._problem: str | None = None
+        self._listening: asyncio.Task[None] | None = None
+        self.failed = False
+
+    def _spawn(self) -> PrivateChild:
+        # Its stderr is the socket, because a file would lose the cause if the disk is full. With
+        # the lock, the next run waits until this broker has ended.
+        return PrivateChild("serve", pass_fds=[self._workshop.lock])
+
+    @contextmanager
+    def prepared(self) -> Iterator[None]:
+        """Let the next process load its code meanwhile. If unused, it ends with the block."""
+        try:
+            with suppress(OSError):  # the start tries again
+                self._next = self._next or self._spawn()
+            yield
+        finally:
+            if self._next is not None:
+                child, self._next = self._next, None
+                child.close()
+
+    async def start(self) -> None:
+        """Return when the broker serves. Raises :class:`Failure`."""
+        try:
+            child = self._child = self._next or self._spawn()
+        except OSError as error:
+            self._problem = describe_start_error(error)
+            raise self.failure("did not start") from None
+        self._next = None
+        child.line.setblocking(False)
+        order = encode_order(settings=self._settings, principal=self.principal, token=self._token)
+        with suppress(ConnectionError):
+            await asyncio.get_running_loop().sock_sendall(child.line, order)
+        while child.ports is None and await self._hear():
+            pass
+        if child.ports is None or self._problem is not None:
+            raise self.failure("did not start")
+        self._ports = child.ports
+        self._listening = asyncio.create_task(self._listen())
+
+    async def _hear(self) -> bool:
+        """Take what the broker says next. Return False if it has ended or has a problem."""
+        assert self._child is not None
+        more = b""
+        with suppress(ConnectionError):
+            more = await asyncio.get_running_loop().sock_recv(self._child.line, 1 << 16)
+        well = self._child.hear(more)
+        self._problem = self._problem or self._child.problem
+        return well and self._problem is None
+
+    async def _listen(self) -> None:
+        while await self._hear():
+            pass
+        self.failed = self.failed or self._ports is not None
+        if self._problem is None:
+            self._ports = None
+
+    async def stop(self) -> None:
+        """Shut the broker down in order. Raises :class:`Failure`."""
+        assert self._child is not None
+        assert self._listening is not None
+        self._ports = None
+        self._child.process.terminate()
+        await self._listening
+        if self._problem is not None or await call_in_thread(self._child.process.wait) != 0:
+            raise self.failure("did not shut down in order")
+        await self.close()
+
+    def kill(self) -> None:
+        """End the broker at once, if it still runs."""
+        self._ports = None
+        if self._child is not None:
+            self._child.kill()
+
+    async def close(self) -> None:
+        """Kill the broker, and close the socket to it."""
+        self.kill()
+        if self._listening is not None:
+            self._listening.cancel()
+            await asyncio.wait([self._listening])
+        if self._child is not None:
+            self._child.close()
+
+    def failure(self, what: str | None = None) -> Failure:
+        """An error with the broker's problem, or else with the last line that it has printed."""
+        what = what or ("cannot continue" if self._problem else "has ended")
+        last_words = self._child.last_words if self._child else ""
+        cause = self._problem or last_words or "it may have run out of memory"
+        if "can't start new thread" in cause:
+            cause = PROCESS_LIMIT
+        place = os.path.dirname(os.path.dirname(self._workshop.log_dir))
+        return Failure(
+            f"the private broker {what}: {cause}. The recovery was working in {place}, and has "
+            "changed nothing. Correct the cause, or choose another place with -o, and repeat it"
+        )
+
+    def client(self) -> Client:
+        """A client that follows the broker to its new port after a restart."""
+        failures = 0
+
+        async def at_port(address: Address, link: Callable[[], Link], seconds: float) -> None:
+            nonlocal failures
+            if self._ports is None:
+                raise ConnectionRefusedError
+            local = structs.replace(address, host="127.0.0.1", port=self._ports[0])
+            try:
+                async with asyncio.timeout(_DIAL_SECONDS):
+                    await dial(local, link, seconds)
+            except OSError as error:
+                failures += 1
+                if failures >= _DIALS:
+                    why = os.strerror(error.errno or errno.ETIMEDOUT)
+                    self._problem = self._problem or (
+                        f"it cannot be reached on 127.0.0.1 ({why}). The loopback interface must "
+                        "be up, and no firewall may block it"
+                    )
+                    self.failed = True
+                raise
+            failures = 0
+
+        return Client(
+            "private-broker",
+            principal=self.principal,
+            token=self._token,
+            timeout=_REQUEST_SECONDS,
+            dial=at_port,
+        )
+
+    def pages(self) -> tuple[str, str]:
+        """The addresses of ``/ready`` and ``/metrics``. They contain the token."""
+        if self._ports is None:
+            raise self.failure()
+        _, health, metrics = (f"http://127.0.0.1:{port}/{self._token}" for port in self._ports)
+        return f"{health}/ready", f"{metrics}/metrics"
+
+    def without_token(self, text: str) -> str:
+        """A message that may be shown."""
+        return text.replace(f"/{self._token}", "")

@@ -1,0 +1,174 @@
+"""The law of all named queries: if a limit or a known loss cuts an answer, a note says so.
+
+A new query falls under it through its parameter ``limit``, and through the tables that it reads.
+Only compaction needs a line in its header (``if commits are missing``).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from cursus.console.terminal import counted
+from cursus.replay.finding_limits import listed
+from inspect_db.schema import Rows
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.sql import gaps, notes
+from inspect_db.sql.catalogue import NamedQuery, named_queries
+from inspect_db.sql.lexer import tables_of, words_of
+from inspect_db.sql.notes import Cut
+from inspect_db.values import SIGNED_MAX, SqlValue, from_name
+
+Values = Mapping[str, SqlValue]
+Check = Callable[[Rows, NamedQuery, Values], tuple[str, ...]]
+
+#: The rows after a limit are counted only this far, so that the count is cheaper than the query.
+_ENOUGH: Final = 10_000
+_ORDER_AND_LIMIT: Final = re.compile(r"(\norder by [^\n]+)?\nlimit :limit\Z")
+#: One row for each row of a whole answer, where the query without its limit does not give this.
+_WHOLE: Final = {
+    "keys_with_most_versions": (
+        "select distinct topic, partition, key from records "
+        "where state = 'live' and key is not null and (:topic is null or topic = :topic)"
+    ),
+}
+#: The searches count the lost offsets in a note of their own.
+_COUNTING_LOSSES: Final = frozenset(("records_of_key", "payload_search"))
+_UNRECORDED: Final = {
+    "forward_steps": "the files cannot tell a reset, which skips records, from fast work.",
+    "never_received": "a reset can have skipped more records. See the query forward_steps.",
+    "topic_history": "only tombstones of groups show a deletion, so events can be missing.",
+}
+_FRAMES: Final = """
+select transactional_id from journal_frames
+where kind <> 'watermark' and (:id is null or transactional_id = :id)
+group by transactional_id
+having min(revision) > 1 and coalesce(:since < min(updated_at), true)
+order by transactional_id
+"""
+
+
+def on_limit(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The note on rows that the parameter ``limit`` leaves out."""
+    limit = values.get("limit")
+    if not isinstance(limit, int):
+        return ()
+    most = min(limit + _ENOUGH, SIGNED_MAX)
+    # A deprecated form has the rows of the current query.
+    current = named_queries().get(query.name, query)
+    whole = _WHOLE.get(query.name) or _ORDER_AND_LIMIT.sub("", current.sql)
+    sql = f"select count(*) from (select 1 from ({whole}\n) limit :most)"
+    ((total,),) = rows.execute(sql, {**values, "most": most}).fetchall()
+    said = []
+    if total > limit:
+        of = "at least " * (total == most) + counted(total, "row")
+        said.append(
+            f"the answer has only the first {limit:,} of {of}. To get more, raise the parameter "
+            "limit."
+        )
+    elif query.name == "largest_records":
+        ((records,),) = rows.execute("select coalesce(sum(records), 0) from segments").fetchall()
+        if records > total:
+            said.append(f"the database lists only the {total:,} largest of {records:,} records.")
+    return tuple(map(Cut, said))
+
+
+def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The notes on data that the query would have read, but that is lost or unreadable."""
+    topic = values.get("topic")
+    read = tables_of(words_of(named_queries().get(query.name, query).sql))
+    counted_apart = query.name in _COUNTING_LOSSES and notes.on_losses(rows, topic)
+    said = []
+    for schema in dict.fromkeys(schema for schema, _ in read):
+        tables = frozenset(table for own, table in read if own == schema)
+        cutting = [
+            gap
+            for gap in gaps.gaps_of(rows, schema)
+            if gap.cuts(tables, topic if isinstance(topic, str) else None)
+            if gap.unread or not counted_apart
+        ]
+        if cutting:
+            contents, *others = {gap.contents for gap in cutting}
+            said.append(
+                f"{schema}: "
+                * (schema != "main")
+                + f"the answer can lack {'data' if others else contents}, because of a problem in "
+                f"the log directory: {gaps.summary(cutting)}. See the query findings_by_code."
+            )
+    return tuple(map(Cut, said))
+
+
+def on_compaction(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The note on earlier commits that are no longer on disk."""
+    if values.get("kind") in {"transaction", "abort"}:
+        return ()
+    note = notes.missing_commits(rows, query, values)
+    return (Cut(note),) if note else ()
+
+
+def on_rewritten_journal(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The note on earlier frames that are no longer in the journal. Revisions begin with 1."""
+    if query.name not in {"timeline", "transaction_history", "journal_records"}:
+        return ()
+    if values.get("kind") not in {None, "transaction", "abort"} or coverage_of(rows):
+        return ()
+    asked = {"id": values.get("transaction", values.get("who")), "since": values.get("since")}
+    names = [from_name(name) for (name,) in rows.execute(_FRAMES, asked)]
+    note = (
+        f"the journal no longer has the earlier states of {listed(names)}, usually because "
+        "compaction has removed them."
+    )
+    return (Cut(note),) if names else ()
+
+
+def on_unsearched(rows: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
+    """The note on a search for a text, if event streams have texts that it does not read."""
+    if query.name != "payload_search":
+        return ()
+    sql = "select 1 from aggregates union all select 1 from aggregate_snapshots limit 1"
+    note = (
+        "the snapshots of aggregates, and the metadata and event types of records, were not "
+        "searched."
+    )
+    return (note,) if rows.execute(sql).fetchall() else ()
+
+
+def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The note on a lag, if a group does not read all partitions of its topic."""
+    if query.name != "unread":
+        return ()
+    sql = (
+        "select group_name, count(*), sum(records) "
+        f"from ({named_queries()['never_received'].sql}\n) "
+        "where reason = 'not_assigned' group by group_name order by 3 desc, 1"
+    )
+    if not (found := rows.execute(sql, {"group": values.get("group")}).fetchall()):
+        return ()
+    name, partitions, records = found[0]
+    others = [from_name(other) for other, *_ in found[1:]]
+    left_out = counted(records, "record") if records else "all records"
+    note = (
+        f"group {listed([from_name(name)])} does not read {counted(partitions, 'partition')} of "
+        f"its topic, so the answer leaves out {left_out} there. "
+        + f"Other groups that do not read all partitions: {listed(others)}. " * bool(others)
+        + "See the query never_received."
+    )
+    return (Cut(note),)
+
+
+def on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tuple[str, ...]:
+    """The note on what no log directory records."""
+    return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
+
+
+#: Each check reads other tables than the answer, and so needs other permissions.
+CHECKS: Final[tuple[Check, ...]] = (
+    on_limit,
+    on_gaps,
+    on_compaction,
+    on_rewritten_journal,
+    on_unsearched,
+    on_unassigned,
+    on_unrecorded,
+)
